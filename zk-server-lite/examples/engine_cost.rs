@@ -1,13 +1,16 @@
-//! What the engine costs by itself, without sockets and disk: resident bytes per node of 100 B of data, and operations per
-//! second on one thread. `cargo run --release -p zk-server-lite --example engine_cost [nodes [workload [requests]]]`
+//! Benchmarks the engine in isolation, without network or disk I/O.
 //!
-//! With one workload and a number of requests the work is fixed, for counting instructions:
-//! `valgrind --tool=callgrind --toggle-collect='engine_cost::drive' target/release/examples/engine_cost 2000 multi 2000`
+//! Reports resident memory per node (with 100 bytes of data) and single-threaded throughput.
+//!
+//! `cargo run --release -p zk-server-lite --example engine_cost [nodes [workload [requests]]]`
+//!
+//! Specifying a workload and a request count fixes the amount of work, which is useful for counting
+//! instructions:
+//!
+//! `valgrind --tool=callgrind --toggle-collect='engine_cost::drive'
+//! target/release/examples/engine_cost 2000 multi 2000`
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a measurement reads the clock and may stop"
-)]
+#![expect(clippy::unwrap_used, reason = "a benchmark may panic on failure")]
 
 use std::time::Instant;
 
@@ -22,7 +25,7 @@ use zk_server_lite::pipeline::{ConnId, Database, Engine, EngineConfig};
 use zk_server_lite::time::Time;
 
 const CONN: ConnId = ConnId(1);
-/// Requests fed before the log is asked, as a driver with a full pipeline does.
+/// The number of requests submitted between log flushes, to mimic a driver with a full pipeline.
 const BATCH_SIZE: usize = 64;
 
 fn resident_bytes() -> u64 {
@@ -52,7 +55,7 @@ fn create(path: &str) -> Bytes {
     frame(OpCode::CREATE, &create_request(path))
 }
 
-/// Ten creates of siblings.
+/// Builds a multi request that creates ten sibling nodes.
 fn multi(first: usize) -> Bytes {
     let paths: Vec<String> = (first..first + 10)
         .map(|index| format!("/group-000000/{index:010}"))
@@ -77,7 +80,7 @@ fn drain(engine: &mut Engine) {
     engine.take_dirty(&mut Vec::new());
 }
 
-/// What is measured: requests in, transactions taken and said to be safe, replies out.
+/// The measured loop: submits requests, marks their transactions durable and drains the replies.
 #[inline(never)]
 fn drive(engine: &mut Engine, frames: &[Bytes]) {
     for batch in frames.chunks(BATCH_SIZE) {
@@ -90,7 +93,7 @@ fn drive(engine: &mut Engine, frames: &[Bytes]) {
     }
 }
 
-/// Which workloads to run, and how many requests of each.
+/// The workload filter and the number of requests per workload.
 struct Workloads {
     filter: Option<String>,
     requests: usize,
@@ -153,7 +156,8 @@ fn main() {
     let count = engine.tree().node_count();
     let growth = resident_bytes().saturating_sub(before);
     println!(
-        "{count} nodes in {seconds:.2} s: {} B resident each, {:.0} creates/s with the making of the requests",
+        "{count} nodes in {seconds:.2} s: {} resident bytes per node, {:.0} creates/s including \
+         request encoding",
         growth / count as u64,
         count as f64 / seconds
     );
@@ -182,7 +186,7 @@ fn main() {
     workloads.run(&mut engine, "create", |index| {
         create(&format!("/group-000001/more-{index:06}"))
     });
-    workloads.run(&mut engine, "taken", |_| {
+    workloads.run(&mut engine, "create-existing", |_| {
         create("/group-000001/node-000001")
     });
     workloads.run(&mut engine, "multi", |index| multi(index * 10));

@@ -1,4 +1,4 @@
-//! How long a client of the leader waits at most while a member of an ensemble without its disk is given the whole tree.
+//! Measures the worst-case read latency on the leader while a wiped member does a SNAP sync.
 //!
 //! `cargo run --release -p zk-server-lite --example image_wait [nodes]`
 
@@ -17,7 +17,6 @@ use zk_proto::session::{
 use zk_proto::{Acl, OpCode, Xid};
 use zk_server_lite::ZkEnsemble;
 
-/// Nodes that are created in one transaction.
 const NODES_PER_MULTI: usize = 1000;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -38,7 +37,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Sends a frame, and waits for its answer.
+    /// Sends a frame and waits for the reply.
     fn round_trip(&mut self, body: impl FnOnce(&mut BytesMut)) -> Result<(), BoxError> {
         let mut out = BytesMut::new();
         let mark = begin_frame(&mut out);
@@ -79,7 +78,7 @@ fn populate(addr: SocketAddr, nodes: usize) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Reads again and again until told to stop. Returns how many reads there were, and the longest wait for one.
+/// Reads in a loop until `stop` is set. Returns the number of reads and the maximum latency.
 fn read_until_stopped(addr: SocketAddr, stop: &AtomicBool) -> Result<(usize, Duration), BoxError> {
     let mut client = Client::connect(addr)?;
     let (mut count, mut max_latency) = (0, Duration::ZERO);
@@ -98,8 +97,8 @@ fn read_until_stopped(addr: SocketAddr, stop: &AtomicBool) -> Result<(usize, Dur
 }
 
 fn member_addr(ensemble: &ZkEnsemble, member: usize) -> Result<SocketAddr, BoxError> {
-    let member = ensemble.member(member).ok_or("it runs")?;
-    Ok(member.addr().ok_or("it has a port")?)
+    let member = ensemble.member(member).ok_or("member is not running")?;
+    Ok(member.addr().ok_or("member has no client port")?)
 }
 
 #[tokio::main]
@@ -112,7 +111,8 @@ async fn main() -> Result<(), BoxError> {
     let leader = ensemble.wait_for_leader().await;
     let addr = member_addr(&ensemble, leader)?;
     tokio::task::spawn_blocking(move || populate(addr, nodes)).await??;
-    // Who was started again has the beginning in a snapshot, and can give it to others in an image only.
+    // After a restart, a member has the oldest transactions only in a snapshot, so it must sync an
+    // empty follower with SNAP instead of DIFF.
     for member in 0..3 {
         ensemble.kill(member).await;
         ensemble.restart(member).await?;
@@ -120,13 +120,13 @@ async fn main() -> Result<(), BoxError> {
     }
     let leader = ensemble.wait_for_leader().await;
     let addr = member_addr(&ensemble, leader)?;
-    for scenario in ["nothing else", "a member is given everything"] {
+    for scenario in ["baseline", "SNAP sync"] {
         let stop = Arc::new(AtomicBool::new(false));
         let reader_stop = Arc::clone(&stop);
         let reader = tokio::task::spawn_blocking(move || read_until_stopped(addr, &reader_stop));
         tokio::time::sleep(Duration::from_millis(500)).await;
         let start = Instant::now();
-        if scenario == "nothing else" {
+        if scenario == "baseline" {
             tokio::time::sleep(Duration::from_secs(3)).await;
         } else {
             let follower = (leader + 1) % 3;
@@ -138,11 +138,11 @@ async fn main() -> Result<(), BoxError> {
         stop.store(true, Ordering::Relaxed);
         let (count, max_latency) = reader.await??;
         println!(
-            "{nodes} nodes, {scenario}, {elapsed:.1?}: {count} reads, the longest wait {max_latency:.1?}"
+            "{nodes} nodes, {scenario}, {elapsed:.1?}: {count} reads, max latency {max_latency:.1?}"
         );
     }
     if ensemble.leader() != Some(leader) {
-        println!("another member leads by now");
+        println!("warning: the leader changed during the run");
     }
     Ok(())
 }

@@ -1,10 +1,10 @@
-//! How long one piece of the engine's work takes, which is how long everybody else waits: the longest call of each kind of
-//! work that is done in pieces. `cargo run --release -p zk-server-lite --example piece_cost`
+//! Measures the longest single engine call for each kind of work that is split into chunks.
+//!
+//! All other clients are blocked for the duration of a call.
+//!
+//! `cargo run --release -p zk-server-lite --example piece_cost`
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a measurement reads the clock and may stop"
-)]
+#![expect(clippy::unwrap_used, reason = "a benchmark may panic on failure")]
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use zk_proto::{Acl, OpCode, Xid, Zxid};
 use zk_server_lite::pipeline::{ConnId, Database, Engine, EngineConfig};
 use zk_server_lite::time::Time;
 
-/// An engine, and the durations of its calls.
+/// An engine wrapper that records the duration of each call.
 struct TimedEngine {
     engine: Engine,
     now: Time,
@@ -39,9 +39,9 @@ impl TimedEngine {
         }
     }
 
-    fn timed<T>(&mut self, timed: impl FnOnce(&mut Engine, Time) -> T) -> T {
+    fn timed<T>(&mut self, call: impl FnOnce(&mut Engine, Time) -> T) -> T {
         let start = Instant::now();
-        let result = timed(&mut self.engine, self.now);
+        let result = call(&mut self.engine, self.now);
         self.durations.push(start.elapsed());
         result
     }
@@ -71,7 +71,7 @@ impl TimedEngine {
         self.drain();
     }
 
-    /// Everything that follows, as a server in memory does it.
+    /// Runs all pending work to completion, as an in-memory server would.
     fn drain(&mut self) {
         let mut appends = Vec::new();
         loop {
@@ -95,7 +95,7 @@ impl TimedEngine {
         }
     }
 
-    /// Measures what is done from here on.
+    /// Runs `work` and any follow-up work, then prints the call durations.
     fn measure(&mut self, label: &str, work: impl FnOnce(&mut Self)) {
         self.durations.clear();
         work(self);
@@ -140,7 +140,7 @@ fn main() {
         server.drain();
     }
     server.measure(
-        "15,000 sessions with 10 ephemeral nodes each expire",
+        "expire 15,000 sessions with 10 ephemeral nodes each",
         |server| {
             server.now = server.engine.next_deadline().unwrap();
             server.timed(|engine, now| engine.tick(now, 0));
@@ -156,7 +156,7 @@ fn main() {
         server.request(number, OpCode::GET_DATA, &watch_request("/a"));
         server.drain();
     }
-    server.measure("a node changes that 50,000 clients watch", |server| {
+    server.measure("update a node watched by 50,000 clients", |server| {
         let set = SetDataRequest {
             path: "/a".into(),
             data: None,
@@ -166,7 +166,7 @@ fn main() {
     });
 
     let paths: Vec<_> = (0..1_000_000).map(|index| format!("/{index:07}")).collect();
-    server.measure("a million watches, set again 50,000 at a time", |server| {
+    server.measure("re-register 1M watches, 50,000 per request", |server| {
         for paths in paths.chunks(50_000) {
             let paths = paths.iter().map(|path| path.as_str().into());
             let request = SetWatches2 {
@@ -178,12 +178,12 @@ fn main() {
             server.drain();
         }
     });
-    server.measure("their connection ends", |server| {
+    server.measure("close the connection that holds 1M watches", |server| {
         server.timed(|engine, _| engine.detach(ConnId(1)));
     });
 
     server.connect(1 << 20, 1 << 30);
-    server.measure("four million nodes are made, one in a call", |server| {
+    server.measure("create 4M nodes, one per request", |server| {
         for number in 0..4_000_000 {
             let path = format!("/{number:07}");
             server.request(1 << 20, OpCode::CREATE, &create(&path, 0));
@@ -191,15 +191,15 @@ fn main() {
         }
     });
 
-    println!("\nWhat is never cut:");
-    server.measure("their names are listed", |server| {
+    println!("\nWork that is not split into chunks:");
+    server.measure("list 4M children", |server| {
         server.request(1 << 20, OpCode::GET_CHILDREN, &watch_request("/"));
     });
     let mut server = TimedEngine::new();
     server.connect(1, 1 << 30);
     let paths: Vec<_> = (0..1_000_000).map(|index| format!("/{index:06}")).collect();
     server.measure(
-        "a million ephemeral nodes are made, 4000 in a transaction",
+        "create 1M ephemeral nodes, 4,000 per transaction",
         |server| {
             for paths in paths.chunks(4000) {
                 let ops = paths.iter().map(|path| MultiOp::Create(create(path, 1)));
@@ -209,8 +209,11 @@ fn main() {
             }
         },
     );
-    server.measure("their session ends", |server| {
-        let session = server.engine.sessions().next().unwrap().0;
-        server.timed(|engine, now| engine.expire_session(session, 0, now));
-    });
+    server.measure(
+        "expire the session that owns 1M ephemeral nodes",
+        |server| {
+            let session = server.engine.sessions().next().unwrap().0;
+            server.timed(|engine, now| engine.expire_session(session, 0, now));
+        },
+    );
 }

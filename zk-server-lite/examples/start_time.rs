@@ -1,4 +1,4 @@
-//! How long a server in memory takes from nothing to its first answered request, inside a process.
+//! Measures the time from starting an embedded in-memory server to receiving its first reply.
 //!
 //! `cargo run --release -p zk-server-lite --example start_time`
 
@@ -16,7 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for _ in 0..50 {
         let start = Instant::now();
         let server = runtime.block_on(ZkServer::start())?;
-        let address = server.addr().ok_or("no port")?;
+        let address = server.addr().ok_or("server has no client port")?;
         let mut stream = TcpStream::connect(address)?;
         stream.write_all(b"ruok")?;
         let mut reply = String::new();
@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     times.sort_unstable();
     println!(
-        "start to first answer, {} starts: median {:?}, least {:?}, most {:?}",
+        "time to first reply over {} starts: median {:?}, min {:?}, max {:?}",
         times.len(),
         times[25],
         times[0],

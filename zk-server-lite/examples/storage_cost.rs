@@ -1,7 +1,9 @@
-//! What storage costs: recovering a million nodes from a snapshot and from a log, and forcing groups of transactions.
+//! Benchmarks the storage layer: recovery from a snapshot and from a log, and group commit.
 //!
-//! `cargo run --release -p zk-server-lite --example storage_cost [nodes]`. Recovery fills a database that only counts and
-//! touches what it is given, so the figures are storage's own share.
+//! `cargo run --release -p zk-server-lite --example storage_cost [nodes]`
+//!
+//! The default is one million nodes. Recovery feeds a stub database that only counts its input, so
+//! the results exclude the cost of building the data tree.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +17,7 @@ use zk_server_lite::storage::{
     SnapshotWriter, TxnLog, recover,
 };
 
-/// Takes everything and keeps sums, so that nothing is optimised away.
+/// A stub database that sums the sizes of its input so that decoding is not optimized away.
 #[derive(Debug, Default)]
 struct Counter {
     nodes: u64,
@@ -162,7 +164,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let total = start.elapsed();
         times.sort_unstable();
         println!(
-            "log: groups of {batch_size}: p50 {:?}, p99 {:?}, max {:?}; {:.0} transactions/s",
+            "log: batches of {batch_size}: p50 {:?}, p99 {:?}, max {:?}; {:.0} transactions/s",
             times[times.len() / 2],
             times[times.len() * 99 / 100],
             times[times.len() - 1],

@@ -1,8 +1,9 @@
 //! What a thread hop costs: the measurement behind `docs/threading.md`.
 //!
-//! A server that answers every 100-byte request with 100 bytes, made in three ways, under two loads (one request at a
-//! time; four connections with 64 in flight each): on the task that read it, under a mutex; by a task of its own on the
-//! same runtime, over a channel; by a thread of its own, over a channel.
+//! A server that answers every 100-byte request with 100 bytes, made in three ways, under two loads
+//! (one request at a time; four connections with 64 in flight each): on the task that read it,
+//! under a mutex; by a task of its own on the same runtime, over a channel; by a thread of its own,
+//! over a channel.
 //!
 //! `cargo run --release -p zk-server-lite --example threading`
 

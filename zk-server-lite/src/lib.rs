@@ -1,4 +1,5 @@
-//! A ZooKeeper server that runs inside your tests, in memory, in a few milliseconds, without Java.
+//! An embeddable ZooKeeper server for tests that runs in memory, starts in milliseconds and needs
+//! no JVM.
 //!
 //! ```
 //! use zk_server_lite::ZkServer;
@@ -6,65 +7,71 @@
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
 //! let server = ZkServer::start().await?;
 //! println!("clients connect to {}", server.connect_string());
-//! // … start your service, and test it …
+//! // ... start your service and test it ...
 //! server.stop().await;
 //! # Ok::<(), zk_server_lite::StartError>(())
 //! # })?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! **Test your service**, the page `docs/test-your-service.md` of the repository, shows whole tests: a session that expires, a lost
-//! connection, a lost reply, a silent server, and an hour that passes at once.
+//! The server implements Apache ZooKeeper's client protocol, so it works with any ZooKeeper client.
+//! [`ZkEnsemble`] runs a multi-server ensemble in a single process.
 //!
-//! It speaks the client protocol of Apache ZooKeeper, so every client can use it. A [`ZkEnsemble`] is
-//! several servers in one process that are one service. There is no network between servers in different processes yet.
+//! The repository's guide to testing your service has complete examples covering session expiry,
+//! connection loss, lost replies, an unresponsive server and tokio's paused time.
 //!
-//! # What do you want to do?
+//! # Common tasks
 //!
-//! | task | how |
+//! | Task | API |
 //! |---|---|
-//! | start a server for a test | [`ZkServer::start`] |
-//! | choose its port, its data directory or its limits | [`ZkServer::builder`] |
-//! | restart it, with its data and on the same port | [`ZkServer::stop`], then [`StoppedServer::restart`] |
-//! | start it as a `zoo.cfg` says | [`zoo_cfg::read`], then [`ZkServerBuilder::from_config`] |
-//! | connect without a port, or while tokio's time is paused | [`ZkServer::connector`] |
-//! | start an ensemble | [`ZkEnsemble::start`] |
+//! | Start a server for a test | [`ZkServer::start`] |
+//! | Set the port, data directory or limits | [`ZkServer::builder`] |
+//! | Restart with the same data and port | [`ZkServer::stop`], then [`StoppedServer::restart`] |
+//! | Start from a `zoo.cfg` | [`zoo_cfg::read`], then [`ZkServerBuilder::from_config`] |
+//! | Connect without a port, or while tokio's time is paused | [`ZkServer::connector`] |
+//! | Start an ensemble | [`ZkEnsemble::start`] |
 //!
-//! A server can fail on request, in the ways in which real ones do:
+//! # Fault injection
 //!
-//! | what your service has to survive | how |
+//! Tests can inject the failures that occur in production:
+//!
+//! | Failure | API |
 //! |---|---|
-//! | its session expires | [`ZkServer::expire_session`] |
-//! | its connection is lost | [`ZkServer::drop_connection`], [`ZkServer::refuse_connections`] |
-//! | a request is carried out, and the answer is lost | [`ZkServer::drop_next_reply`] |
-//! | the server is slow | [`ZkServer::delay_replies`] |
-//! | the server is silent, for everybody or for one client | [`ZkServer::pause`], [`ZkServer::pause_session`] |
-//! | a client is cut off for longer than its session lives | [`ZkServer::network`] |
-//! | the server crashes | [`ZkServer::crash`] |
-//! | the leader of an ensemble is killed | [`ZkEnsemble::kill`] |
-//! | servers of an ensemble do not hear each other | [`ZkEnsemble::partition`] |
+//! | Session expiry | [`ZkServer::expire_session`] |
+//! | Connection loss | [`ZkServer::drop_connection`], [`ZkServer::refuse_connections`] |
+//! | Request is applied but its reply is lost | [`ZkServer::drop_next_reply`] |
+//! | Slow server | [`ZkServer::delay_replies`] |
+//! | Server is unresponsive to all clients | [`ZkServer::pause`] |
+//! | Server is unresponsive to one client | [`ZkServer::pause_session`] |
+//! | Client is partitioned for longer than its session timeout | [`ZkServer::network`] |
+//! | Server crash | [`ZkServer::crash`] |
+//! | Leader crash | [`ZkEnsemble::kill`] |
+//! | Network partition between servers | [`ZkEnsemble::partition`] |
 //!
-//! [`Operation`] says which requests a fault is for, and [`Fault`] whether it has happened.
+//! [`Operation`] selects the requests that a fault applies to, and [`Fault`] reports whether it has
+//! been triggered.
 //!
-//! # The binary `zk-server`
+//! # The `zk-server` binary
 //!
-//! `zk-server --data-dir zk-data`, or `zk-server zoo.cfg`, is the same server as a program of its own. It keeps its data in the disk formats of Apache ZooKeeper.
+//! Run `zk-server --data-dir zk-data` or `zk-server zoo.cfg` to start the same server as a separate
+//! process. It stores its data in Apache ZooKeeper's on-disk formats.
 //!
 //! # Cargo features
 //!
-//! * `bin`, on by default, builds `zk-server`, with the crates that only a program needs. To embed the server, depend on this crate
-//!   with `default-features = false`.
-//! * `unstable-internals` makes the inner modules of the server public, for the tests of its own repository. **Unstable:** these
-//!   modules can change or disappear in every release.
+//! * `bin` (default) builds the `zk-server` binary and pulls in its dependencies. To embed the
+//!   server, depend on this crate with `default-features = false`.
+//! * `unstable-internals` exposes the server's internal modules to this repository's tests.
+//!   **Unstable:** these modules may change or be removed in any release.
 
-// What the tests of this repository see of the inside has no users without them.
+// Some internal items are used only by this repository's tests, which enable the feature.
 #![cfg_attr(
     not(feature = "unstable-internals"),
     allow(
         dead_code,
         unreachable_pub,
         unused_imports,
-        reason = "the inner modules have functions for tests alone, which are checked with the feature"
+        reason = "internal modules contain test-only items, which are linted when the feature is \
+            enabled"
     )
 )]
 

@@ -1,6 +1,6 @@
-//! Where recovery meets the database: what `storage` reads from files goes into what `pipeline` starts from.
+//! Adapter that loads the state recovered by `storage` into the `pipeline` database.
 //!
-//! The only place that knows both. No rule of either lives here.
+//! It keeps the two modules independent of each other and contains no logic from either.
 
 use zk_proto::txn::{NodeEntry, Txn, TxnDigest, TxnHeader};
 use zk_proto::{Acl, SessionId, Zxid};

@@ -1,4 +1,4 @@
-//! The type of every secret that the server holds. It does not know what a secret is for.
+//! Wrapper type that protects the server's secrets from accidental disclosure.
 
 use std::fmt;
 
@@ -7,8 +7,8 @@ use secrecy::{ExposeSecret as _, SecretSlice};
 
 /// A password, password hash or key.
 ///
-/// `Debug` does not show it, there is no `Display`, comparison takes constant time for a given
-/// length, and its memory is zeroed on drop.
+/// The value is redacted in `Debug` output and zeroed on drop, and the type does not implement
+/// `Display`. Comparisons take constant time for a given length.
 ///
 /// ```
 /// use zk_server_lite::Secret;
@@ -24,7 +24,7 @@ impl Secret {
         self.0.expose_secret()
     }
 
-    /// Compares with `other` in constant time.
+    /// Compares the secret with `other` in constant time.
     pub(crate) fn matches(&self, other: &[u8]) -> bool {
         self.expose().ct_eq(other).to_bool()
     }

@@ -1,4 +1,4 @@
-//! Summaries of durations, as `mntr` reports them. This module does not know what is timed.
+//! Thread-safe latency summaries, as reported by `mntr`.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

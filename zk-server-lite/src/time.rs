@@ -1,34 +1,35 @@
-//! Monotonic time as the engine sees it: a number it is told, never a clock it reads.
+//! Monotonic timestamps, which the driver passes to the engine so that it never reads a clock.
 
 use std::ops::Add;
 use std::time::Duration;
 
-/// Time since an arbitrary start, given by whoever drives the engine. Never goes back.
+/// A monotonic timestamp, measured from an arbitrary origin chosen by the engine's driver.
 ///
-/// Nanoseconds in one word, for the next 584 years: every connection keeps several.
+/// Every connection holds several timestamps, so the value is stored compactly as a `u64` of
+/// nanoseconds. This gives a range of 584 years.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct Time(u64);
 
 impl Time {
-    /// So long after the start.
+    /// Creates a timestamp from the time elapsed since the origin.
     #[must_use]
     pub fn from_duration(since_start: Duration) -> Self {
         Self(saturating_nanos(since_start))
     }
 
-    /// A time of so many milliseconds since the start.
+    /// Creates a timestamp from the number of milliseconds since the origin.
     #[must_use]
     pub const fn from_millis(ms: u64) -> Self {
         Self(ms.saturating_mul(1_000_000))
     }
 
-    /// Whole milliseconds since the start.
+    /// Returns the number of whole milliseconds since the origin.
     #[must_use]
     pub fn as_millis(self) -> u64 {
         self.0 / 1_000_000
     }
 
-    /// How long ago `earlier` was; zero if it is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))

@@ -1,7 +1,10 @@
-//! Exhaustion in numbers (scenarios M9 to M11, M15): what many connections, watches, words and children cost, in memory and
-//! descriptors of this process, server and clients together. One test at a time, since they measure the process.
+//! Resource exhaustion tests (fault scenarios M9 to M11 and M15).
+//!
+//! These tests measure the memory and file descriptors used by large numbers of connections,
+//! watches, four-letter words and child nodes. The measurements cover the whole process (server and
+//! clients), so the tests run one at a time.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where it stands")]
+#![allow(clippy::unwrap_used, reason = "tests may panic on failure")]
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -31,19 +34,19 @@ fn start(configure: impl FnOnce(&mut ServerConfig)) -> ZkServer {
         .unwrap()
 }
 
-/// How long a session may be silent while others keep the machine busy, in milliseconds.
+/// A session timeout long enough for an idle session to survive on a loaded machine.
 const LONG_SESSION_TIMEOUT_MS: i32 = 300_000;
 
 fn allow_long_sessions(config: &mut ServerConfig) {
     config.max_session_timeout = Some(LONG_SESSION_TIMEOUT_MS);
 }
 
-/// A session that must notice nothing.
+/// Asserts that an unrelated session can still read and write.
 fn assert_served(bystander: &mut RawConnection) {
-    let code = bystander.create("/witness", b"fine", 1);
+    let code = bystander.create("/bystander", b"fine", 1);
     assert!([ErrorCode::OK, ErrorCode::NODE_EXISTS].contains(&code));
-    assert_eq!(bystander.set("/witness", b"fine"), ErrorCode::OK);
-    assert_eq!(bystander.get("/witness").as_deref(), Some(&b"fine"[..]));
+    assert_eq!(bystander.set("/bystander", b"fine"), ErrorCode::OK);
+    assert_eq!(bystander.get("/bystander").as_deref(), Some(&b"fine"[..]));
 }
 
 fn resident_bytes() -> u64 {
@@ -70,7 +73,7 @@ fn mntr(address: SocketAddr, key: &str) -> u64 {
     value.expect(key).parse().unwrap()
 }
 
-/// A connection from one of the loopback's many addresses.
+/// Connects from the loopback address `127.0.0.<last_octet>`.
 fn connect_from(last_octet: u8, to: SocketAddr) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     let from = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet)), 0);
@@ -100,14 +103,14 @@ fn fs_m9_500_idle_slow_and_half_open_connections_use_bounded_resources() {
     assert_served(&mut bystander);
     let (baseline_memory, baseline_fds) = (resident_bytes(), open_fd_count());
     let started_at = Instant::now();
-    // 50 too many of one address, then 151 too many in all.
+    // The per-IP limit rejects 50 connections, then the global limit rejects another 151.
     let counts = [(2, 150), (3, 100), (4, 100), (5, 100), (6, 50)];
     let mut flood: Vec<_> = counts
         .iter()
         .flat_map(|(last_octet, count)| (0..*count).map(|_| connect_from(*last_octet, address)))
         .collect();
     assert_eq!(flood.len(), 500);
-    wait_until("those above the limits are turned away", || {
+    wait_until("the excess connections are rejected", || {
         assert_served(&mut bystander);
         count_closed(&mut flood) == 201
     });
@@ -115,24 +118,22 @@ fn fs_m9_500_idle_slow_and_half_open_connections_use_bounded_resources() {
     for (number, stream) in flood.iter_mut().enumerate() {
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         match number % 3 {
-            // Silent.
+            // Idle.
             0 => {}
-            // The beginning of a handshake.
+            // Partial handshake.
             1 => drop(stream.write_all(&[0, 0, 0, 45, 0])),
-            // Half open: it will never send anything, but still listens.
+            // Half-open: the client has shut down its write side but can still read.
             _ => drop(stream.shutdown(std::net::Shutdown::Write)),
         }
     }
     let growth = resident_bytes().saturating_sub(baseline_memory);
-    println!(
-        "299 connections without a session: {} bytes each",
-        growth / 299
-    );
+    println!("299 sessionless connections: {} bytes each", growth / 299);
     assert!(
         growth < 299 * 32 * 1024,
         "{growth} bytes for 299 connections"
     );
-    // Slow: a byte now and then moves no deadline, and does not make the 45 of a handshake.
+    // Trickle bytes without ever completing the 45-byte handshake. This must not extend the
+    // deadline.
     let mut sent = 0;
     while sent < 15 {
         assert_served(&mut bystander);
@@ -145,18 +146,18 @@ fn fs_m9_500_idle_slow_and_half_open_connections_use_bounded_resources() {
     }
     assert!(flood.iter_mut().all(is_closed));
     drop(flood);
-    wait_until("every descriptor is given back", || {
+    wait_until("all file descriptors are released", || {
         open_fd_count() <= baseline_fds
     });
     assert_eq!(mntr(address, "connection_rejected"), 201);
-    // Those that closed their sending side were seen off at once.
+    // Half-open connections were closed immediately, so they do not count as expired.
     let timed_out = (0..100).chain(150..349).filter(|number| number % 3 != 2);
     let expired = mntr(address, "sessionless_connections_expired");
     assert_eq!(expired, timed_out.count() as u64);
     assert_served(&mut bystander);
 }
 
-/// How many of these the server has closed.
+/// Returns the number of connections that the server has closed.
 fn count_closed(flood: &mut [TcpStream]) -> usize {
     let mut closed = 0;
     for stream in flood {
@@ -167,7 +168,7 @@ fn count_closed(flood: &mut [TcpStream]) -> usize {
     closed
 }
 
-/// Registers watches of nodes that are not there, a thousand requests at a time.
+/// Sets `count` watches on nonexistent nodes, pipelining 1,000 requests at a time.
 fn set_watches(client: &mut RawConnection, count: usize) {
     for from in (0..count).step_by(1000) {
         let mut frames = bytes::BytesMut::new();
@@ -202,7 +203,7 @@ fn fs_m10_100k_watches_use_bounded_memory_and_are_removed_on_disconnect() {
     assert_eq!(mntr(address, "watch_count"), COUNT as u64);
     set_watches(&mut client_b, COUNT);
     let after_second = resident_bytes();
-    // Twice is once.
+    // Setting the same watches again does not add duplicates.
     set_watches(&mut client_a, COUNT);
     assert_eq!(mntr(address, "watch_count"), 2 * COUNT as u64);
     let per_watch =
@@ -212,14 +213,15 @@ fn fs_m10_100k_watches_use_bounded_memory_and_are_removed_on_disconnect() {
         per_watch(after_second, after_first),
     );
     println!(
-        "bytes a watch: {first_watch_bytes} alone on its path, {second_watch_bytes} beside another's"
+        "bytes per watch: {first_watch_bytes} for the first on a path, {second_watch_bytes} for \
+         the second"
     );
     assert!(
         first_watch_bytes < 400 && second_watch_bytes < 300,
         "{first_watch_bytes} {second_watch_bytes}"
     );
     assert_served(&mut bystander);
-    // One event each, and then none.
+    // Each watcher receives exactly one event.
     assert_eq!(bystander.create("/app", b"", 0), ErrorCode::OK);
     assert_eq!(bystander.create("/app/config", b"", 0), ErrorCode::OK);
     let path = "/app/config/item-000007";
@@ -230,7 +232,7 @@ fn fs_m10_100k_watches_use_bounded_memory_and_are_removed_on_disconnect() {
     }
     assert_eq!(mntr(address, "watch_count"), 2 * (COUNT as u64 - 1));
     drop((client_a, client_b));
-    wait_until("they go with their connections", || {
+    wait_until("the watches are removed with their connections", || {
         mntr(address, "watch_count") == 0
     });
     assert_served(&mut bystander);
@@ -258,7 +260,8 @@ fn fs_m11_four_letter_word_flood_leaks_no_memory_or_descriptors() {
                     raw.send_bytes(&command.as_bytes()[..split]).unwrap();
                     raw.send_bytes(&command.as_bytes()[split..]).unwrap();
                     if number % 7 == 0 {
-                        // Behind a word comes nothing that counts. It may cost the answer, as with Java.
+                        // Trailing bytes are ignored, but may cause the response to be lost, as in
+                        // Apache ZooKeeper.
                         let _ = raw.stream.write_all(&vec![b'x'; 5000]);
                         raw.expect_closed();
                         continue;
@@ -282,7 +285,7 @@ fn fs_m11_four_letter_word_flood_leaks_no_memory_or_descriptors() {
             assert_served(&mut bystander);
         }
     });
-    // Words that never end, and answers that nobody reads.
+    // Send incomplete commands, and commands whose responses are not read.
     let mut lingering: Vec<_> = (0..200)
         .map(|number| {
             let mut raw = RawConnection::open(address).unwrap();
@@ -294,15 +297,15 @@ fn fs_m11_four_letter_word_flood_leaks_no_memory_or_descriptors() {
     assert_served(&mut bystander);
     lingering.iter_mut().for_each(RawConnection::expect_closed);
     drop(lingering);
-    wait_until("every descriptor is given back", || {
+    wait_until("all file descriptors are released", || {
         open_fd_count() <= baseline_fds
     });
     let growth = resident_bytes().saturating_sub(baseline_memory);
-    println!("1200 words: {growth} bytes");
+    println!("memory growth after 1200 four-letter words: {growth} bytes");
     assert!(growth < 16 << 20, "{growth} bytes");
 }
 
-/// A million takes a minute without optimisation.
+/// Smaller in debug builds, where creating a million nodes takes a minute.
 const CHILD_COUNT: usize = if cfg!(debug_assertions) {
     100_000
 } else {
@@ -339,7 +342,7 @@ fn fs_m15_huge_child_list_is_complete_and_other_clients_are_served() {
     }
     let growth = resident_bytes().saturating_sub(before);
     println!(
-        "{CHILD_COUNT} children: {} bytes each, tenths made after {checkpoints:?}",
+        "{CHILD_COUNT} children: {} bytes each, elapsed time after each 10%: {checkpoints:?}",
         growth / CHILD_COUNT as u64
     );
     let list = PathWatchRequest {
@@ -361,7 +364,7 @@ fn fs_m15_huge_child_list_is_complete_and_other_clients_are_served() {
     assert_eq!(count as usize, CHILD_COUNT);
     let name_len = "child-00000000".len();
     assert_eq!(reply.body.len(), 4 + CHILD_COUNT * (4 + name_len));
-    // The count alone costs nothing.
+    // Requesting only the count is cheap.
     let path = PathRequest {
         path: "/many".into(),
     };
@@ -370,8 +373,9 @@ fn fs_m15_huge_child_list_is_complete_and_other_clients_are_served() {
     assert_served(&mut bystander);
 }
 
-/// Sessions that nobody keeps alive, with ten ephemeral nodes each. A hundred are made together, so that the log forces their
-/// transactions together.
+/// Creates sessions with ten ephemeral nodes each and leaves them to expire.
+///
+/// Sessions are created in batches of 100 so that their transactions share an fsync.
 fn abandon_sessions(address: SocketAddr, sessions: usize) {
     let handshake = raw::frame(&ConnectRequest {
         timeout: 4000,
@@ -388,7 +392,7 @@ fn abandon_sessions(address: SocketAddr, sessions: usize) {
             let response = client.receive(WAIT_TIMEOUT);
             assert!(
                 matches!(response, Received::Frame(_)),
-                "no session: {response:?}"
+                "expected a connect response, got {response:?}"
             );
         }
         for (number, client) in clients.iter_mut().enumerate() {
@@ -426,9 +430,10 @@ fn mass_session_expiry_does_not_block_other_clients() {
             path: "/".into(),
             watch: false,
         };
-        // Each reply shows how many transactions were applied before it: all at once would show at most one number more.
+        // Each reply carries the last applied zxid. If all sessions expired in one step, the
+        // bystander would see at most two distinct zxids.
         let mut seen_zxids = std::collections::BTreeSet::new();
-        wait_until("all but one expire", || {
+        wait_until("all abandoned sessions expire", || {
             for _ in 0..100 {
                 let reply = bystander.call(OpCode::EXISTS, &path).unwrap();
                 assert_eq!(reply.header.err, ErrorCode::OK);
@@ -436,7 +441,10 @@ fn mass_session_expiry_does_not_block_other_clients() {
             }
             server.sessions().len() == 1
         });
-        println!("served at {} moments of the expiry", seen_zxids.len());
+        println!(
+            "saw {} distinct zxids during session expiry",
+            seen_zxids.len()
+        );
         assert!(seen_zxids.len() > 20, "{seen_zxids:?}");
         assert_eq!(mntr(address, "ephemerals_count"), 0);
     }

@@ -1,6 +1,9 @@
-//! The real binary: killed, stopped, refused, without power, and at the limits of its process and its disk. Also a server inside a program that starts processes.
+//! Process-level tests of the `zk-server` binary.
+//!
+//! Covers signals, simulated power loss, invalid configuration, logging, resource limits and a full
+//! disk. One test covers an embedded server in a program that spawns child processes.
 
-#![allow(clippy::unwrap_used, reason = "a test fails where it stands")]
+#![allow(clippy::unwrap_used, reason = "tests may panic on failure")]
 
 use std::io::Read;
 use std::net::SocketAddr;
@@ -20,7 +23,7 @@ use zk_server_lite::ZkServer;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_zk-server");
 
-/// Returns a server with these extra `zoo.cfg` lines, and the command that runs it.
+/// Returns a server configured with the `extra_config` lines, and the command that runs it.
 fn prepare(dir: &Path, extra_config: &str) -> (Server, Command) {
     let options = Options::empty()
         .set("tickTime", 500)
@@ -30,7 +33,7 @@ fn prepare(dir: &Path, extra_config: &str) -> (Server, Command) {
     (server, command)
 }
 
-/// Spawns the command, and returns the address in its `ready on` line.
+/// Spawns the command and returns the address from its `ready on` line.
 fn launch(server: &mut Server, command: Command) -> SocketAddr {
     server.spawn(command).unwrap();
     let mut addr = None;
@@ -51,7 +54,7 @@ fn start(dir: &Path, extra_config: &str) -> Server {
     server
 }
 
-/// Starts a server on a disk that can lose what was not fsynced.
+/// Starts a server on a disk that can lose writes that were not fsynced.
 fn start_on_lossy_disk(disk: &LossyDisk, dir: &Path, extra_config: &str) -> Server {
     let (mut server, mut command) = prepare(dir, extra_config);
     disk.attach(&mut command).unwrap();
@@ -59,7 +62,9 @@ fn start_on_lossy_disk(disk: &LossyDisk, dir: &Path, extra_config: &str) -> Serv
     server
 }
 
-/// Creates nodes, many at a time, until told to stop; says how many were acknowledged for sure.
+/// Pipelines creates until the connection closes, and returns the number acknowledged.
+///
+/// Calls `kill` after the first 1,000 acknowledgments.
 fn create_until_disconnect(address: SocketAddr, kill: impl FnOnce()) -> i32 {
     const MAX_IN_FLIGHT: i32 = 64;
     let (mut client, _) = RawConnection::session(address, 10_000).unwrap();
@@ -107,7 +112,8 @@ fn fs_d1_acknowledged_writes_survive_sigkill() {
     assert!(acknowledged >= 3000);
 }
 
-/// Lets a server be killed while it writes, and cuts its power then. Returns how many of the acknowledged writes are lost.
+/// Kills a server under write load, simulates a power loss and restarts it. Returns the number of
+/// acknowledged writes that were lost.
 fn count_lost_after_power_loss(dir: &Path, extra_config: &str, loss: Loss) -> usize {
     let disk = LossyDisk::new(&dir.join("data"), &dir.join("notes"));
     let disk = disk.unwrap();
@@ -134,7 +140,7 @@ fn fs_d1_acknowledged_writes_survive_power_loss() {
     }
 }
 
-/// Which shows, too, that the test above can fail.
+/// A negative control: proves that the previous test can detect lost writes.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn power_loss_loses_writes_when_force_sync_is_disabled() {
@@ -178,7 +184,7 @@ fn sigterm_exits_cleanly_and_preserves_data_and_sessions() {
             .attach(10_000, session.session_id, session.passwd.as_bytes())
             .unwrap()
             .is_some(),
-        "sessions outlive a restart"
+        "the session should survive a restart"
     );
     assert_eq!(client.get("/a").as_deref(), Some(&b"one"[..]));
     assert!(client.get("/e").is_some());
@@ -221,23 +227,26 @@ fn fs_k2_long_process_pause_does_not_expire_session_with_queued_pings() {
     assert_eq!(client.create("/e", b"", 1), ErrorCode::OK);
     let (mut other, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     process.pause();
-    // The stop is what is tested; it has to last longer than the timeout and two ticks.
+    // Keep the process paused for longer than the session timeout plus two ticks.
     let original_timeout = client.stream.read_timeout().unwrap();
     let interval = std::time::Duration::from_millis(300);
     client.stream.set_read_timeout(Some(interval)).unwrap();
-    // Length, xid -2, operation 11.
+    // A ping: length 8, xid -2, opcode 11.
     let ping = [0, 0, 0, 8, 0xff, 0xff, 0xff, 0xfe, 0, 0, 0, 11];
     let deadline = std::time::Instant::now() + std::time::Duration::from_millis(3000);
     while std::time::Instant::now() < deadline {
         std::io::Write::write_all(&mut client.stream, &ping).unwrap();
         let peeked = client.stream.peek(&mut [0]);
-        assert!(peeked.is_err(), "a stopped process answers nothing");
+        assert!(peeked.is_err(), "a paused server should not reply");
     }
     client.stream.set_read_timeout(original_timeout).unwrap();
     process.resume();
-    let reply = client.reply().expect("the waiting ping is answered");
+    let reply = client.reply().expect("the queued ping should get a reply");
     assert_eq!(reply.header.xid.0, -2);
-    assert!(other.get("/e").is_some(), "its session lives");
+    assert!(
+        other.get("/e").is_some(),
+        "the session should not have expired"
+    );
 }
 
 #[test]
@@ -299,7 +308,8 @@ fn invalid_config_exits_with_status_2_and_reports_line_number() {
     assert_eq!(output.status.code(), Some(2));
 }
 
-/// What the official container image writes, with its data directory named as people do by hand.
+/// Uses the configuration that the official Docker image generates, but with relative data paths,
+/// as is common in handwritten files.
 #[test]
 fn docker_config_starts_standalone_server_on_port_from_server_line() {
     let dir = tempfile::tempdir().unwrap();
@@ -315,19 +325,19 @@ fn docker_config_starts_standalone_server_on_port_from_server_line() {
     let (mut client, _) = RawConnection::session(launch(&mut server, command), 10_000).unwrap();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
     let log = server.log();
-    // A link may lead to the directory for temporary files.
+    // The temporary directory may be behind a symlink.
     let canonical = dir.path().canonicalize().unwrap();
     for name in ["data", "datalog"] {
         let absolute = canonical.join(name).display().to_string();
         assert!(log.contains(&absolute), "{absolute}: {log}");
     }
     assert!(
-        log.contains("the path is relative to where the server is started"),
+        log.contains("the path is relative to the server's working directory"),
         "{log}"
     );
 }
 
-/// Starts a server from a shell that first sets resource limits.
+/// Starts a server from a shell that first runs the `ulimit` command in `limits`.
 fn start_with_ulimit(dir: &Path, limits: &str, extra_config: &str) -> Server {
     let (mut server, command) = prepare(dir, extra_config);
     let mut shell = Command::new("sh");
@@ -339,10 +349,10 @@ fn start_with_ulimit(dir: &Path, limits: &str, extra_config: &str) -> Server {
     server
 }
 
-/// Lets connections be many and do nothing.
+/// Configuration that allows any number of idle connections.
 const ALLOW_IDLE_CONNECTIONS: &str = "maxClientCnxns=0\nnio.sessionlessCnxnTimeout=100000\n";
 
-/// Writes until a snapshot was begun and the log has gone on in another file.
+/// Writes until a snapshot starts and the transaction log rolls over to a new file.
 fn write_until_log_rolls(client: &mut RawConnection, dir: &Path) {
     let log_count = || {
         let entries = std::fs::read_dir(dir.join("data/version-2")).unwrap();
@@ -352,7 +362,7 @@ fn write_until_log_rolls(client: &mut RawConnection, dir: &Path) {
             .count()
     };
     let before = log_count();
-    wait_until("the log goes on in another file", || {
+    wait_until("the transaction log rolls over", || {
         for _ in 0..50 {
             assert_eq!(client.set("/a", b"x"), ErrorCode::OK);
         }
@@ -363,7 +373,7 @@ fn write_until_log_rolls(client: &mut RawConnection, dir: &Path) {
 #[test]
 fn connections_queue_instead_of_using_descriptors_reserved_for_log() {
     let dir = tempfile::tempdir().unwrap();
-    // Both limits: there is nothing to raise.
+    // Set both the soft and the hard limit so that the server cannot raise it.
     let mut process = start_with_ulimit(
         dir.path(),
         "ulimit -n 200",
@@ -374,13 +384,13 @@ fn connections_queue_instead_of_using_descriptors_reserved_for_log() {
     let mut idle_conns: Vec<_> = (0..260)
         .map(|_| RawConnection::open(process.addr()).unwrap())
         .collect();
-    wait_until("the reserve is reached, and the log says so", || {
+    wait_until("the server logs the file descriptor shortage", || {
         let text = process.log();
-        text.contains("no connection is accepted until one ends") && text.contains("limit=200")
+        text.contains("not accepting new connections") && text.contains("limit=200")
     });
     write_until_log_rolls(&mut client, dir.path());
     assert!(process.exit_status().is_none());
-    // Who waited is served when others are gone.
+    // A connection in the listen backlog is accepted once others close.
     let mut last = idle_conns.pop().unwrap();
     idle_conns.truncate(80);
     assert!(
@@ -407,7 +417,7 @@ fn server_raises_soft_open_file_limit() {
 }
 
 #[test]
-#[ignore = "slow: uses up a CPU time limit"]
+#[ignore = "slow: runs until the CPU time limit is reached"]
 fn cpu_time_limit_stops_server_with_error_and_no_data_loss() {
     let dir = tempfile::tempdir().unwrap();
     let mut process = start_with_ulimit(dir.path(), "ulimit -S -t 1", "");
@@ -454,10 +464,10 @@ fn disconnect_reasons_are_logged_and_rate_limited() {
     client.send_bytes(&0x10_0000_i32.to_be_bytes()).unwrap();
     client.expect_closed();
     let reason = format!(
-        "peer={peer} session={} reason=it announced a frame",
+        "peer={peer} session_id={} reason=frame length exceeds",
         session.session_id
     );
-    wait_until("the frame's length is logged", || {
+    wait_until("the oversized frame is logged", || {
         let text = process.log();
         text.lines().any(|line| {
             line.contains(&reason) && line.contains("jute.maxbuffer") && line.contains("1048576")
@@ -480,7 +490,7 @@ fn disconnect_reasons_are_logged_and_rate_limited() {
 #[test]
 fn txn_log_exceeding_file_size_limit_stops_server_with_error() {
     let dir = tempfile::tempdir().unwrap();
-    // In units of 512 bytes.
+    // `ulimit -f` counts 512-byte blocks.
     let mut process = start_with_ulimit(dir.path(), "ulimit -f 2000", "");
     let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
@@ -497,12 +507,15 @@ fn txn_log_exceeding_file_size_limit_stops_server_with_error() {
             None => break,
         }
         acknowledged += 1;
-        assert!(acknowledged < 100, "a log of 1 MB holds all this");
+        assert!(
+            acknowledged < 100,
+            "the log should have reached the 1 MB file size limit"
+        );
     }
     assert_eq!(process.wait().code(), Some(1));
     let text = process.log();
     assert!(
-        text.contains("the data directory failed") && text.contains("File too large"),
+        text.contains("storage failure in the data directory") && text.contains("File too large"),
         "{text}"
     );
     let process = start(dir.path(), "");
@@ -532,7 +545,6 @@ fn help_and_usage_error_explain_how_to_start_server() {
     }
 }
 
-/// No file has to be written for a first server.
 #[test]
 fn data_dir_option_starts_server_without_config_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -549,7 +561,8 @@ fn data_dir_option_starts_server_without_config_file() {
     assert_eq!(restart().get("/a").as_deref(), Some(&b"kept"[..]));
 }
 
-/// A process that is being started has copies of all sockets for a moment, and a listening one would keep the port busy.
+/// Between fork and exec, a child process holds copies of all sockets. A copy of the listening
+/// socket could keep the port in use.
 #[test]
 fn embedded_server_restarts_while_program_spawns_child_processes() {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -608,7 +621,7 @@ fn unenforceable_restriction_exits_with_status_2_and_reports_line() {
     }
 }
 
-/// Starts the only member of an ensemble, logging at every level.
+/// Starts a single-member ensemble with trace logging.
 fn start_member(dir: &Path, extra_config: &str) -> Server {
     let options = Options::default().with_lines("initLimit=10\nsyncLimit=5");
     let options = options
@@ -678,8 +691,8 @@ fn cve_2026_84501_auth_packets_cannot_forge_log_lines() {
         client.send_bytes(&auth).unwrap();
         assert!(client.reply().is_some());
     }
-    wait_until("both refusals are logged", || {
-        server.log().matches("was refused").count() == 2
+    wait_until("both authentication failures are logged", || {
+        server.log().matches("authentication failed").count() == 2
     });
     let log = server.log();
     assert!(!log.contains("forged") && !log.contains("hunter2"), "{log}");

@@ -1,7 +1,8 @@
-//! `zk-server <zoo.cfg>`, or `zk-server --data-dir <MEMORY_DATA_DIR>`: a server in the foreground, alone or as a member of an ensemble.
+//! The `zk-server` binary, which runs a standalone server or an ensemble member in the foreground.
 //!
-//! Exit status: 0 after a stop that was asked for, 1 when the server could not start or had to end, 2 for a wrong command
-//! line or configuration.
+//! Invoke it as `zk-server <zoo.cfg>` or `zk-server --data-dir <DIR>`. The exit status is 0 after a
+//! requested shutdown, 1 if the server fails during or after startup, and 2 if the command line or
+//! configuration is invalid.
 
 use std::io::Write;
 use std::net::IpAddr;
@@ -15,32 +16,36 @@ use tracing_subscriber::EnvFilter;
 use zk_server_lite::{ServerConfig, zoo_cfg};
 use zk_server_lite::{ZkServer, ZkServerBuilder};
 
-/// A server that speaks Apache ZooKeeper's client protocol and disk formats.
+/// Run a server compatible with Apache ZooKeeper's client protocol and on-disk formats.
 ///
-/// To try it, name a directory for its data: `zk-server --data-dir zk-data`. All else is then as in a configuration file that says no
-/// more than that and the port, except that it listens on the loopback address only.
+/// For a quick start, run `zk-server --data-dir zk-data`. This is equivalent to a configuration
+/// file that sets only dataDir and clientPort, except that the server listens only on the loopback
+/// address.
 ///
-/// Takes ZooKeeper's own configuration file and stays in the foreground, as `zkServer.sh start-foreground` does. What Apache
-/// ZooKeeper takes only as a JVM property `zookeeper.X` is taken as the key `X` of the file. Keys of features that this
-/// server does not have (TLS, SASL, the admin server) are warned about, but one that restricts access prevents the
-/// start. With several server.N lines it is a member of an ensemble.
+/// Given a zoo.cfg, the server runs in the foreground like `zkServer.sh start-foreground`. Multiple
+/// server.N lines make it a member of an ensemble. To set one of Apache ZooKeeper's `zookeeper.X`
+/// JVM properties, add the key `X` to the file. Keys for unsupported features (TLS, SASL, the admin
+/// server) produce a warning, unless they restrict access, in which case the server refuses to
+/// start.
 ///
-/// SIGTERM and SIGINT end it cleanly. Nothing that was acknowledged is lost by SIGKILL, unless forceSync=no.
-/// RUST_LOG sets the log level (default: info), as in RUST_LOG=zk_server_lite=debug. The log goes to standard error; the
-/// line `ready on <address>` goes to standard output when clients can connect. A member of an ensemble serves them once there
-/// is a leader.
+/// SIGTERM and SIGINT shut the server down cleanly. Acknowledged writes survive SIGKILL unless
+/// forceSync=no.
+///
+/// Logs go to stderr. Set RUST_LOG to change the log level (default: info), for example
+/// RUST_LOG=zk_server_lite=debug. The server prints `ready on <address>` to stdout once clients can
+/// connect. An ensemble member starts serving them once a leader has been elected.
 #[derive(Debug, Parser)]
 #[command(name = "zk-server", version)]
 struct Arguments {
-    /// The configuration file.
+    /// Path to the configuration file.
     #[arg(value_name = "zoo.cfg", conflicts_with_all = ["data_dir", "port", "bind"])]
     config: Option<PathBuf>,
 
-    /// Where to keep the data, in place of a configuration file. The directory is created if it does not exist.
+    /// Store data in this directory (created if missing) instead of reading a configuration file.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// The address to listen on. 0.0.0.0 admits every host that can reach this one.
+    /// Listen on this address; 0.0.0.0 exposes the server to every host that can reach it.
     #[arg(
         long,
         value_name = "ADDRESS",
@@ -49,7 +54,7 @@ struct Arguments {
     )]
     bind: IpAddr,
 
-    /// The port for clients; 0 takes any free one.
+    /// Listen for clients on this port; 0 picks a free port.
     #[arg(
         long,
         value_name = "PORT",
@@ -60,7 +65,7 @@ struct Arguments {
 }
 
 impl Arguments {
-    /// What the server is told to do; otherwise the exit status, with the reason logged.
+    /// Builds the server configuration, or logs the errors and returns the exit code.
     fn server_config(self) -> Result<ServerConfig, ExitCode> {
         if let Some(dir) = self.data_dir {
             let mut config = ServerConfig::default();
@@ -69,8 +74,8 @@ impl Arguments {
             return Ok(config);
         }
         let Some(path) = self.config else {
-            let message = "say where to keep the data, as in `zk-server --data-dir zk-data`, or name a configuration file, as in \
-                        `zk-server zoo.cfg`";
+            let message = "no data directory or configuration file given; run `zk-server \
+                --data-dir zk-data` or `zk-server zoo.cfg`";
             let missing = clap::error::ErrorKind::MissingRequiredArgument;
             Self::command().error(missing, message).exit();
         };
@@ -101,14 +106,14 @@ fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            tracing::error!(%error, "cannot make a runtime");
+            tracing::error!(%error, "failed to create the tokio runtime");
             return ExitCode::FAILURE;
         }
     };
     runtime.block_on(serve(config))
 }
 
-/// Everything that is wrong, for one line of the log each.
+/// Reads the configuration file and logs its warnings. On failure, returns one message per error.
 fn load_config(path: &std::path::Path) -> Result<ServerConfig, Vec<String>> {
     let parsed = zoo_cfg::read(path).map_err(|error| vec![error.to_string()])?;
     for warning in parsed.warnings {
@@ -119,37 +124,43 @@ fn load_config(path: &std::path::Path) -> Result<ServerConfig, Vec<String>> {
     parsed.config.map_err(to_messages)
 }
 
-/// Takes all descriptors that the process may have. A program that embeds the server decides that by itself.
+/// Raises the open file limit as far as allowed.
+///
+/// The library does not do this, because the limit is up to the program that embeds it.
 fn raise_descriptor_limit() {
     match rlimit::increase_nofile_limit(u64::MAX) {
-        Ok(limit) => tracing::info!(limit, "open files, connections included"),
-        Err(error) => tracing::warn!(%error, "cannot raise the limit of open files"),
+        Ok(limit) => tracing::info!(
+            limit,
+            "raised the open file limit, which also limits connections"
+        ),
+        Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
     }
 }
 
-/// Says which files will be too large: a log or snapshot that gets there fails.
 fn warn_if_file_size_is_limited() {
     if let Ok((limit, _)) = Resource::FSIZE.get()
         && limit != rlimit::INFINITY
     {
         tracing::warn!(
             limit,
-            "no file of this process may be larger than so many bytes (ulimit -f): a log or snapshot that gets there fails"
+            "file size is limited (ulimit -f); writing a transaction log or snapshot will fail \
+             once it reaches the limit"
         );
     }
 }
 
-/// Signals that would end the process without a word.
+/// Signals whose default action would kill the process without logging anything.
 struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
-    /// The process has had its time on the processor.
+    /// SIGXCPU, sent when the process exceeds its CPU time limit.
     cpu_limit: Signal,
 }
 
 impl ShutdownSignals {
     fn register() -> std::io::Result<Self> {
-        // A file that outgrows the limit of the process: with a handler, which stays, the write fails instead.
+        // With a SIGXFSZ handler, a write past the file size limit returns an error instead of
+        // killing the process. The handler stays installed after the stream is dropped.
         drop(signal(SignalKind::from_raw(libc::SIGXFSZ))?);
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -162,11 +173,11 @@ impl ShutdownSignals {
 async fn serve(config: ServerConfig) -> ExitCode {
     raise_descriptor_limit();
     warn_if_file_size_is_limited();
-    // Before the start, so that a signal during recovery is not the default one.
+    // Install the handlers first, so that a signal during recovery does not kill the process.
     let mut signals = match ShutdownSignals::register() {
         Ok(signals) => signals,
         Err(error) => {
-            tracing::error!(%error, "cannot listen for signals");
+            tracing::error!(%error, "failed to install signal handlers");
             return ExitCode::FAILURE;
         }
     };
@@ -178,28 +189,28 @@ async fn serve(config: ServerConfig) -> ExitCode {
         }
     };
     let address = server.connect_string();
-    tracing::info!(%address, "ready");
-    // Nobody may be listening.
+    tracing::info!(%address, "ready to accept client connections");
+    // Ignore write errors, since stdout may be closed.
     let _ =
         writeln!(std::io::stdout(), "ready on {address}").and_then(|()| std::io::stdout().flush());
     let stop_requested = tokio::select! {
         failure = server.failed() => {
             if let Some(failure) = failure {
-                tracing::error!(%failure, "ended");
+                tracing::error!(error = %failure, "exiting after a fatal server error");
             }
             server.stop().await;
             return ExitCode::FAILURE;
         }
         _ = signals.terminate.recv() => {
-            tracing::info!("SIGTERM: stopping");
+            tracing::info!("received SIGTERM; shutting down");
             true
         }
         _ = signals.interrupt.recv() => {
-            tracing::info!("SIGINT: stopping");
+            tracing::info!("received SIGINT; shutting down");
             true
         }
         _ = signals.cpu_limit.recv() => {
-            tracing::error!("stopping: the process has used the processor as long as it may (ulimit -t)");
+            tracing::error!("CPU time limit exceeded (ulimit -t); shutting down");
             false
         }
     };

@@ -1,67 +1,68 @@
-//! What is wrong with a configuration: errors that refuse a start, and warnings that do not.
+//! Configuration errors, which prevent startup, and warnings, which do not.
 
 use std::path::PathBuf;
 
 use zk_proto::properties::MalformedEscape;
 
-/// Why a configuration cannot be used.
+/// An error that makes a configuration unusable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// The file's syntax.
+    /// The file contains a malformed escape sequence.
     #[error(transparent)]
     Syntax(#[from] MalformedEscape),
-    /// A value that its key cannot have.
+    /// A key has an invalid value.
     #[error("line {line}: {key}={value}: expected {expected}")]
     InvalidValue {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
-        /// The key.
+        /// The configuration key.
         key: String,
-        /// Its value as written.
+        /// The value as written in the file.
         value: String,
-        /// What it should be.
+        /// A description of the valid values.
         expected: &'static str,
     },
-    /// A setting that restricts access in a way that this server cannot enforce.
+    /// A setting restricts access in a way that this server cannot enforce.
     #[error(
         "line {line}: {key} cannot be enforced: this server has no {feature}; keep using Apache \
          ZooKeeper, or remove the line to run without this protection"
     )]
     Unenforceable {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
-        /// The key.
+        /// The configuration key.
         key: String,
-        /// The feature that it needs.
+        /// The unsupported feature that the setting requires.
         feature: &'static str,
     },
-    /// A key that must be there.
+    /// A required key is missing.
     #[error("{0} is not set")]
     Missing(&'static str),
-    /// The only `server.N` line has the client port, and the data directory does not say that the line is this server's.
+    /// The only `server.N` line sets the client port, but `myid` does not identify this server as
+    /// `N`.
     #[error(
-        "line {line}: {key} has the client port, but only for the server whose number is in myid, and {problem}: write the \
-         number there, or set clientPort"
+        "line {line}: the client port in {key} applies only if myid contains that server id, but \
+         {problem}; write the id to myid or set clientPort"
     )]
     MyId {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
-        /// The key.
+        /// The `server.N` key.
         key: String,
-        /// What is wrong with which file.
+        /// The path of the `myid` file and a description of the problem with it.
         problem: String,
     },
-    /// The file is in UTF-16, which has no key in it that anybody knows.
-    #[error("the file is in UTF-16: save it as plain text (ASCII)")]
+    /// The file is encoded in UTF-16, so none of its keys would be recognized.
+    #[error("the file is encoded in UTF-16; save it as ASCII")]
     Utf16,
-    /// Two values that contradict each other.
+    /// Any other error, such as two settings that contradict each other.
     #[error("{0}")]
     Invalid(String),
 }
 
 impl ConfigError {
-    /// Whether it is about a `server.N` line, which may say where clients come in.
+    /// Returns whether the error concerns a `server.N` line, which may also set the client address.
     pub(super) fn is_server_line_error(&self) -> bool {
         match self {
             Self::MyId { .. } => true,
@@ -71,17 +72,17 @@ impl ConfigError {
     }
 }
 
-/// Why a configuration cannot be used: every reason, not only the first.
+/// A non-empty list of all errors found in a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigErrors(Vec<ConfigError>);
 
 impl ConfigErrors {
-    /// Nothing if there is no error.
+    /// Returns `None` if `errors` is empty.
     pub(super) fn from_vec(errors: Vec<ConfigError>) -> Option<Self> {
         (!errors.is_empty()).then_some(Self(errors))
     }
 
-    /// The errors; at least one.
+    /// Returns the individual errors. The slice is never empty.
     #[must_use]
     pub fn errors(&self) -> &[ConfigError] {
         &self.0
@@ -105,84 +106,86 @@ impl std::fmt::Display for ConfigErrors {
     }
 }
 
-/// Something a start is not refused for, to be logged.
+/// A configuration problem that should be logged but does not prevent startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConfigWarning {
-    /// A known key of something this server does not have.
+    /// A known key configures a feature that this server does not have.
     NoEffect {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
-        /// The key.
+        /// The configuration key.
         key: String,
-        /// What it belongs to.
+        /// The feature that the key configures.
         feature: &'static str,
     },
-    /// `requireClientAuthScheme`, which many guides recommend and no ZooKeeper server reads.
+    /// `requireClientAuthScheme` is set. Many guides recommend it, but no ZooKeeper server reads
+    /// it.
     RequireClientAuthScheme {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
     },
-    /// An unknown key without a value. It is not quoted, because it may be a password that has
-    /// wrapped onto the next line.
+    /// An unknown key has no value.
+    ///
+    /// The warning omits the key, because it may be a password that wrapped onto the next line.
     MissingValue {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
     },
-    /// A key nobody knows.
+    /// A key is not recognized.
     UnknownKey {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
-        /// The key.
+        /// The unrecognized key.
         key: String,
     },
-    /// A key that is set again further down, where its value is taken from.
+    /// A key is overridden by a later line.
     DuplicateKey {
-        /// The line without effect, counted from 1.
+        /// The 1-based number of the ignored line.
         line: usize,
-        /// The key.
+        /// The configuration key.
         key: String,
-        /// The line that counts.
+        /// The 1-based number of the line that takes effect.
         overriding_line: usize,
     },
-    /// A word of `4lw.commands.whitelist` that this server does not have.
+    /// `4lw.commands.whitelist` lists a four-letter word that this server does not support.
     UnknownFourLetterWord {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
-        /// The word.
+        /// The unsupported four-letter word.
         word: String,
     },
-    /// The file begins with a byte order mark, which Java takes for a part of the first key.
+    /// The file starts with a byte order mark, which Java treats as part of the first key.
     ByteOrderMark {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
-        /// The key that has no effect for it.
+        /// The key that is ignored as a result.
         key: String,
     },
-    /// `peerType` contradicts the member's own `server.N`, which counts.
+    /// `peerType` contradicts this server's `server.N` line, which takes precedence.
     PeerTypeMismatch {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
-        /// The member's number.
+        /// This server's id.
         my_id: i64,
     },
-    /// A value that is taken as it is written, and was likely meant otherwise.
+    /// A value is used verbatim but is probably not what was intended.
     Suspicious {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
-        /// The key.
+        /// The configuration key.
         key: String,
-        /// The value as it is taken; `None` if it could be a secret.
+        /// The value in effect, or `None` if it might be a secret.
         value: Option<String>,
-        /// What is odd about it.
+        /// The reason the value is suspicious.
         reason: SuspiciousValue,
-        /// The directory that it names, absolute, where it names one.
+        /// The absolute path that the value resolves to, if the key names a directory.
         directory: Option<PathBuf>,
     },
 }
 
 impl ConfigWarning {
-    /// Where its cause stands, counted from 1.
+    /// Returns the 1-based number of the line that caused the warning.
     #[must_use]
     pub fn line(&self) -> usize {
         match self {
@@ -199,19 +202,21 @@ impl ConfigWarning {
     }
 }
 
-/// What is odd about a value. Java takes all of it as it is written.
+/// The reason a value looks like a mistake.
+///
+/// In every case the value is still used verbatim, as in Apache ZooKeeper.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SuspiciousValue {
-    /// Quotes around it.
+    /// The value is enclosed in quotes.
     Quoted,
-    /// `${NAME}`, `$NAME` or `~`.
+    /// The value uses `${NAME}`, `$NAME` or `~`, which are not expanded.
     UnexpandedVariable,
-    /// A `#` behind it.
+    /// The value is followed by a `#` comment, which becomes part of it.
     TrailingComment,
-    /// Bytes beyond ASCII, which are read as ISO-8859-1.
+    /// The value contains non-ASCII bytes, which are decoded as ISO-8859-1.
     NonAscii,
-    /// A directory that depends on where the server is started.
+    /// The value is a relative path, so it depends on the server's working directory.
     RelativePath,
 }
 
@@ -219,14 +224,13 @@ impl std::fmt::Display for SuspiciousValue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Quoted => "the quotes are part of the value",
-            Self::UnexpandedVariable => "variables and ~ are not replaced",
+            Self::UnexpandedVariable => "variables and ~ are not expanded",
             Self::TrailingComment => {
-                "what follows the # is part of the value, comments need lines of their own"
+                "the # and the text after it are part of the value (put comments on a separate \
+                 line)"
             }
-            Self::NonAscii => {
-                "characters beyond ASCII are read as ISO-8859-1, write them as \\uXXXX"
-            }
-            Self::RelativePath => "the path is relative to where the server is started",
+            Self::NonAscii => "non-ASCII bytes are decoded as ISO-8859-1 (use \\uXXXX escapes)",
+            Self::RelativePath => "the path is relative to the server's working directory",
         })
     }
 }
@@ -242,8 +246,8 @@ impl std::fmt::Display for ConfigWarning {
             }
             Self::RequireClientAuthScheme { line } => write!(
                 f,
-                "line {line}: requireClientAuthScheme protects nothing, here or in Apache \
-                 ZooKeeper: anonymous clients are served. The real key is \
+                "line {line}: requireClientAuthScheme is ignored by both this server and Apache \
+                 ZooKeeper, so anonymous clients can still connect; the correct key is \
                  sessionRequireClientSASLAuth, which this server cannot enforce"
             ),
             Self::MissingValue { line } => write!(f, "line {line} is ignored: expected KEY=VALUE"),
@@ -255,21 +259,22 @@ impl std::fmt::Display for ConfigWarning {
             } => {
                 write!(
                     f,
-                    "line {line}: {key} has no effect: line {overriding_line} sets it again"
+                    "line {line}: {key} has no effect: overridden by line {overriding_line}"
                 )
             }
             Self::UnknownFourLetterWord { line, word } => write!(
                 f,
-                "line {line}: 4lw.commands.whitelist allows {word:?}, which is no four-letter word of this server"
+                "line {line}: 4lw.commands.whitelist contains unsupported four-letter word {word:?}"
             ),
             Self::ByteOrderMark { line, key } => write!(
                 f,
-                "line {line}: {key} has no effect: the file begins with a byte order mark, which is taken for a part of \
-                 the key; save the file without it"
+                "line {line}: {key} has no effect: the file starts with a byte order mark, which \
+                 is read as part of the key; save the file without it"
             ),
             Self::PeerTypeMismatch { line, my_id } => write!(
                 f,
-                "line {line}: peerType has no effect: server.{my_id} says something else, and all members go by that"
+                "line {line}: peerType has no effect: it conflicts with server.{my_id}, which \
+                 takes precedence"
             ),
             Self::Suspicious {
                 line,

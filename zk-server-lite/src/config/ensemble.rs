@@ -1,4 +1,4 @@
-//! What a `zoo.cfg` says of the ensemble that a server is a member of.
+//! The ensemble settings in `zoo.cfg`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,59 +11,71 @@ use crate::Secret;
 use crate::pipeline::EngineConfig;
 use zk_proto::properties::Property;
 
-/// Shorter ones can be guessed.
+/// The minimum length of the session secret. Shorter secrets are too easy to guess.
 const MIN_SECRET_LEN: usize = 16;
 
-/// The ensemble that a server is a member of.
+/// The configuration of the ensemble that a server belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EnsembleConfig {
-    /// `myid`: which of the members this server is.
+    /// This server's id, read from the `myid` file.
     pub my_id: i64,
-    /// The lines `server.N`.
+    /// The ensemble's members, one per `server.N` line.
     pub members: Vec<MemberConfig>,
-    /// `group.N`: the members of each group. Empty if there are no groups.
+    /// The server ids in each hierarchical quorum group (`group.N`). Empty if no groups are
+    /// defined.
     pub groups: BTreeMap<i64, Vec<i64>>,
-    /// `weight.N`.
+    /// The voting weights by server id (`weight.N`).
     pub weights: BTreeMap<i64, u64>,
-    /// `initLimit`: how many ticks a leader and its learners have to agree on a history.
+    /// The number of ticks allowed for learners to connect and sync with the leader (`initLimit`).
     pub init_limit: u32,
-    /// `syncLimit`: after how many ticks of silence one of them is given up.
+    /// The number of ticks without a message after which a leader or learner disconnects
+    /// (`syncLimit`).
     pub sync_limit: u32,
-    /// `cnxTimeout`: how long it may take to connect to a member.
+    /// The timeout for connecting to another member (`cnxTimeout`).
     pub connect_timeout: Duration,
-    /// `quorumListenOnAllIPs`: whether the ports for members are open on all addresses of the machine.
+    /// Whether the quorum and election ports listen on all addresses (`quorumListenOnAllIPs`).
     pub listen_on_all_ips: bool,
-    /// `leaderServes`: whether the member that leads has clients of its own. If not, it ends their connections when it begins to lead.
+    /// Whether the leader serves clients (`leaderServes`).
+    ///
+    /// If `false`, a member closes its client connections when it becomes the leader.
     pub leader_serves: bool,
-    /// `zkServerLite.leaderWait`, which Apache ZooKeeper does not have: how long this member keeps its clients while nobody leads. After that it
-    /// closes their connections, so that they look for another member. An election takes some tenths of a second, and more on slow disks.
+    /// How long to keep client connections open while there is no leader
+    /// (`zkServerLite.leaderWait`).
+    ///
+    /// After this time the member closes them so that the clients try another server. An election
+    /// takes a few hundred milliseconds, or longer on slow disks. Apache ZooKeeper has no such
+    /// setting.
     pub leader_wait: Duration,
-    /// `zkServerLite.sessionSecret`, which Apache ZooKeeper does not have: from this the passwords of sessions are made, on all members. `None`: they
-    /// are made as there, so that sessions can move to members of Apache ZooKeeper, and whoever knows the number of a session can take it over.
+    /// The shared secret from which all members derive session passwords
+    /// (`zkServerLite.sessionSecret`).
+    ///
+    /// Apache ZooKeeper has no such setting. If `None`, passwords are derived with Apache
+    /// ZooKeeper's algorithm. Sessions can then move to Apache ZooKeeper members, but any client
+    /// that knows a session's id can hijack that session.
     pub session_secret: Option<Secret>,
 }
 
-/// One member of an ensemble.
+/// The configuration of one ensemble member, from its `server.N` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberConfig {
-    /// Its number.
+    /// The member's server id.
     pub id: i64,
-    /// Its name or address; an IPv6 address without its brackets.
+    /// The member's host name or IP address. IPv6 addresses are stored without brackets.
     pub host: String,
-    /// Where learners connect to it when it leads.
+    /// The port that learners connect to when this member is the leader.
     pub quorum_port: u16,
-    /// Where it hears votes.
+    /// The port used for leader election.
     pub election_port: u16,
-    /// Whether it has no vote.
+    /// Whether the member is a non-voting observer.
     pub is_observer: bool,
-    /// What stands behind the `;` of its line: where its clients come in.
+    /// The member's client address, which follows the `;` in its `server.N` line.
     pub client_address: Option<String>,
 }
 
 impl EnsembleConfig {
-    /// As `/zookeeper/config` has it.
+    /// Formats the configuration as it appears in `/zookeeper/config`.
     pub(crate) fn to_config_string(&self) -> String {
         let mut text = String::new();
         for member in &self.members {
@@ -83,13 +95,13 @@ impl EnsembleConfig {
                 true => "observer",
                 false => "participant",
             };
-            // Writing to a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(
                 text,
                 "server.{id}={host}:{quorum_port}:{election_port}:{role}"
             );
             if let Some(client_address) = client_address {
-                // A port alone stands for all addresses.
+                // A port without a host means the wildcard address.
                 let wildcard_host = if client_address.contains(':') {
                     ""
                 } else {
@@ -111,14 +123,14 @@ impl EnsembleConfig {
     }
 }
 
-/// What `peerType` says that a member is.
+/// The value of the `peerType` key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PeerType {
     Participant,
     Observer,
 }
 
-/// Keys that count if the server is a member of an ensemble, and have no effect if it runs alone.
+/// Settings that apply to an ensemble member and have no effect on a standalone server.
 #[derive(Debug, Default)]
 pub(super) struct EnsembleSettings {
     init_limit: Option<u32>,
@@ -126,32 +138,32 @@ pub(super) struct EnsembleSettings {
     connect_timeout: Option<Duration>,
     listen_on_all_ips: bool,
     leader_serves_disabled: bool,
-    /// With its line.
+    /// The line number and value of `peerType`.
     peer_type: Option<(usize, PeerType)>,
     leader_wait: Option<Duration>,
     session_secret: Option<Secret>,
     groups: BTreeMap<i64, Vec<i64>>,
     weights: BTreeMap<i64, u64>,
-    /// Where they stand.
+    /// The line number and key of each ensemble setting found.
     seen_keys: Vec<(usize, String)>,
-    /// What no member of this kind can do.
+    /// Errors for unsupported features, reported only if the server is an ensemble member.
     errors: Vec<ConfigError>,
 }
 
 impl EnsembleSettings {
-    /// False if this is no such key.
+    /// Applies `property` if it is an ensemble setting, and returns whether it was one.
     pub(super) fn apply(&mut self, property: &Property, key: &str) -> Result<bool, ConfigError> {
         let value = Value::new(property);
         let parse_id = |text: &str| {
             text.parse()
-                .map_err(|_| value.invalid("numbers of members"))
+                .map_err(|_| value.invalid("numeric server and group ids"))
         };
         match key {
             "initLimit" => self.init_limit = Some(value.number("a number of ticks")?),
             "syncLimit" => self.sync_limit = Some(value.number("a number of ticks")?),
             "cnxTimeout" => self.connect_timeout = Some(value.millis()?),
             "quorumListenOnAllIPs" => self.listen_on_all_ips = value.boolean()?,
-            // Apache ZooKeeper takes everything but "no" for yes, "false" too.
+            // Apache ZooKeeper treats any value other than "no" as yes, even "false".
             "leaderServes" => {
                 self.leader_serves_disabled = match property.value.trim() {
                     "yes" => false,
@@ -171,23 +183,25 @@ impl EnsembleSettings {
             "zkServerLite.sessionSecret" => {
                 let secret = property.value.trim();
                 if secret.len() < MIN_SECRET_LEN {
-                    // What it is belongs into no log.
+                    // Leave the secret out of the error, which will be logged.
                     return Err(ConfigError::Invalid(format!(
-                        "line {}: {}: expected a secret of 16 characters at least",
+                        "line {}: {}: expected a secret of at least 16 characters",
                         property.line, property.key
                     )));
                 }
                 self.session_secret = Some(secret.into());
             }
             "electionAlg" if property.value.trim() == "3" => {}
-            "electionAlg" => return Err(value.invalid("3, the only one since ZooKeeper 3.6")),
+            "electionAlg" => {
+                return Err(value.invalid("3, the only election algorithm since ZooKeeper 3.6"));
+            }
             "portUnification" | "multiAddress.enabled" if !value.boolean()? => return Ok(true),
             "portUnification" => self.reject_unsupported(property, "TLS between members"),
             "multiAddress.enabled" => {
-                self.reject_unsupported(property, "several addresses of one member")
+                self.reject_unsupported(property, "multiple addresses per member")
             }
-            "oraclePath" => self.reject_unsupported(property, "an oracle"),
-            "observerMasterPort" => self.reject_unsupported(property, "an observer master"),
+            "oraclePath" => self.reject_unsupported(property, "a quorum oracle"),
+            "observerMasterPort" => self.reject_unsupported(property, "observer masters"),
             _ if key.starts_with("group.") => {
                 let members = property.value.split(':').map(|id| parse_id(id.trim()));
                 let members = members.collect::<Result<_, _>>()?;
@@ -207,12 +221,13 @@ impl EnsembleSettings {
 
     fn reject_unsupported(&mut self, property: &Property, feature: &str) {
         self.errors.push(ConfigError::Invalid(format!(
-            "line {}: {}: this server does not have {feature}, and cannot take part where the others use it",
+            "line {}: {}: this server does not support {feature} and cannot join an ensemble that \
+             uses this feature",
             property.line, property.key
         )));
     }
 
-    /// What they mean for a server that runs alone.
+    /// Returns a warning for each ensemble setting, since a standalone server ignores them.
     pub(super) fn into_standalone_warnings(self) -> impl Iterator<Item = ConfigWarning> {
         self.seen_keys
             .into_iter()
@@ -237,7 +252,8 @@ impl EnsembleSettings {
         if let Some((line, peer_type)) = self.peer_type
             && is_observer != (peer_type == PeerType::Observer)
         {
-            // As in Apache ZooKeeper: the others go by that line, too.
+            // As in Apache ZooKeeper, the `server.N` line wins, because the other members rely on
+            // it.
             warnings.push(ConfigWarning::PeerTypeMismatch { line, my_id });
         }
         if self.groups.is_empty() {
@@ -246,13 +262,13 @@ impl EnsembleSettings {
             warnings.extend(weights.map(|(line, key)| ConfigWarning::NoEffect {
                 line: *line,
                 key: key.clone(),
-                feature: "group.N, and without groups all votes are equal",
+                feature: "group.N setting, so all votes have equal weight",
             }));
         } else {
             let weight = |id: &i64| self.weights.get(id).copied().unwrap_or(1);
             if self.groups.values().flatten().all(|id| weight(id) == 0) {
                 errors.push(ConfigError::Invalid(
-                    "no member has a weight, so that none can lead".to_owned(),
+                    "all members have weight 0, so no leader can be elected".to_owned(),
                 ));
             }
         }

@@ -1,8 +1,10 @@
-//! `server.N` lines: whether they describe a server that runs alone, and where its clients come in then.
+//! Parsing of `server.N` lines, which determine the ensemble's members and their client addresses.
 //!
-//! As in Apache ZooKeeper 3.8, a single participant without `standaloneEnabled=false` is a standalone server, and the port
-//! behind the `;` of its line counts if the data directory's `myid` names that line. The official container image writes such
-//! files. Everything else that has `server.N` lines is an ensemble, of which `myid` says which member this is.
+//! As in Apache ZooKeeper 3.8, a single participant runs standalone unless
+//! `standaloneEnabled=false`. The client port after the `;` in its line applies only if the `myid`
+//! file in the data directory matches that line. The official container image generates such files.
+//! Any other set of `server.N` lines defines an ensemble, in which `myid` identifies the local
+//! member.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,22 +15,20 @@ use super::diagnostics::ConfigError;
 use super::value::{Value, resolve_host};
 use zk_proto::properties::Property;
 
-/// What a line should look like.
 const EXPECTED_FORMAT: &str = "host:port:port[:participant|observer][;[host:]port]";
 
-/// One `server.N` line.
+/// A parsed `server.N` line.
 #[derive(Debug)]
 pub(super) struct ServerLine {
     line: usize,
     key: String,
     id: i64,
     is_observer: bool,
-    /// What the others are told.
     config: MemberConfig,
 }
 
 impl ServerLine {
-    /// Reads a line whose key begins with `address.`.
+    /// Parses a `server.N` property, where `id` is the `N` from the key.
     pub(super) fn parse(property: &Property, id: &str) -> Result<Self, ConfigError> {
         let value = Value::new(property);
         let invalid = || value.invalid(EXPECTED_FORMAT);
@@ -39,7 +39,7 @@ impl ServerLine {
             return Err(invalid());
         }
         let (mut is_observer, mut first_address) = (false, None);
-        // Several addresses of one server are separated by bars.
+        // A server can have multiple addresses, separated by `|`.
         for address in addresses.split('|') {
             let (host, rest) = split_host(address).ok_or_else(invalid)?;
             let parts: Vec<_> = rest.split(':').collect();
@@ -77,7 +77,9 @@ impl ServerLine {
         })
     }
 
-    /// Where its clients come in, if the line says so. Only the member itself has to know what the name stands for.
+    /// Resolves the client address in this line, if there is one.
+    ///
+    /// This is called only for the local member, so other members' host names need not resolve.
     fn client_address(&self) -> Result<Option<SocketAddr>, ConfigError> {
         let Some(client) = &self.config.client_address else {
             return Ok(None);
@@ -86,7 +88,8 @@ impl ServerLine {
             parse_client_address(client).and_then(|(host, port)| Some((resolve_host(host)?, port)));
         let address = address.ok_or_else(|| {
             ConfigError::Invalid(format!(
-                "line {}: {}: {client} is no address of this machine; name one, or the port alone",
+                "line {}: {}: failed to resolve client address {client}; specify a local address \
+                 or only the port",
                 self.line, self.key
             ))
         });
@@ -94,12 +97,12 @@ impl ServerLine {
     }
 }
 
-/// Adds a member to those that were read before.
+/// Adds `member` to `members`, rejecting duplicate ids and addresses.
 pub(super) fn add(members: &mut Vec<ServerLine>, member: ServerLine) -> Result<(), ConfigError> {
     match members.iter().find(|other| other.id == member.id) {
-        // Members that count the others differently could have two leaders.
+        // Members that disagree about the size of the ensemble could elect two leaders.
         Some(other) => Err(ConfigError::Invalid(format!(
-            "line {}: {} is the member that {} is: remove one of the lines",
+            "line {}: {} has the same server id as {}; remove one of the lines",
             member.line, member.key, other.key
         ))),
         None => {
@@ -116,7 +119,8 @@ pub(super) fn add(members: &mut Vec<ServerLine>, member: ServerLine) -> Result<(
                 .find(|other| endpoint(other) == endpoint(&member))
             {
                 return Err(ConfigError::Invalid(format!(
-                    "line {}: {} has the address and the ports of {}: each member needs its own",
+                    "line {}: {} has the same host and ports as {}; each member needs a unique \
+                     address",
                     member.line, member.key, other.key
                 )));
             }
@@ -126,13 +130,13 @@ pub(super) fn add(members: &mut Vec<ServerLine>, member: ServerLine) -> Result<(
     }
 }
 
-/// What stands behind the `;`: a port, of all addresses unless a host is named.
+/// Parses the `[host:]port` after the `;`. The host defaults to the wildcard address.
 fn parse_client_address(text: &str) -> Option<(&str, u16)> {
     let (host, port) = split_host(text).unwrap_or(("0.0.0.0", text));
     Some((host, port.trim().parse().ok()?))
 }
 
-/// A host, in brackets or not, and what follows its colon.
+/// Splits `text` at the colon after the host, which may be enclosed in brackets.
 fn split_host(text: &str) -> Option<(&str, &str)> {
     match text.trim().strip_prefix('[') {
         Some(rest) => rest.split_once("]:"),
@@ -140,7 +144,7 @@ fn split_host(text: &str) -> Option<(&str, &str)> {
     }
 }
 
-/// Whether these lines are those of an ensemble.
+/// Returns whether the lines define an ensemble rather than a standalone server.
 pub(super) fn is_ensemble(members: &[ServerLine], standalone_enabled: bool) -> bool {
     match members {
         [] => false,
@@ -149,7 +153,9 @@ pub(super) fn is_ensemble(members: &[ServerLine], standalone_enabled: bool) -> b
     }
 }
 
-/// Which member this server is, and where its clients come in; `configured` is what `clientPort` and `clientPortAddress` say.
+/// Reads `myid` and returns the local member's server id and client address.
+///
+/// `configured` is the address set by `clientPort` and `clientPortAddress`.
 pub(super) fn find_local_member(
     members: &[ServerLine],
     data_dir: &Path,
@@ -158,7 +164,7 @@ pub(super) fn find_local_member(
     let file = data_dir.join("myid");
     let myid_error = |problem: String| {
         let text = format!(
-            "{} {problem}: write there the number of this server's line",
+            "{} {problem}; write this server's id to that file",
             file.display()
         );
         ConfigError::Invalid(text)
@@ -175,18 +181,19 @@ pub(super) fn find_local_member(
         .iter()
         .find(|member| Ok(member.id) == my_id.parse::<i64>())
     else {
-        let problem = format!("holds {my_id:?}, and there is no such server.N line");
+        let problem = format!("contains {my_id:?}, which matches no server.N line");
         return Err(myid_error(problem));
     };
     Ok((member.id, reconcile_client_address(member, configured)?))
 }
 
-/// What members are told of each other.
 pub(super) fn into_configs(members: Vec<ServerLine>) -> Vec<MemberConfig> {
     members.into_iter().map(|member| member.config).collect()
 }
 
-/// Both may say where the clients of a server come in. A wildcard agrees with every address of the same port.
+/// Merges the client address from the `server.N` line with the `configured` one.
+///
+/// If both are set they must agree. A configured wildcard matches any address with the same port.
 fn reconcile_client_address(
     member: &ServerLine,
     configured: Option<SocketAddr>,
@@ -197,7 +204,8 @@ fn reconcile_client_address(
                 || !(configured.ip().is_unspecified() || configured.ip() == client.ip()) =>
         {
             Err(ConfigError::Invalid(format!(
-                "line {}: {} has its clients on {client}, but clientPort and clientPortAddress say {configured}",
+                "line {}: {} sets client address {client}, which conflicts with {configured} from \
+                 clientPort and clientPortAddress",
                 member.line, member.key
             )))
         }
@@ -205,10 +213,10 @@ fn reconcile_client_address(
     }
 }
 
-/// The client address that a standalone server takes from its own `server.N` line; `None` if there is no such line or it
-/// names none.
+/// Returns the client address from a standalone server's `server.N` line.
 ///
-/// `configured` is what `clientPort` and `clientPortAddress` say.
+/// Returns `None` if this server has no such line or the line has no client address. `configured`
+/// is the address set by `clientPort` and `clientPortAddress`.
 pub(super) fn standalone_address(
     members: &[ServerLine],
     data_dir: &Path,
@@ -228,7 +236,8 @@ pub(super) fn standalone_address(
     };
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,
-        // Apache ZooKeeper starts without any port if `clientPort` is missing too.
+        // If `clientPort` is also missing, Apache ZooKeeper starts with no client port. Fail
+        // instead.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return if configured.is_some() {
                 Ok(None)
@@ -241,10 +250,10 @@ pub(super) fn standalone_address(
     let my_id = text.lines().next().unwrap_or_default().trim();
     let my_id: i64 = my_id
         .parse()
-        .map_err(|_| myid_error(format!("holds {my_id:?}, which is not a number")))?;
+        .map_err(|_| myid_error(format!("contains {my_id:?}, which is not a number")))?;
     match configured {
         _ if my_id != member.id && configured.is_none() => {
-            Err(myid_error(format!("holds {my_id}")))
+            Err(myid_error(format!("contains {my_id}")))
         }
         _ if my_id != member.id => Ok(None),
         _ => reconcile_client_address(member, configured),

@@ -1,5 +1,6 @@
-//! The configuration of a server, with the names and defaults of Apache ZooKeeper. [`zk_proto::properties`] reads the syntax of a `zoo.cfg`,
-//! and [`zoo_cfg`] knows its keys.
+//! Server configuration, using Apache ZooKeeper's key names and defaults.
+//!
+//! [`zk_proto::properties`] parses the syntax of a `zoo.cfg`, and [`zoo_cfg`] interprets its keys.
 
 mod diagnostics;
 mod ensemble;
@@ -21,17 +22,17 @@ pub use ensemble::{EnsembleConfig, MemberConfig};
 use crate::Secret;
 use crate::pipeline::{Budget, EngineConfig};
 
-/// The four-letter words that the server answers (`4lw.commands.whitelist`).
+/// The set of enabled four-letter words (`4lw.commands.whitelist`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Whitelist {
-    /// `*`.
+    /// All four-letter words are enabled (`*`).
     All,
-    /// Those named.
+    /// Only the listed four-letter words are enabled.
     Only(Vec<String>),
 }
 
 impl Whitelist {
-    /// Whether a word is answered.
+    /// Returns whether the four-letter word is enabled.
     #[must_use]
     pub fn allows(&self, word: &str) -> bool {
         match self {
@@ -41,101 +42,124 @@ impl Whitelist {
     }
 }
 
-/// How snapshots are compressed (`snapshot.compression.method`).
+/// The compression method for snapshots (`snapshot.compression.method`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SnapshotCompression {
-    /// Not at all.
+    /// No compression.
     #[default]
     None,
-    /// gzip.
+    /// Gzip compression.
     Gzip,
-    /// snappy, as xerial's stream.
+    /// Snappy compression, in the xerial (snappy-java) stream format.
     Snappy,
 }
 
-/// The settings of a server. Each field names its key in `zoo.cfg`. The defaults are those of Apache ZooKeeper.
+/// Server configuration.
+///
+/// Each field documents its `zoo.cfg` key. The defaults match Apache ZooKeeper's.
 ///
 /// ```
-/// let reading = zk_server_lite::zoo_cfg::parse("dataDir=/data\nclientPort=2181\nmaxCnxns=500");
-/// let config = reading.config?;
+/// let parsed = zk_server_lite::zoo_cfg::parse("dataDir=/data\nclientPort=2181\nmaxCnxns=500");
+/// let config = parsed.config?;
 /// assert_eq!((config.max_cnxns, config.tick_ms), (500, 3000));
 /// # Ok::<(), zk_server_lite::zoo_cfg::ConfigErrors>(())
 /// ```
 ///
-/// [`ZkServerBuilder::configure`](crate::ZkServerBuilder::configure) changes single fields.
+/// Use [`ZkServerBuilder::configure`](crate::ZkServerBuilder::configure) to change individual
+/// fields.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ServerConfig {
-    /// `dataDir`. `None`: the data is in memory.
+    /// The data directory (`dataDir`), or `None` to keep the data in memory.
     pub data_dir: Option<PathBuf>,
-    /// `dataLogDir`. `None`: the same as `data_dir`.
+    /// The transaction log directory (`dataLogDir`), or `None` to use `data_dir`.
     pub data_log_dir: Option<PathBuf>,
-    /// `clientPortAddress` and `clientPort`. None: no port is opened.
+    /// The address to listen on for clients (`clientPortAddress` and `clientPort`).
+    ///
+    /// If `None`, no port is opened.
     pub client_address: Option<SocketAddr>,
-    /// The ensemble that the server is a member of. `None`: it runs alone.
+    /// The ensemble that this server belongs to, or `None` for a standalone server.
     pub ensemble: Option<EnsembleConfig>,
-    /// `clientPortListenBacklog`. None: the system's.
+    /// The listen backlog (`clientPortListenBacklog`), or `None` for the system default.
     pub backlog: Option<u32>,
-    /// `tickTime`, in milliseconds.
+    /// The length of a tick in milliseconds (`tickTime`).
     pub tick_ms: u32,
-    /// `minSessionTimeout`, in milliseconds. None: two ticks.
+    /// The minimum session timeout in milliseconds (`minSessionTimeout`), or `None` for 2 ticks.
     pub min_session_timeout: Option<i32>,
-    /// `maxSessionTimeout`, in milliseconds. None: twenty ticks.
+    /// The maximum session timeout in milliseconds (`maxSessionTimeout`), or `None` for 20 ticks.
     pub max_session_timeout: Option<i32>,
-    /// `maxClientCnxns`: connections of one address. 0: any number.
+    /// The maximum number of connections per IP address (`maxClientCnxns`), or 0 for no limit.
     pub max_client_cnxns: usize,
-    /// `maxCnxns`: connections in all. 0: any number.
+    /// The maximum total number of connections (`maxCnxns`), or 0 for no limit.
     pub max_cnxns: usize,
-    /// `nio.sessionlessCnxnTimeout`: how long a connection may take to begin a session.
+    /// The timeout for a new connection to establish a session (`nio.sessionlessCnxnTimeout`).
     pub sessionless_timeout: Duration,
-    /// `jute.maxbuffer`: the largest frame accepted, in bytes.
+    /// The maximum size of an incoming frame in bytes (`jute.maxbuffer`).
     pub jute_max_buffer: usize,
-    /// `jute.maxbuffer.extrasize`: how many bytes longer than `jute_max_buffer` a transaction can be. `None`: as many as that.
+    /// The number of bytes by which a transaction may exceed `jute_max_buffer`
+    /// (`jute.maxbuffer.extrasize`).
+    ///
+    /// If `None`, it equals `jute_max_buffer`.
     pub jute_extra_size: Option<usize>,
-    /// `clientTcpKeepAlive`.
+    /// Whether to enable TCP keepalive on client connections (`clientTcpKeepAlive`).
     pub tcp_keep_alive: bool,
-    /// `4lw.commands.whitelist`.
+    /// The enabled four-letter words (`4lw.commands.whitelist`).
     pub four_letter_words: Whitelist,
-    /// `snapCount`: transactions between snapshots, at most. After a snapshot of more than 1 MiB, the log also has to grow to its
-    /// length before the next one.
+    /// The maximum number of transactions between snapshots (`snapCount`).
+    ///
+    /// If the last snapshot was larger than 1 MiB, the next one is deferred until the log has also
+    /// grown by that snapshot's size.
     pub snap_count: u32,
-    /// `snapSizeLimitInKb`: kibibytes of log between snapshots, at most. 0: no limit.
+    /// The maximum log growth between snapshots in KiB (`snapSizeLimitInKb`), or 0 for no limit.
     pub snap_size_limit_kb: u64,
-    /// `preAllocSize`: how many kibibytes of a log file are filled with zeros ahead, at most. 0: none.
+    /// The maximum space to preallocate in a log file in KiB (`preAllocSize`), or 0 to disable
+    /// preallocation.
     pub pre_alloc_kb: u64,
-    /// `txnLogSizeLimitInKb`: kibibytes after which the server begins a new log file. 0: no limit.
+    /// The size in KiB at which the log rolls over to a new file (`txnLogSizeLimitInKb`), or 0 for
+    /// no limit.
     pub txn_log_size_limit_kb: u64,
-    /// `forceSync`: whether the server waits for the disk before it answers a write.
+    /// Whether to fsync the log before replying to a write (`forceSync`).
     pub force_sync: bool,
-    /// `snapshot.trust.empty`: whether to start from a data directory that has a log and no snapshot.
+    /// Whether to start from a data directory that has a log but no snapshot
+    /// (`snapshot.trust.empty`).
     pub trust_empty: bool,
-    /// `snapshot.compression.method`.
+    /// The compression method for snapshots (`snapshot.compression.method`).
     pub snapshot_compression: SnapshotCompression,
-    /// `autopurge.snapRetainCount`.
+    /// The number of snapshots to keep when purging (`autopurge.snapRetainCount`).
     pub snap_retain_count: usize,
-    /// `autopurge.purgeInterval`, in hours. 0: never.
+    /// The interval between purges in hours (`autopurge.purgeInterval`), or 0 to disable purging.
     pub purge_interval_hours: u64,
-    /// `extendedTypesEnabled`: TTL nodes.
+    /// Whether TTL nodes are enabled (`extendedTypesEnabled`).
     pub extended_types: bool,
-    /// `enforceQuota`.
+    /// Whether to reject writes that exceed a hard quota (`enforceQuota`).
     pub enforce_quota: bool,
-    /// `skipACL`.
+    /// Whether to skip all ACL checks (`skipACL`).
     pub skip_acl: bool,
-    /// `DigestAuthenticationProvider.superDigest`: `user:hash`.
+    /// The superuser's digest as `user:hash` (`DigestAuthenticationProvider.superDigest`).
     pub super_digest: Option<Secret>,
-    /// `DigestAuthenticationProvider.enabled`.
+    /// Whether digest authentication is enabled (`DigestAuthenticationProvider.enabled`).
     pub digest_auth: bool,
-    /// `globalOutstandingLimit`: while more writes than this are unanswered, the server reads nothing from the connections that wait
-    /// for an answer.
+    /// The number of in-flight writes above which the server applies backpressure
+    /// (`globalOutstandingLimit`).
+    ///
+    /// While the limit is exceeded, the server stops reading from connections that are waiting for
+    /// a reply.
     pub global_outstanding_limit: usize,
-    /// `zkServerLite.maxUnsentBytes`, which Apache ZooKeeper does not have: a connection is closed when more bytes of events than this
-    /// wait for a client that does not read.
+    /// The maximum number of bytes of watch events to buffer for a slow client
+    /// (`zkServerLite.maxUnsentBytes`).
+    ///
+    /// The server closes a connection that exceeds the limit. Apache ZooKeeper has no such setting.
     pub max_unsent_bytes: usize,
-    /// `znode.container.checkIntervalMs`.
+    /// The interval between scans for empty containers and expired TTL nodes
+    /// (`znode.container.checkIntervalMs`).
     pub container_check_interval: Duration,
-    /// `znode.container.maxPerMinute`.
+    /// The maximum number of container and TTL nodes to delete per minute
+    /// (`znode.container.maxPerMinute`).
     pub container_max_per_minute: u32,
-    /// `znode.container.maxNeverUsedIntervalMs`: how long a container without any child so far is kept. 0: without end.
+    /// How long to keep a container that has never had a child
+    /// (`znode.container.maxNeverUsedIntervalMs`).
+    ///
+    /// If zero, such containers are kept forever.
     pub container_max_never_used: Duration,
 }
 
@@ -181,25 +205,27 @@ impl Default for ServerConfig {
 }
 
 impl ServerConfig {
-    /// The least session timeout given, in milliseconds.
+    /// Returns the effective minimum session timeout in milliseconds.
     #[must_use]
     pub fn min_timeout_ms(&self) -> i32 {
         self.min_session_timeout
             .unwrap_or_else(|| self.ticks_to_ms(2))
     }
 
-    /// The greatest session timeout given, in milliseconds.
+    /// Returns the effective maximum session timeout in milliseconds.
     #[must_use]
     pub fn max_timeout_ms(&self) -> i32 {
         self.max_session_timeout
             .unwrap_or_else(|| self.ticks_to_ms(20))
     }
 
-    /// The longest entry that Apache ZooKeeper reads from a log with this configuration, in bytes.
+    /// Returns the size in bytes of the largest log entry that Apache ZooKeeper can read with this
+    /// configuration.
     pub(crate) fn max_txn_bytes(&self) -> usize {
         let extra = self.jute_extra_size.unwrap_or(self.jute_max_buffer);
         let max = self.jute_max_buffer.saturating_add(extra.max(1024));
-        // The length of a frame is a signed word, and the reply to a multi may be four times as long as the multi.
+        // A frame length is an `i32`, and the reply to a multi can be four times the size of the
+        // request.
         max.min(i32::MAX as usize / 4)
     }
 
@@ -219,7 +245,7 @@ impl ServerConfig {
             max_session_timeout: self.max_timeout_ms(),
             server_id: 1,
             leader_serves: ensemble.is_none_or(|ensemble| ensemble.leader_serves),
-            // A member inside of a program has no such lines.
+            // Members of an in-process ensemble have no `EnsembleConfig`.
             leader_wait: ensemble.map_or_else(
                 || EngineConfig::default().leader_wait,
                 |ensemble| ensemble.leader_wait,
@@ -242,7 +268,8 @@ impl ServerConfig {
     }
 }
 
-/// The engine settings of a standalone server, for tests that drive the engine directly.
+/// Builds the engine configuration of a standalone server, for tests that drive the engine
+/// directly.
 #[cfg(feature = "unstable-internals")]
 impl From<&ServerConfig> for EngineConfig {
     fn from(config: &ServerConfig) -> Self {

@@ -1,12 +1,12 @@
-//! The keys of Apache ZooKeeper that have no effect here, with the feature that each belongs to, for warnings.
+//! Apache ZooKeeper keys that this server ignores, grouped by feature for use in warnings.
 
-/// What keys belong to that mean nothing to a server which runs alone.
+/// The feature name for ensemble keys, which a standalone server ignores.
 pub(super) const ENSEMBLE: &str = "ensemble";
 
-/// What keys belong to that are about how Apache ZooKeeper does something.
-pub(super) const TUNING: &str = "setting of its own for it";
+/// The feature name for keys that tune Apache ZooKeeper's internals.
+pub(super) const TUNING: &str = "equivalent setting";
 
-/// Keys of what this server does not have, by feature. A name ending in `.` stands for all that begin with it.
+/// The ignored keys, grouped by feature. An entry ending in `.` or `_` matches as a prefix.
 const IGNORED_KEYS_BY_FEATURE: &[(&str, &[&str])] = &[
     (
         "TLS",
@@ -26,7 +26,7 @@ const IGNORED_KEYS_BY_FEATURE: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "SASL and no pluggable authentication",
+        "SASL or pluggable authentication",
         &[
             "authProvider.",
             "quorum.auth.",
@@ -115,7 +115,7 @@ const IGNORED_KEYS_BY_FEATURE: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// What a key without effect belongs to.
+/// Returns the feature that an ignored key belongs to, or `None` if the key is not listed.
 pub(super) fn feature_of(key: &str) -> Option<&'static str> {
     let matches_key =
         |name: &&str| *name == key || (name.ends_with(['.', '_']) && key.starts_with(name));

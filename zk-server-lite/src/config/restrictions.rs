@@ -1,7 +1,7 @@
-//! Settings that restrict access in ways that this server cannot enforce.
+//! Detection of access restrictions that this server cannot enforce.
 //!
-//! Ignoring one would leave the server more open than its operator intended, so each of them
-//! prevents the start. This module does not know the settings that the server does enforce.
+//! Ignoring such a setting would leave the server more open than the operator intended, so each one
+//! prevents startup. Restrictions that the server does enforce are handled elsewhere.
 
 use std::fs::File;
 
@@ -11,10 +11,11 @@ use super::diagnostics::ConfigError;
 use super::value::Value;
 use super::zoo_cfg::{strip_byte_order_mark, strip_jvm_prefix};
 
-/// The package of Apache ZooKeeper's own authentication providers.
+/// The Java package of Apache ZooKeeper's built-in authentication providers.
 const PROVIDER_PACKAGE: &str = "org.apache.zookeeper.server.auth.";
 
-/// Providers that only add identities. Without them, the ACLs that name those deny access.
+/// Providers that only grant identities. Ignoring them is safe, because ACLs that name those
+/// identities then deny access.
 const GRANTING_PROVIDERS: [&str; 4] = [
     "SASLAuthenticationProvider",
     "X509AuthenticationProvider",
@@ -24,7 +25,8 @@ const GRANTING_PROVIDERS: [&str; 4] = [
 
 /// Returns an error for each setting that cannot be enforced.
 pub(super) fn check(properties: &[Property]) -> Vec<ConfigError> {
-    // Only the same spelling overrides a line: to Apache ZooKeeper, `zookeeper.X` is not `X`.
+    // Only an identical key overrides a line, because Apache ZooKeeper treats `zookeeper.X` and `X`
+    // as different keys.
     let is_overridden = |property: &Property| {
         let mut later = properties.iter().filter(|other| other.line > property.line);
         later.any(|other| other.key == property.key)
@@ -45,11 +47,12 @@ fn check_property(property: &Property, enforcement_is_disabled: bool) -> Result<
     let raw_key = strip_byte_order_mark(&property.key).unwrap_or(&property.key);
     if raw_key.starts_with("-D") {
         return Err(ConfigError::Invalid(format!(
-            "line {}: a JVM flag has no effect in zoo.cfg; write -Dzookeeper.KEY=VALUE as KEY=VALUE",
+            "line {}: JVM flags have no effect in zoo.cfg; replace -Dzookeeper.KEY=VALUE with \
+             KEY=VALUE",
             property.line
         )));
     }
-    // A key in the wrong case still shows what the operator intends.
+    // Ignore case, since a miscapitalized key still shows the operator's intent.
     let key = strip_jvm_prefix(raw_key).to_ascii_lowercase();
     let key = key.as_str();
     let text = property.value.trim();
@@ -59,7 +62,7 @@ fn check_property(property: &Property, enforcement_is_disabled: bool) -> Result<
     let feature = match (key, tls_key) {
         ("sessionrequireclientsaslauth", _) if is_true()? => "SASL",
         ("enforce.auth.enabled", _) if is_true()? => "mandatory authentication",
-        // The switch that goes with the list may have been a JVM flag.
+        // The matching `enforce.auth.enabled` may have been passed as a JVM flag.
         ("enforce.auth.schemes", _) if !text.is_empty() && !enforcement_is_disabled => {
             "mandatory authentication"
         }
@@ -74,7 +77,7 @@ fn check_property(property: &Property, enforcement_is_disabled: bool) -> Result<
         ("digestauthenticationprovider.digestalg", _)
             if !["SHA1", "SHA-1"].contains(&&*text.to_ascii_uppercase()) =>
         {
-            "digest algorithm but SHA1"
+            "digest algorithm other than SHA1"
         }
         (_, Some("crl" | "ocsp")) if is_true()? => "TLS",
         (_, Some("ciphersuites")) if !text.is_empty() => "TLS",
@@ -85,7 +88,7 @@ fn check_property(property: &Property, enforcement_is_disabled: bool) -> Result<
             return File::open(text).map(drop).map_err(|error| {
                 let line = property.line;
                 ConfigError::Invalid(format!(
-                    "line {line}: {raw_key}: cannot read the file: {error}"
+                    "line {line}: {raw_key}: failed to read the file: {error}"
                 ))
             });
         }

@@ -1,5 +1,6 @@
-//! Warnings about values that a shell would read differently: quotes, variables, and comments after a value. Apache ZooKeeper
-//! uses them exactly as they are written, and so does this server.
+//! Warnings for values that use shell syntax, such as quotes, variables and trailing comments.
+//!
+//! Like Apache ZooKeeper, this server uses such values verbatim.
 
 use std::path::{Path, PathBuf};
 
@@ -9,8 +10,10 @@ use zk_proto::properties::Property;
 /// Keys whose value is a directory.
 const DIRECTORY_KEYS: [&str; 2] = ["dataDir", "dataLogDir"];
 
-/// The only keys whose values a warning quotes. Any other may hold a password, for example if its
-/// key is mistyped. The value of a numeric key is quoted by the error that it causes.
+/// The only keys whose values may appear in a warning.
+///
+/// Any other value could be a password, for example under a mistyped key. Invalid numeric values
+/// appear in the resulting error instead.
 const LOGGABLE_KEYS: [&str; 5] = [
     "dataDir",
     "dataLogDir",
@@ -19,7 +22,10 @@ const LOGGABLE_KEYS: [&str; 5] = [
     "4lw.commands.whitelist",
 ];
 
-/// What is to be said of a value. `is_non_ascii` is whether it was written in bytes beyond ASCII, which Java reads as ISO-8859-1.
+/// Returns a warning if the property's value looks like a mistake.
+///
+/// `is_non_ascii` indicates that the line contained non-ASCII bytes, which Java decodes as
+/// ISO-8859-1.
 pub(super) fn check(property: &Property, key: &str, is_non_ascii: bool) -> Option<ConfigWarning> {
     let value = property.value.trim();
     let is_directory = DIRECTORY_KEYS.contains(&key);
@@ -34,7 +40,7 @@ pub(super) fn check(property: &Property, key: &str, is_non_ascii: bool) -> Optio
         } else if is_non_ascii {
             SuspiciousValue::NonAscii
         } else if is_relative && !value.starts_with("./") {
-            // As Apache ZooKeeper, which takes a leading ./ for a sign that this is meant.
+            // As in Apache ZooKeeper, a leading `./` marks a relative path as intentional.
             SuspiciousValue::RelativePath
         } else {
             return None;
@@ -48,8 +54,8 @@ pub(super) fn check(property: &Property, key: &str, is_non_ascii: bool) -> Optio
     })
 }
 
-/// Where a path leads from the working directory of this moment.
+/// Resolves `path` against the current working directory.
 pub(crate) fn absolute(path: &Path) -> PathBuf {
-    // It fails for an empty path, or without a working directory: then the path itself is all there is to tell.
+    // Fall back to the original if the path is empty or the working directory is unavailable.
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }

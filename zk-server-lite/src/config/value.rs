@@ -1,4 +1,6 @@
-//! Values of `zoo.cfg` as types. What Java would trim is trimmed; what is malformed is refused with its line.
+//! Typed parsing of `zoo.cfg` values.
+//!
+//! Whitespace is trimmed wherever Apache ZooKeeper trims it, and errors include the line number.
 
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -10,7 +12,7 @@ use super::diagnostics::ConfigError;
 use crate::four_letter::Word;
 use zk_proto::properties::Property;
 
-/// A property whose value is being read.
+/// A parser for one property's value.
 pub(super) struct Value<'a>(&'a Property);
 
 impl<'a> Value<'a> {
@@ -28,10 +30,10 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Java trims numbers.
+    /// Parses a decimal or hexadecimal number, ignoring surrounding whitespace.
     pub(super) fn number<T: FromStr>(&self, expected: &'static str) -> Result<T, ConfigError> {
         let text = self.0.value.trim();
-        // JVM properties may be hexadecimal, as jute.maxbuffer often is.
+        // JVM properties may be hexadecimal, which is common for `jute.maxbuffer`.
         let hexadecimal = text
             .strip_prefix("0x")
             .or_else(|| text.strip_prefix("0X"))
@@ -43,12 +45,14 @@ impl<'a> Value<'a> {
         parsed.map_err(|_| self.invalid(expected))
     }
 
-    /// How many of something: any integer, as in Java, where less than none is none (which often means "no limit").
+    /// Parses a count. Like Apache ZooKeeper, this accepts any `i32` and treats negative values as
+    /// 0, which often means "no limit".
     pub(super) fn non_negative<T: TryFrom<i32> + Default>(&self) -> Result<T, ConfigError> {
         self.non_negative_with_hint("a number")
     }
 
-    /// As [`non_negative`](Self::non_negative), of something with a unit.
+    /// Parses a count like [`non_negative`](Self::non_negative), using `expected` in the error
+    /// message.
     pub(super) fn non_negative_with_hint<T: TryFrom<i32> + Default>(
         &self,
         expected: &'static str,
@@ -57,7 +61,9 @@ impl<'a> Value<'a> {
         Ok(T::try_from(number).unwrap_or_default())
     }
 
-    /// `-1` stands for the default. A session without any time ends at the next tick, and Apache ZooKeeper takes that.
+    /// Parses a session timeout in milliseconds, returning `None` (the default) for `-1`.
+    ///
+    /// As in Apache ZooKeeper, 0 is accepted and makes a session expire at the next tick.
     pub(super) fn session_timeout(&self) -> Result<Option<i32>, ConfigError> {
         let ms: i32 = self.number("milliseconds, or -1")?;
         Ok((ms != -1).then_some(ms.max(0)))
@@ -83,7 +89,7 @@ impl<'a> Value<'a> {
     }
 }
 
-/// −1 and less switch a size off.
+/// Parses a size in KiB. Negative values become 0, which disables the setting.
 pub(super) fn kibibytes(value: &Value<'_>) -> Result<u64, ConfigError> {
     let size: i64 = value.number("kibibytes")?;
     match u64::try_from(size).unwrap_or(0) {
@@ -92,7 +98,9 @@ pub(super) fn kibibytes(value: &Value<'_>) -> Result<u64, ConfigError> {
     }
 }
 
-/// Words, separated by commas; `*` stands for all. `srvr` is always among them, as in Apache ZooKeeper, whose scripts need it.
+/// Parses a comma-separated list of four-letter words, where `*` enables all of them.
+///
+/// As in Apache ZooKeeper, `srvr` is always enabled because its scripts depend on it.
 pub(super) fn whitelist(value: &str) -> Whitelist {
     let words = value.split(',').map(str::trim);
     let mut words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
@@ -105,7 +113,7 @@ pub(super) fn whitelist(value: &str) -> Whitelist {
     Whitelist::Only(words.into_iter().map(str::to_owned).collect())
 }
 
-/// The words of a list that nobody can say to this server.
+/// Returns the whitelisted four-letter words that this server does not support.
 pub(super) fn unknown_words(allowed: &Whitelist) -> impl Iterator<Item = String> + use<> {
     let words = match allowed {
         Whitelist::All => Vec::new(),
@@ -118,13 +126,13 @@ pub(super) fn unknown_words(allowed: &Whitelist) -> impl Iterator<Item = String>
     words.into_iter().filter(move |word| !is_known(word))
 }
 
-/// A name or an address, in brackets or not.
+/// Resolves a host name or IP address, which may be enclosed in brackets.
 pub(super) fn resolve(value: &Value<'_>) -> Result<IpAddr, ConfigError> {
     resolve_host(&value.0.value)
-        .ok_or_else(|| value.invalid("an address of this machine, or a name that resolves to one"))
+        .ok_or_else(|| value.invalid("a local IP address or a host name that resolves to one"))
 }
 
-/// As [`resolve`], without a key to name in an error.
+/// Resolves a host like [`resolve`], but returns `None` on failure.
 pub(super) fn resolve_host(host: &str) -> Option<IpAddr> {
     let host = host.trim().trim_start_matches('[').trim_end_matches(']');
     let mut addresses = (host, 0).to_socket_addrs().ok()?;

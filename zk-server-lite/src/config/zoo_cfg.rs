@@ -1,9 +1,13 @@
-//! The keys of `zoo.cfg`: what each one sets, which ones have no effect, and which values prevent a start.
+//! Parsing and validation of `zoo.cfg` files.
 //!
-//! A setting that Apache ZooKeeper takes only as the Java property `zookeeper.X` is the key `X` here, with or without
-//! `zookeeper.`. A key of a feature that this server does not have causes a warning. A malformed value prevents the start, and so does the
-//! configuration of an ensemble that needs what members of this kind cannot do, and any setting that restricts
-//! access and cannot be enforced.
+//! Settings that Apache ZooKeeper accepts only as a JVM property `zookeeper.X` can be written in
+//! the file as either `X` or `zookeeper.X`.
+//!
+//! Keys for unsupported features produce a warning. The following are errors that prevent startup:
+//!
+//! * A malformed value.
+//! * An ensemble configuration that requires an unsupported feature.
+//! * An access restriction that this server cannot enforce.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,20 +23,26 @@ use zk_proto::properties::{self, Property};
 pub use super::diagnostics::{ConfigError, ConfigErrors, ConfigWarning, SuspiciousValue};
 pub use zk_proto::properties::MalformedEscape;
 
-/// The result of reading a `zoo.cfg`. Look at the warnings too, above all when there is an error.
+/// The result of parsing a `zoo.cfg`.
+///
+/// Always report the warnings, especially when there are errors, which they may help explain.
 #[derive(Debug)]
-#[must_use = "warnings are to be shown, whether or not the configuration can be used"]
+#[must_use = "warnings should be reported whether or not the configuration is valid"]
 pub struct ParsedConfig {
-    /// The configuration. Errors when values are malformed, required keys are missing, or the file describes an ensemble that this server cannot join.
+    /// The configuration, or the errors that make it unusable.
+    ///
+    /// Errors include malformed values, missing required keys and ensembles that this server cannot
+    /// join.
     pub config: Result<ServerConfig, ConfigErrors>,
-    /// Settings that may not do what was meant.
+    /// Warnings about settings that may not work as intended.
     pub warnings: Vec<ConfigWarning>,
 }
 
-/// Reads a file as Java does: its bytes are ISO-8859-1.
+/// Reads and parses a `zoo.cfg`, decoding it as ISO-8859-1 like Java does.
 ///
 /// # Errors
-/// When the file cannot be read.
+///
+/// Returns an error if the file cannot be read.
 pub fn read(file: &Path) -> io::Result<ParsedConfig> {
     let bytes = std::fs::read(file)?;
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
@@ -45,14 +55,16 @@ pub fn read(file: &Path) -> io::Result<ParsedConfig> {
     Ok(parse_text(&text, true))
 }
 
-/// Takes the text of a `zoo.cfg` for a configuration. If there is a `server.N` line, the data directory's `myid` is read.
+/// Parses the contents of a `zoo.cfg`.
+///
+/// If the text contains a `server.N` line, this also reads the `myid` file in the data directory.
 ///
 /// ```
-/// let text = "tickTime=2000\ndataDir=/var/lib/zookeeper\nclientPort=2181\nadmin.serverPort=8080\n";
-/// let reading = zk_server_lite::zoo_cfg::parse(text);
-/// assert_eq!(reading.config?.max_timeout_ms(), 40_000);
+/// let text = "tickTime=2000\ndataDir=/data\nclientPort=2181\nadmin.serverPort=8080\n";
+/// let parsed = zk_server_lite::zoo_cfg::parse(text);
+/// assert_eq!(parsed.config?.max_timeout_ms(), 40_000);
 /// assert_eq!(
-///     reading.warnings[0].to_string(),
+///     parsed.warnings[0].to_string(),
 ///     "line 4: admin.serverPort has no effect: this server has no admin server"
 /// );
 /// # Ok::<(), zk_server_lite::zoo_cfg::ConfigErrors>(())
@@ -61,7 +73,7 @@ pub fn parse(text: &str) -> ParsedConfig {
     parse_text(text, false)
 }
 
-/// `latin1` is whether characters beyond ASCII are bytes that Java took for them.
+/// Parses `text`. `latin1` indicates that it was decoded from bytes as ISO-8859-1.
 fn parse_text(text: &str, latin1: bool) -> ParsedConfig {
     let mut warnings = Vec::new();
     let config = build_config(text, latin1, &mut warnings);
@@ -88,7 +100,7 @@ fn build_config(
             continue;
         }
         let key = strip_jvm_prefix(&property.key);
-        // Java keeps the last value of a key, and looks at no other.
+        // As in Java, only the last value of a key is used, so earlier ones are not validated.
         let mut later = properties[index + 1..].iter();
         if let Some(last) = later.rfind(|later| strip_jvm_prefix(&later.key) == key) {
             warnings.push(ConfigWarning::DuplicateKey {
@@ -107,7 +119,7 @@ fn build_config(
             errors.push(error);
         }
     }
-    // A refused line needs no warning that it has no effect.
+    // Drop redundant warnings for lines already rejected as unenforceable.
     warnings.retain(|warning| {
         !errors.iter().any(|error| {
             matches!(error, ConfigError::Unenforceable { line, .. } if *line == warning.line())
@@ -120,12 +132,12 @@ fn build_config(
     }
 }
 
-/// A key without the prefix of JVM properties.
+/// Strips the optional `zookeeper.` prefix from a key.
 pub(super) fn strip_jvm_prefix(key: &str) -> &str {
     key.strip_prefix(JVM_PROPERTY_PREFIX).unwrap_or(key)
 }
 
-/// Returns the rest of a key that starts with a byte order mark.
+/// Strips a leading byte order mark from a key, or returns `None` if it has none.
 pub(super) fn strip_byte_order_mark(key: &str) -> Option<&str> {
     let mut marks = BYTE_ORDER_MARKS.iter();
     marks.find_map(|mark| key.strip_prefix(mark))
@@ -134,10 +146,10 @@ pub(super) fn strip_byte_order_mark(key: &str) -> Option<&str> {
 /// Apache ZooKeeper's prefix for JVM properties.
 const JVM_PROPERTY_PREFIX: &str = "zookeeper.";
 
-/// The mark as one character, and as Java reads its three bytes.
+/// The byte order mark, both as a character and as its UTF-8 bytes decoded as ISO-8859-1.
 const BYTE_ORDER_MARKS: [&str; 2] = ["\u{feff}", "\u{ef}\u{bb}\u{bf}"];
 
-/// What was read so far.
+/// The settings accumulated while parsing a file.
 #[derive(Debug)]
 struct ConfigBuilder {
     config: ServerConfig,
@@ -146,7 +158,6 @@ struct ConfigBuilder {
     secure_port_line: Option<usize>,
     members: Vec<ServerLine>,
     standalone_enabled: bool,
-    /// What counts only for a member of an ensemble.
     ensemble_settings: EnsembleSettings,
 }
 
@@ -223,7 +234,7 @@ impl ConfigBuilder {
                     "" => SnapshotCompression::None,
                     "gz" => SnapshotCompression::Gzip,
                     "snappy" => SnapshotCompression::Snappy,
-                    _ => return Err(value.invalid("gz, snappy or nothing")),
+                    _ => return Err(value.invalid("gz, snappy or an empty value")),
                 }
             }
             "autopurge.snapRetainCount" => {
@@ -234,8 +245,8 @@ impl ConfigBuilder {
             }
             "extendedTypesEnabled" => config.extended_types = value.boolean()?,
             "enforceQuota" => config.enforce_quota = value.boolean()?,
-            // Apache ZooKeeper checks ACLs unless this is exactly "yes". Reading "true" as "yes"
-            // would disable the checks of a server that this one replaces.
+            // Apache ZooKeeper checks ACLs unless this is exactly "yes". Accepting "true" would
+            // silently disable ACL checks when migrating from it.
             "skipACL" => {
                 config.skip_acl = value.boolean()?;
                 if config.skip_acl && property.value.trim() != "yes" {
@@ -246,7 +257,7 @@ impl ConfigBuilder {
                 let digest = property.value.trim();
                 config.super_digest = (!digest.is_empty()).then(|| digest.into());
             }
-            // Apache ZooKeeper reads "yes" as false here.
+            // Reject "yes", which Apache ZooKeeper parses as false for this key.
             "DigestAuthenticationProvider.enabled" => {
                 config.digest_auth = value.boolean()?;
                 if config.digest_auth && !property.value.trim().eq_ignore_ascii_case("true") {
@@ -301,7 +312,7 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// The members can stand in a file of their own.
+    /// Reads the ensemble membership from the file named by `dynamicConfigFile`.
     fn read_dynamic_config(&mut self, property: &Property) -> Result<(), ConfigError> {
         let file = Value::new(property).path()?;
         let file_error = |problem: String| {
@@ -331,7 +342,9 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// Adds what no single line tells. What follows only from a value that was refused is not reported.
+    /// Runs the checks that span multiple keys and returns the configuration.
+    ///
+    /// Errors that are only a consequence of an already rejected value are not reported.
     fn build(
         mut self,
         errors: &mut Vec<ConfigError>,
@@ -354,7 +367,7 @@ impl ConfigBuilder {
             ));
         }
         let mut my_id = None;
-        // A member whose line cannot be read may be this one.
+        // A malformed `server.N` line could be the local member's.
         let has_server_line_error = errors.iter().any(ConfigError::is_server_line_error);
         let is_member =
             has_server_line_error || is_ensemble(&self.members, self.standalone_enabled);
@@ -374,7 +387,8 @@ impl ConfigBuilder {
         if let Some(my_id) = my_id {
             if config.extended_types && my_id >= 255 {
                 errors.push(ConfigError::Invalid(format!(
-                    "extendedTypesEnabled needs a myid below 255, and it is {my_id}: ephemeral nodes would be taken for such that have a TTL"
+                    "extendedTypesEnabled requires a myid below 255, but myid is {my_id}; \
+                     ephemeral nodes would be mistaken for TTL nodes"
                 )));
             }
             let members = members::into_configs(self.members);
@@ -397,7 +411,7 @@ impl ConfigBuilder {
             errors.push(ConfigError::Missing("dataDir"));
         }
         match local_address {
-            // Without TLS the plain port is the only way in.
+            // TLS is unsupported, so the plaintext port is the only client port.
             Ok(address) => config.client_address = address.or(configured),
             Err(error) => {
                 errors.push(error);
@@ -409,7 +423,7 @@ impl ConfigBuilder {
             || errors.iter().any(ConfigError::is_server_line_error);
         if config.client_address.is_none() && !already_reported {
             errors.push(match self.secure_port_line {
-                // As the only port, it admits TLS clients only.
+                // With only `secureClientPort` set, the operator intends to allow only TLS clients.
                 Some(line) => ConfigError::Unenforceable {
                     line,
                     key: "secureClientPort".to_owned(),
@@ -422,7 +436,7 @@ impl ConfigBuilder {
         let timeout_keys = ["tickTime", "minSessionTimeout", "maxSessionTimeout"];
         if min > max && !has_invalid_value(errors, &timeout_keys) {
             errors.push(ConfigError::Invalid(format!(
-                "minSessionTimeout {min} is above maxSessionTimeout {max}"
+                "minSessionTimeout {min} is greater than maxSessionTimeout {max}"
             )));
         }
         self.config

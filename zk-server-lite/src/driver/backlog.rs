@@ -1,10 +1,11 @@
-//! Continues work of the engine that other threads leave to it.
+//! Background task that runs the engine's deferred work.
 //!
-//! A thread that takes the lock does only a small piece of work, because the clients of all connections wait meanwhile. This
-//! task does the remaining pieces, for example of thousands of sessions that expire together. Other threads that wait get the
-//! lock between two pieces.
+//! Holding the engine lock blocks every client, so each thread does only a bounded amount of work
+//! under it. This task runs the remainder in batches, for example when thousands of sessions expire
+//! at once. Waiting threads can take the lock between batches.
 //!
-//! It also applies and answers transactions while the log thread stores the next ones.
+//! It also applies durable transactions and sends their replies while the log thread writes the
+//! next batch.
 
 use std::sync::Arc;
 
@@ -13,14 +14,14 @@ use super::shared::Shared;
 use super::shutdown::ShuttingDown;
 
 pub(crate) async fn run(shared: Arc<Shared>) {
-    let _guard = shared.shutdown.panic_guard("catch-up");
+    let _guard = shared.shutdown.panic_guard("backlog task");
     loop {
         tokio::select! {
             () = shared.shutdown.token().cancelled() => return,
             () = shared.backlog_ready.notified() => {}
         }
         shared.faults.wait_while_paused(&shared.shutdown).await;
-        // What is left then is finished when all threads have ended, or never after a crash.
+        // On shutdown, any remaining work runs after all threads have exited. A crash discards it.
         if shared.shutdown.token().is_cancelled() || run_batch(&shared).is_err() {
             return;
         }
@@ -28,7 +29,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Does a piece. If there is still something left after it, the next notification is there already.
+/// Runs one batch of deferred work. If more remains, `backlog_ready` is notified again.
 fn run_batch(shared: &Shared) -> Result<(), ShuttingDown> {
     if let Some(zxid) = shared.take_durable_zxid() {
         let has_pending = shared.with_engine(|engine, now| {
@@ -38,7 +39,7 @@ fn run_batch(shared: &Shared) -> Result<(), ShuttingDown> {
         if !has_pending {
             return Ok(());
         }
-        // The log can store transactions all the time, and the other work has to go on, too.
+        // Fall through, so that a steady stream of durable transactions cannot starve other work.
     }
     shared.with_engine(|engine, now| engine.run_pending(now, wall_ms()))
 }

@@ -1,7 +1,8 @@
-//! The clocks of a server: the one by which sessions expire, and the wall clock.
+//! The server's monotonic clock, which drives session expiry, and its wall clock.
 //!
-//! The first one normally runs with the system. While a client's runtime has its time paused (`tokio::time::pause`), it shows
-//! that time instead. Otherwise hours could pass for the client, and no session would expire.
+//! The monotonic clock normally follows the system clock. While a client's runtime has paused time
+//! (`tokio::time::pause`), it follows that runtime's clock instead. Otherwise hours could pass for
+//! the client without any session expiring.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -9,17 +10,17 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::time::Time;
 
-/// The clock of a server. It never goes back.
+/// A monotonic clock that can follow either the system clock or tokio's paused time.
 #[derive(Debug)]
 pub(crate) struct Clock {
     start: Instant,
-    /// The moment from which it followed another clock: what that clock showed, and what this one showed.
+    /// The readings of the external clock and this clock at the first call to `sync_to`.
     anchor: OnceLock<(Instant, Duration)>,
-    /// Whether it stands at `paused_nanos`. Otherwise it runs with the system.
+    /// Whether the clock is held at `paused_nanos` instead of following the system clock.
     is_paused: AtomicBool,
-    /// Nanoseconds since its start.
+    /// The reading while paused, in nanoseconds since `start`.
     paused_nanos: AtomicU64,
-    /// The difference to the system's clock while it runs, in nanoseconds.
+    /// The offset from the system clock while running, in nanoseconds.
     offset_nanos: AtomicI64,
 }
 
@@ -44,17 +45,18 @@ impl Clock {
         Time::from_duration(Duration::from_nanos(nanos))
     }
 
-    /// Nanoseconds that the system's clock counted since the start.
+    /// Returns the real time elapsed since `start`, in nanoseconds.
     fn system_nanos(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Whether it moves only with another clock.
+    /// Returns whether the clock advances only through [`sync_to`](Self::sync_to).
     pub(crate) fn is_paused(&self) -> bool {
         self.is_paused.load(Ordering::Acquire)
     }
 
-    /// Moves on as far as the other clock has moved, which shows `other` now. Then it stands until the next call.
+    /// Advances in step with an external clock that now reads `other`, then stays paused until the
+    /// next call.
     pub(crate) fn sync_to(&self, other: Instant) {
         let now = self.now().since(Time::default());
         let (other_anchor, own_anchor) = *self.anchor.get_or_init(|| (other, now));
@@ -65,7 +67,7 @@ impl Clock {
         self.is_paused.store(true, Ordering::Release);
     }
 
-    /// Runs with the system again, from the time that it shows.
+    /// Resumes following the system clock, starting from the current reading.
     pub(crate) fn resume(&self) {
         if self.is_paused() {
             let offset_nanos = self.paused_nanos.load(Ordering::Acquire).cast_signed()
@@ -76,7 +78,9 @@ impl Clock {
     }
 }
 
-/// The wall clock in milliseconds: for ctime, mtime and the log's records, and nothing else.
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
+///
+/// Use this only for ctime, mtime and transaction timestamps.
 pub(crate) fn wall_ms() -> i64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -98,7 +102,7 @@ mod tests {
         clock.sync_to(other);
         let first = clock.now();
         assert!(first >= before && first.since(before) < hour);
-        assert_eq!(clock.now(), first, "it stands still");
+        assert_eq!(clock.now(), first, "a paused clock should not advance");
         clock.sync_to(other + hour);
         assert_eq!(clock.now().since(first), hour);
         clock.sync_to(other);

@@ -1,10 +1,12 @@
-//! A connection as all threads see it: the socket or the stream inside the process, and the output that is to be sent on it.
+//! Thread-safe handle to a client connection's transport and output queue.
 //!
-//! Output is queued while the engine's lock is held, so it has the engine's order. It is sent after the lock is released, by
-//! the thread that queued it. If another thread is sending on the same connection, that thread sends it too.
+//! Output is queued under the engine lock, which preserves the engine's ordering. The thread that
+//! queued it sends it after releasing the lock. If another thread is already writing to the
+//! connection, that thread sends the new output as well.
 //!
-//! When the client does not take more, the connection is *blocked*. The poller then waits until the client reads again, and
-//! further output stays in the engine, which limits it.
+//! A connection is *blocked* when a write would block because the client is not reading. The poller
+//! then waits for it to become writable. In the meantime further output stays in the engine, which
+//! bounds its size.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr};
@@ -20,24 +22,24 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use super::poll_waker::{PollWaker, PollerIndex};
 use crate::pipeline::ConnId;
 
-/// The way to the client.
+/// The byte stream between the server and a client.
 #[derive(Debug)]
 pub(crate) enum Transport {
-    /// A socket that the poller is told about when there is something to read or room to write.
+    /// A TCP socket whose readiness events go to the poller.
     Tcp(TcpStream),
-    /// A pipe inside the process.
+    /// An in-process pipe.
     Pipe(Box<Pipe>),
 }
 
-/// The server's end of a pipe.
+/// The server's end of an in-process pipe.
 #[derive(Debug)]
 pub(crate) struct Pipe {
     stream: Mutex<DuplexStream>,
-    /// Wakes the poller when the stream can be read or written again.
+    /// Wakes the poller when the stream becomes readable or writable.
     waker: Waker,
 }
 
-/// Who calls the poller when a pipe has bytes or room.
+/// A waker that notifies the poller when a pipe becomes readable or writable.
 #[derive(Debug)]
 struct PipeWaker {
     poll_waker: Arc<PollWaker>,
@@ -66,7 +68,9 @@ impl Transport {
         }))
     }
 
-    /// Reads what is there. [`io::ErrorKind::WouldBlock`] when nothing is: then the poller will hear of it.
+    /// Reads without blocking.
+    ///
+    /// After [`io::ErrorKind::WouldBlock`], the poller is woken when more data arrives.
     fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Tcp(stream) => (&*stream).read(buf),
@@ -81,7 +85,7 @@ impl Transport {
         }
     }
 
-    /// Writes what can be written now, as [`read`](Self::read).
+    /// Writes without blocking, with the same wakeup behavior as [`read`](Self::read).
     fn write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Tcp(stream) => (&*stream).write(bytes),
@@ -96,19 +100,19 @@ impl Transport {
     }
 }
 
-/// Why output is held back: a fault hook wants it.
+/// The injected fault that is holding back a connection's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HoldReason {
-    /// A reply comes late.
+    /// A reply is being delayed.
     Delay = 1,
-    /// The client hears nothing.
+    /// The connection is blackholed.
     Blackhole = 2,
 }
 
-/// Output that is held back.
+/// Output held back by injected faults.
 #[derive(Debug, Default)]
 struct HeldOutput {
-    /// The [`HoldReason`]s that last, as bits.
+    /// A bitmask of the active [`HoldReason`]s.
     reasons: u8,
     bytes: BytesMut,
 }
@@ -116,51 +120,51 @@ struct HeldOutput {
 #[derive(Debug, Default)]
 struct OutputState {
     queued: BytesMut,
-    /// Output that a fault hook holds back. It is sent after `queued`. `None` outside of tests.
+    /// Output held back by an injected fault, to be sent after `queued`. `None` outside of tests.
     held: Option<Box<HeldOutput>>,
-    /// Whether a thread is sending. It will also send what is queued meanwhile.
+    /// Whether a thread is currently writing. That thread also sends any newly queued output.
     is_writing: bool,
 }
 
-/// The connection goes on.
+/// The connection is open.
 const OPEN: u8 = 0;
-/// It ends when its output is sent.
+/// The connection closes once its output has been flushed.
 const CLOSING: u8 = 1;
-/// It ends now.
+/// The connection closes immediately, discarding unsent output.
 const ABORTED: u8 = 2;
 
-/// What became of an attempt to send everything.
+/// The result of flushing a connection's output queue.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum FlushOutcome {
-    /// Nothing is left, here. A buffer may be had for the pool.
+    /// The queue is empty. May carry a drained buffer that can be returned to the pool.
     Complete(Option<BytesMut>),
-    /// The peer does not take more now.
+    /// The write would block because the client is not reading.
     Blocked,
-    /// Another thread is at it.
+    /// Another thread is already writing and will send the queued output.
     InProgress,
 }
 
-/// See the [module page](self).
+/// A client connection, shared between threads.
 #[derive(Debug)]
 pub(crate) struct ConnHandle {
     pub(crate) id: ConnId,
-    /// The client's address, in two fields because these take less memory than a `SocketAddr`.
+    /// The client's address. Separate `ip` and `port` fields are smaller than a `SocketAddr`.
     ip: IpAddr,
     port: u16,
     index: PollerIndex,
     transport: Transport,
     out: Mutex<OutputState>,
     blocked: AtomicBool,
-    /// Bytes that were left when the client took no more.
+    /// The number of bytes still queued when the connection became blocked.
     unsent_bytes: AtomicUsize,
-    /// Whether the engine wants requests of this connection now.
+    /// Whether the engine currently accepts requests from this connection.
     read_enabled: AtomicBool,
     close_state: AtomicU8,
-    /// Whether a fault hook has cut this client off: nothing is read from it or sent to it.
+    /// Whether an injected fault has suspended both reads and writes.
     blackholed: AtomicBool,
-    /// Whether a fault hook has swallowed a reply, after which nothing more is sent.
+    /// Whether an injected fault has dropped a reply. All later output is discarded too.
     muted: AtomicBool,
-    /// Whether the poller was told about this connection and has not looked at it yet.
+    /// Whether the poller has yet to handle a wakeup for this connection.
     wake_pending: AtomicBool,
     poll_waker: Arc<PollWaker>,
 }
@@ -191,23 +195,24 @@ impl ConnHandle {
         }
     }
 
-    /// Where it came from.
+    /// Returns the client's address.
     pub(crate) fn peer(&self) -> SocketAddr {
         SocketAddr::new(self.ip, self.port)
     }
 
-    /// Whether this is a stream inside the process. The system does not report when it can be read, so the poller always
-    /// tries.
+    /// Returns whether this is an in-process pipe.
+    ///
+    /// The OS reports no readiness events for these, so the poller always attempts a read.
     pub(crate) fn is_pipe(&self) -> bool {
         matches!(self.transport, Transport::Pipe(_))
     }
 
-    /// Reads once, for the poller.
+    /// Performs one non-blocking read. Called by the poller.
     pub(crate) fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
         self.transport.read(buf)
     }
 
-    /// Queues bytes. Called with the engine's lock held.
+    /// Queues output. Must be called with the engine lock held.
     pub(crate) fn push(&self, bytes: BytesMut) {
         if self.muted.load(Ordering::Acquire) {
             return;
@@ -225,7 +230,9 @@ impl ConnHandle {
         }
     }
 
-    /// Sends what is queued, until the client takes no more. Does nothing for a blocked connection.
+    /// Writes queued output until the queue is empty or the write would block.
+    ///
+    /// Does nothing if the connection is already blocked.
     pub(crate) fn flush(&self) -> FlushOutcome {
         if self.is_blocked() {
             return FlushOutcome::Blocked;
@@ -237,7 +244,9 @@ impl ConnHandle {
         outcome
     }
 
-    /// As [`flush`](Self::flush), also for a blocked connection. For the poller, which knows when the client may read again.
+    /// Clears the blocked state and flushes like [`flush`](Self::flush).
+    ///
+    /// The poller calls this when the connection may have become writable.
     pub(crate) fn retry_flush(&self) -> FlushOutcome {
         self.blocked.store(false, Ordering::Release);
         self.write_queued()
@@ -266,7 +275,11 @@ impl ConnHandle {
                     return FlushOutcome::Blocked;
                 }
                 Err(error) => {
-                    tracing::debug!(peer = %self.peer(), %error, "cannot send");
+                    tracing::debug!(
+                        peer = %self.peer(),
+                        %error,
+                        "failed to write to client; closing the connection"
+                    );
                     out.queued = BytesMut::new();
                     drop(out);
                     self.abort();
@@ -282,7 +295,7 @@ impl ConnHandle {
         FlushOutcome::Complete(spare_buffer)
     }
 
-    /// Whether nothing waits to be written.
+    /// Returns whether all output has been written, including any held output.
     pub(crate) fn is_flushed(&self) -> bool {
         let out = lock(&self.out);
         let has_held = out.held.as_ref().is_some_and(|held| !held.bytes.is_empty());
@@ -293,26 +306,27 @@ impl ConnHandle {
         self.blocked.load(Ordering::Acquire)
     }
 
-    /// Bytes that wait for the peer to take some.
+    /// Returns the number of bytes waiting for a blocked connection to become writable.
     pub(crate) fn unsent_bytes(&self) -> usize {
         self.unsent_bytes.load(Ordering::Acquire)
     }
 
-    /// Ends the connection once its output is sent. Whether nobody had ended it before.
+    /// Closes the connection once its output is flushed. Returns `true` if it was still open.
     pub(crate) fn close(&self) -> bool {
         self.advance_close_state(CLOSING)
     }
 
-    /// Ends the connection, whatever is unsent. Whether nobody had ended it before.
+    /// Closes the connection, discarding unsent output. Returns `true` if it was still open.
     pub(crate) fn abort(&self) -> bool {
         self.advance_close_state(ABORTED)
     }
 
-    /// As [`abort`](Self::abort), and closes the socket at once, even if another thread still uses this value.
+    /// Calls [`abort`](Self::abort) and shuts the socket down immediately, even if another thread
+    /// still holds this handle.
     pub(crate) fn shutdown_socket(&self) {
         self.abort();
         if let Transport::Tcp(stream) = &self.transport {
-            // One that is gone already has nothing to be told.
+            // Ignore errors, since the client may already have disconnected.
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
@@ -333,7 +347,7 @@ impl ConnHandle {
         self.close_state.load(Ordering::Acquire) == ABORTED
     }
 
-    /// Notes whether the engine wants this connection read; calls the poller if it now does.
+    /// Enables or disables reading, and wakes the poller if reading was just enabled.
     pub(crate) fn set_read_enabled(&self, enabled: bool) {
         if self.read_enabled.swap(enabled, Ordering::AcqRel) != enabled && enabled {
             self.wake_poller();
@@ -344,7 +358,7 @@ impl ConnHandle {
         self.read_enabled.load(Ordering::Acquire) && !self.is_blackholed()
     }
 
-    /// Holds back what is queued from now on. Says whether it was held for this reason already.
+    /// Holds back all subsequent output. Returns `true` if it was already held for `reason`.
     pub(crate) fn hold_output(&self, reason: HoldReason) -> bool {
         let mut out = lock(&self.out);
         let held = out.held.get_or_insert_default();
@@ -353,7 +367,7 @@ impl ConnHandle {
         previous & reason as u8 != 0
     }
 
-    /// Queues what was held back, unless it is held for another reason too.
+    /// Clears `reason`, and queues the held output if no other reason remains.
     pub(crate) fn release_output(&self, reason: HoldReason) {
         let mut out = lock(&self.out);
         if let Some(held) = &mut out.held {
@@ -366,13 +380,15 @@ impl ConnHandle {
         }
     }
 
-    /// The client hears nothing from now on, and nothing of it is read, until [`stop_blackhole`](Self::stop_blackhole).
+    /// Suspends reads and holds back output until [`stop_blackhole`](Self::stop_blackhole) is
+    /// called.
     pub(crate) fn start_blackhole(&self) {
         self.blackholed.store(true, Ordering::Release);
         self.hold_output(HoldReason::Blackhole);
     }
 
-    /// Ends [`start_blackhole`](Self::start_blackhole). What was held back is sent at the next turn.
+    /// Undoes [`start_blackhole`](Self::start_blackhole), flushing the held output and resuming
+    /// reads.
     pub(crate) fn stop_blackhole(&self) {
         self.blackholed.store(false, Ordering::Release);
         self.release_output(HoldReason::Blackhole);
@@ -384,24 +400,25 @@ impl ConnHandle {
         self.blackholed.load(Ordering::Acquire)
     }
 
-    /// Drops all further output: what is queued now is the last the peer hears.
+    /// Discards all subsequent output. Output that is already queued is still sent.
     pub(crate) fn mute(&self) {
         self.muted.store(true, Ordering::Release);
     }
 
-    /// Makes the poller look at this connection.
+    /// Schedules this connection for processing by the poller.
     pub(crate) fn wake_poller(&self) {
         if !self.wake_pending.swap(true, Ordering::AcqRel) {
             self.poll_waker.wake_connection(self.index);
         }
     }
 
-    /// The poller looks: whatever changes from now on is another call.
+    /// Marks the pending wakeup as handled, so that any later change wakes the poller again.
     pub(crate) fn clear_wake_pending(&self) {
         self.wake_pending.swap(false, Ordering::AcqRel);
     }
 
-    /// True when all is written; false when the peer takes no more now.
+    /// Writes `bytes` until done or the write would block. Returns `true` if everything was
+    /// written.
     fn write_all(&self, bytes: &mut BytesMut) -> io::Result<bool> {
         let mut offset = 0;
         while offset < bytes.len() {
@@ -421,7 +438,7 @@ impl ConnHandle {
     }
 }
 
-/// These locks guard plain values that no panic leaves half changed.
+/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,7 +1,8 @@
-//! Why the server closed a connection, as the log says it: what the client did, which limit it reached, and which setting
-//! changes it.
+//! Log messages that explain why the server closed a client connection.
 //!
-//! The client itself only sees a closed socket. Ends that a client caused, or is told about, are logged at the level `debug`.
+//! The client sees only a closed socket, so each message names the cause and any setting that
+//! controls it. Routine disconnects, which the client initiated or was notified of, are logged at
+//! `debug` level.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,18 +13,18 @@ use zk_proto::frame::FrameError;
 use super::shared::Shared;
 use crate::pipeline::CloseReason;
 
-/// See the [module page](self).
+/// The reason the server closed a client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DisconnectReason {
-    /// The engine wanted it.
+    /// The engine requested the close.
     Engine(CloseReason),
-    /// A length that no frame may have.
+    /// The client sent a frame with an invalid length.
     InvalidFrame(FrameError),
-    /// No session was begun in time.
+    /// The client did not establish a session in time.
     HandshakeTimeout,
-    /// The client did not read its last answers in time.
+    /// The client did not read the final replies on a closing connection in time.
     LingerTimeout,
-    /// The limit of this key was reached.
+    /// The connection limit set by the configuration key `key` was reached.
     TooManyConnections { key: &'static str, limit: usize },
 }
 
@@ -39,54 +40,58 @@ impl DisconnectReason {
         )
     }
 
-    /// The reason without figures. Lines of the log are counted by it.
+    /// Returns the static part of the message, which also serves as the log rate limiter's key.
     fn message(self) -> &'static str {
         match self {
             Self::Engine(CloseReason::BadHandshake) => {
-                "it did not begin with a connect request: no client of ZooKeeper's plain protocol"
+                "first frame was not a connect request; the client is not using the plaintext \
+                 ZooKeeper protocol"
             }
             Self::Engine(CloseReason::ClientAhead) => {
-                "its client has seen transactions that this server does not have: the client comes from another server, \
-                 or this one was started on older data"
+                "client has seen a newer zxid than this server; it came from another server, or \
+                 this server was started with older data"
             }
             Self::Engine(CloseReason::SessionRejected) => {
-                "it asked for a session that is over, or with a wrong password"
+                "requested session is expired or closed, or the session password is wrong"
             }
-            Self::Engine(CloseReason::SessionMoved) => "its client attached on another connection",
-            Self::Engine(CloseReason::SessionClosed) => "its session was closed",
+            Self::Engine(CloseReason::SessionMoved) => "session moved to another connection",
+            Self::Engine(CloseReason::SessionClosed) => "client closed its session",
             Self::Engine(CloseReason::SessionExpired) => {
-                "its session expired: its client was silent for longer than the session's timeout"
+                "session expired; nothing was received from the client within the session timeout"
             }
-            Self::Engine(CloseReason::BadFrame) => "it sent a frame too short for a request",
-            Self::Engine(CloseReason::UnknownOperation) => {
-                "it asked for an operation that this server does not know"
-            }
-            Self::Engine(CloseReason::AuthFailed) => "an identity that it gave was refused",
+            Self::Engine(CloseReason::BadFrame) => "frame is too short for a request header",
+            Self::Engine(CloseReason::UnknownOperation) => "client requested an unknown operation",
+            Self::Engine(CloseReason::AuthFailed) => "authentication failed",
             Self::Engine(CloseReason::SlowClient) => {
-                "its client does not read: the events it has not taken are more than zkServerLite.maxUnsentBytes"
+                "client is not reading; unsent watch events exceed zkServerLite.maxUnsentBytes"
             }
             Self::Engine(CloseReason::NoLeader) => {
-                "no member of the ensemble leads: its client tries the others"
+                "this server has no leader; the client should try another server"
             }
             Self::Engine(CloseReason::DedicatedLeader) => {
-                "this member leads the ensemble, and leaderServes=no leaves clients to the others"
+                "this server is the leader and leaderServes=no; the client should try another \
+                 server"
             }
             Self::Engine(CloseReason::StateReplaced) => {
-                "this member took over the state of the ensemble's leader: its client asks again for its watches"
+                "local state was replaced while syncing with the leader; the client must reconnect \
+                 and re-register its watches"
             }
             Self::Engine(CloseReason::OwnershipUnknown) => {
-                "its session may have moved while this member had no leader; the client must reconnect"
+                "session may have moved while this server had no leader; the client must reconnect"
             }
             Self::Engine(CloseReason::StaleHandshake) => {
-                "it pipelined requests on a handshake that may predate its session's last reconnect"
+                "client pipelined requests on a handshake that may predate the session's last \
+                 reconnect"
             }
             Self::InvalidFrame(_) => {
-                "it announced a frame that is larger than jute.maxbuffer: its client writes too much at once, or does not \
-                 speak ZooKeeper's plain protocol"
+                "frame length exceeds jute.maxbuffer; the request is too large, or the client is \
+                 not using the plaintext ZooKeeper protocol"
             }
-            Self::HandshakeTimeout => "it began no session within nio.sessionlessCnxnTimeout",
-            Self::LingerTimeout => "its client did not take the last of what it was sent",
-            Self::TooManyConnections { .. } => "there are as many connections as allowed",
+            Self::HandshakeTimeout => {
+                "no session was established within nio.sessionlessCnxnTimeout"
+            }
+            Self::LingerTimeout => "timed out waiting for the client to read its final replies",
+            Self::TooManyConnections { .. } => "too many connections",
         }
     }
 }
@@ -95,7 +100,7 @@ impl fmt::Display for DisconnectReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.message())?;
         match self {
-            // A negative length is one above 2 GiB.
+            // Display the length as unsigned, so a negative one appears as more than 2 GiB.
             Self::InvalidFrame(FrameError { length, max }) => {
                 write!(f, " ({} bytes, {max} allowed)", length.cast_unsigned())
             }
@@ -106,7 +111,7 @@ impl fmt::Display for DisconnectReason {
 }
 
 impl Shared {
-    /// Says in the log why a connection was ended; its session is 0 if it has none.
+    /// Logs why a connection was closed. `session` is 0 if the connection had no session.
     pub(crate) fn log_disconnect(
         &self,
         peer: SocketAddr,
@@ -114,12 +119,12 @@ impl Shared {
         reason: DisconnectReason,
     ) {
         if reason.is_routine() {
-            tracing::debug!(%peer, %session, %reason, "closed a connection");
+            tracing::debug!(%peer, session_id = %session, %reason, "closed client connection");
         } else if self
             .log_limiter
             .should_log(reason.message(), self.clock.now())
         {
-            tracing::info!(%peer, %session, %reason, "closed a connection");
+            tracing::info!(%peer, session_id = %session, %reason, "closed client connection");
         }
     }
 }

@@ -1,12 +1,16 @@
-//! A server with a data directory: the log thread, and the way to it.
+//! Transaction logging for a standalone server with a data directory.
 //!
-//! With `forceSync`, transactions go to the log thread in groups. It writes a group and forces it to the disk; meanwhile the
-//! next group collects. If there is none, the thread tells the engine and sends the answers itself, which is the shortest way
-//! for a single request. Otherwise it leaves that to the task of [`backlog`](super::backlog), and writes the next group at
-//! once, so that the disk does not wait. Without `forceSync` there is nothing to wait for, and the thread that handled a
-//! request writes its transaction.
+//! With `forceSync`, a dedicated log thread performs group commit: it writes and fsyncs one batch
+//! while the next accumulates. If the batch was small or no other is waiting, the thread notifies
+//! the engine and sends the replies itself, which minimizes latency for a single request. Otherwise
+//! it hands that work to the [`backlog`](super::backlog) task and starts on the next batch to keep
+//! the disk busy.
 //!
-//! A disk that fails ends the server. Transactions that were not forced have not been answered.
+//! Without `forceSync` there is no fsync to wait for, so the thread that handles a request writes
+//! its transaction inline.
+//!
+//! A disk error shuts the server down. Transactions that were not fsynced have not been
+//! acknowledged.
 
 use std::mem;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -24,7 +28,9 @@ use crate::config::ServerConfig;
 use crate::pipeline::{Append, Database};
 use crate::storage::{DataDir, StorageError, TxnLog};
 
-/// The directory of a running server. Dropped last, since it holds the lock.
+/// The on-disk storage of a running standalone server.
+///
+/// It holds the data directory lock, so it must be dropped last.
 #[derive(Debug)]
 pub(crate) struct StandaloneStore {
     snapshots: Arc<Snapshotter>,
@@ -34,7 +40,10 @@ pub(crate) struct StandaloneStore {
 }
 
 impl OpenedDataDir {
-    /// Splits into the parts that belong under the engine's lock and those that belong to the server.
+    /// Splits the directory into the parts kept under the engine lock and those owned by the
+    /// server.
+    ///
+    /// The `TxnLog` is returned only with `forceSync`, for use by the log thread.
     pub(crate) fn into_parts(
         self,
         config: &ServerConfig,
@@ -77,7 +86,7 @@ impl OpenedDataDir {
 }
 
 impl StandaloneStore {
-    /// Starts what works beside the connections.
+    /// Attaches the snapshotter and, with `forceSync`, spawns the log thread.
     pub(crate) fn start(
         &mut self,
         shared: &Arc<Shared>,
@@ -102,7 +111,9 @@ impl StandaloneStore {
         Ok(())
     }
 
-    /// Ends the threads: what was submitted is forced and answered, unless the server crashes.
+    /// Stops the log and snapshot threads.
+    ///
+    /// Submitted transactions are fsynced and acknowledged first, unless the server has crashed.
     pub(crate) fn stop(&mut self, shared: &Shared) {
         if let Some(queue) = &self.queue {
             lock(&queue.state).is_closing = true;
@@ -116,18 +127,18 @@ impl StandaloneStore {
         self.snapshots.join();
     }
 
-    /// What `autopurge` does at each interval.
+    /// Returns the closure that `autopurge` runs at each interval.
     pub(crate) fn purger(&self, retain: usize) -> impl Fn() + Send + Sync + 'static {
         let log_dir = self.dir.log_dir().to_owned();
         self.snapshots.purger(log_dir, retain, false)
     }
 }
 
-/// The transactions that the log thread has to write. The engine limits how many there can be.
+/// The queue of transactions waiting for the log thread. The engine bounds its length.
 #[derive(Debug)]
 struct LogQueue {
     state: Mutex<LogQueueState>,
-    /// Until the thread has it.
+    /// Held here until the log thread starts and takes ownership of it.
     snapshot_policy: Mutex<Option<SnapshotPolicy>>,
     not_empty: Condvar,
 }
@@ -144,7 +155,7 @@ struct LogQueueState {
     is_closing: bool,
 }
 
-/// See [`LogQueue`].
+/// A journal that passes transactions to the log thread through a [`LogQueue`].
 #[derive(Debug)]
 struct ThreadJournal(Arc<LogQueue>);
 
@@ -163,7 +174,7 @@ impl Journal for ThreadJournal {
     fn close(&mut self, _crash: bool) {}
 }
 
-/// For a log that is not forced.
+/// A journal that writes on the calling thread, used with `forceSync=no`.
 #[derive(Debug)]
 struct InlineJournal {
     log: Option<TxnLog>,
@@ -188,15 +199,17 @@ impl Journal for InlineJournal {
             && !crash
             && let Err(error) = log.close()
         {
-            tracing::error!(%error, "cannot end the log cleanly");
+            tracing::error!(%error, "failed to close the transaction log");
         }
     }
 }
 
-/// From so many transactions on, another thread answers them while the next ones are written. To wake it takes longer than to answer a few.
+/// The smallest batch whose replies the log thread hands off to the backlog task.
+///
+/// For smaller batches, waking the task costs more than sending the replies directly.
 const MIN_HANDOFF_BATCH_TXNS: usize = 16;
 
-/// Appends and forces a group; says up to where the log is safe.
+/// Appends and fsyncs a batch, and returns its last zxid.
 fn write_batch(log: &mut TxnLog, batch: &[Append]) -> Result<Option<Zxid>, StorageError> {
     log.append(
         batch
@@ -238,7 +251,7 @@ fn run_log_thread(
                 .on_appended(&mut log, batch.len())
                 .map(|()| last)
         });
-        // It may have been frozen while it wrote.
+        // The server may have been paused during the write.
         shared.faults.park_while_paused(&shared.shutdown);
         if shared.faults.is_crashed() {
             return;
@@ -263,11 +276,11 @@ fn run_log_thread(
         }
     }
     if let Err(error) = log.close() {
-        tracing::error!(%error, "cannot end the log cleanly");
+        tracing::error!(%error, "failed to close the transaction log");
     }
 }
 
-/// An error and its causes in one line.
+/// Formats an error and its chain of sources on one line.
 pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -278,7 +291,7 @@ pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// These locks guard plain values that no panic leaves half changed.
+/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

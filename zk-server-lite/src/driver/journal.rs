@@ -1,21 +1,23 @@
-//! The way of transactions to the log, as the code under the engine's lock sees it.
+//! The interface for submitting transactions to the log while holding the engine lock.
 
 use zk_proto::Zxid;
 
 use super::shutdown::Failure;
 use crate::pipeline::Append;
 
-/// Stores transactions. They may be applied only when they are stored.
+/// A sink that persists transactions. A transaction must not be applied until it is persisted.
 pub(crate) trait Journal: Send + std::fmt::Debug {
-    /// Takes transactions in order. `Some` is the last one that is stored already. With `None`, another thread tells the
-    /// engine later.
+    /// Drains `batch` and submits its transactions in order.
+    ///
+    /// Returns the last persisted zxid if the write completed synchronously. If it returns `None`,
+    /// another thread notifies the engine later.
     fn submit(&mut self, batch: &mut Vec<Append>) -> Result<Option<Zxid>, Failure>;
 
-    /// Ends the log after the last transaction. After a crash, nothing more is written.
+    /// Closes the log after the last transaction. If `crash` is set, nothing more is written.
     fn close(&mut self, crash: bool);
 }
 
-/// For a server without a data directory: every transaction counts as stored at once.
+/// A journal for in-memory servers that treats every transaction as persisted immediately.
 #[derive(Debug)]
 pub(crate) struct MemoryJournal;
 

@@ -1,5 +1,7 @@
-//! Limits how often the log repeats lines that clients cause. After some lines of a kind in a minute, the others are only
-//! counted.
+//! Rate limiting for log messages that clients can trigger.
+//!
+//! Once a kind of message reaches its per-minute limit, further occurrences are counted instead of
+//! logged.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,18 +9,18 @@ use std::time::Duration;
 
 use crate::time::Time;
 
-/// Lines of one kind in one [`WINDOW_DURATION`].
+/// The maximum number of messages of one kind to log per [`WINDOW_DURATION`].
 const MAX_LINES_PER_WINDOW: u32 = 10;
 const WINDOW_DURATION: Duration = Duration::from_secs(60);
 
-/// See the [module page](self).
+/// A fixed-window rate limiter that tracks each kind of log message separately.
 #[derive(Debug, Default)]
 pub(crate) struct LogRateLimiter {
-    /// By kind: as many as there are such texts in the source.
+    /// The current window for each kind. The keys are string literals, so the map is bounded.
     windows: Mutex<BTreeMap<&'static str, Window>>,
 }
 
-/// Lines of one kind since its period began.
+/// Message counts for one kind in the current window.
 #[derive(Debug)]
 struct Window {
     started_at: Time,
@@ -27,7 +29,7 @@ struct Window {
 }
 
 impl LogRateLimiter {
-    /// Whether to write one more line of this kind; if not, it is counted.
+    /// Returns whether a message of this kind should be logged. If not, counts it as suppressed.
     pub(crate) fn should_log(&self, kind: &'static str, now: Time) -> bool {
         let mut windows = self.lock();
         let window = windows.entry(kind).or_insert(Window {
@@ -44,7 +46,8 @@ impl LogRateLimiter {
         is_allowed
     }
 
-    /// Ends the periods that are over. Gives the kinds of which lines were left out, and how many.
+    /// Removes expired windows, and returns the kind and count of the messages that they
+    /// suppressed.
     pub(crate) fn expire_windows(&self, now: Time) -> Vec<(&'static str, u64)> {
         let mut suppressed = Vec::new();
         self.lock().retain(|kind, window| {
@@ -57,7 +60,7 @@ impl LogRateLimiter {
         suppressed
     }
 
-    /// The lock guards plain counts that no panic leaves half changed.
+    /// Locks the windows, ignoring poisoning because a panic cannot leave the counts inconsistent.
     fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, Window>> {
         self.windows.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,12 +1,13 @@
-//! The driver of the engine: everything that threads, clocks and files have to do with it.
+//! The I/O driver, which connects the engine to threads, clocks and files.
 //!
-//! The engine (`pipeline`) only decides. This module keeps it behind a lock, tells it what has happened, and does what it
-//! decides: it sends answers, writes transactions to the log, and closes connections.
+//! The engine (`pipeline`) is a state machine that performs no I/O. The driver keeps it behind a
+//! lock, feeds it events and acts on its output by sending replies, logging transactions and
+//! closing connections.
 //!
-//! A thread that has something for the engine takes the lock once, tells the engine everything, collects what is to be done,
-//! and releases the lock. Only then does it write to sockets. These threads are the poller (requests), the log thread
-//! (transactions that are on the disk) and the ticker (time). No lock is held across an `await`. A system call is made under
-//! the lock only with `forceSync=no`. `docs/threading.md` gives the reasons.
+//! A thread with input for the engine takes the lock once, delivers all of its input and collects
+//! the output. It writes to sockets only after releasing the lock. The poller delivers requests,
+//! the log thread reports durable transactions, and the ticker advances time. No lock is held
+//! across an `await`, and system calls are made under the engine lock only with `forceSync=no`.
 
 pub(crate) mod backlog;
 pub(crate) mod clock;

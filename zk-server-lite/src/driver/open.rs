@@ -1,5 +1,7 @@
-//! Opens a data directory at a start: it is locked and read. If the files do not lead to the state that was read, a snapshot
-//! of it is written before anything is logged.
+//! Locking and recovery of a standalone server's data directory at startup.
+//!
+//! If the recovered state cannot be reproduced from the existing files, a snapshot is written
+//! before any new transaction is logged.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,10 +22,10 @@ use crate::storage::{
     open_session_secret, recover,
 };
 
-/// The highest zxid that a server starts from. Above it, too few zxids would be left.
+/// The highest zxid that the server will start from. A higher one would leave too few zxids.
 const MAX_STARTUP_ZXID: Zxid = Zxid(i64::MAX - (1 << 56));
 
-/// A directory that was opened and read.
+/// A locked data directory and the state recovered from it.
 #[derive(Debug)]
 pub(crate) struct OpenedDataDir {
     pub(super) disk: Arc<dyn Disk>,
@@ -32,13 +34,13 @@ pub(crate) struct OpenedDataDir {
     pub(crate) database: Database,
     pub(crate) secret: Secret,
     pub(crate) elapsed: Duration,
-    /// How much of the log was read because the newest snapshot does not include it.
+    /// The amount of log that was replayed on top of the latest snapshot.
     pub(super) since_snapshot: LogSize,
-    /// The unpacked length of that snapshot.
+    /// The uncompressed size of the latest snapshot.
     pub(super) snapshot_bytes: u64,
 }
 
-/// Locks the directory, reads it, and makes it ready to be written.
+/// Locks the data directory, recovers its state and opens the log for writing.
 pub(crate) fn open(
     config: &ServerConfig,
     data_dir: &Path,
@@ -62,16 +64,18 @@ pub(crate) fn open(
     if let Some(zxid) = database.digest_mismatch() {
         tracing::warn!(
             %zxid,
-            "the tree is not the one that the server had which wrote this transaction; compare with a backup"
+            "data tree digest mismatch while replaying the transaction log; compare the data with \
+             a backup"
         );
     }
     let matches_disk = !database.finish_standalone_recovery();
     let last_zxid = database.tree.last_zxid();
     if last_zxid > recovered.last_zxid {
         tracing::warn!(
-            %last_zxid,
-            logged = %recovered.last_zxid,
-            "the newest snapshot knows later transactions than the log, some of which are lost; history goes on after them"
+            zxid = %last_zxid,
+            last_logged_zxid = %recovered.last_zxid,
+            "latest snapshot is ahead of the transaction log, so some transactions are lost; \
+             continuing from the snapshot's highest zxid"
         );
     }
     if last_zxid > MAX_STARTUP_ZXID {
@@ -80,8 +84,9 @@ pub(crate) fn open(
             last: last_zxid,
         });
     }
-    // What snapshot and log do not lead to is saved before anything is logged after it: the next start would miss it, or find
-    // a gap. That Java refuses a log without a snapshot is the other reason.
+    // If recovery changed the state, snapshot it before logging anything new. Otherwise the next
+    // startup would miss those changes or find a zxid gap. Also write a snapshot if there is none,
+    // because Apache ZooKeeper rejects a log without one.
     let mut since_snapshot = LogSize {
         transactions: recovered.replayed,
         bytes: recovered.replayed_bytes,
@@ -101,11 +106,12 @@ pub(crate) fn open(
     let log = TxnLog::open(Arc::clone(&disk), dir.log_dir().to_owned(), options)?;
     let elapsed = start.elapsed();
     tracing::info!(
-        %last_zxid,
+        path = %data_dir.display(),
+        zxid = %last_zxid,
         replayed = recovered.replayed,
         nodes = database.tree.node_count(),
         took_ms = elapsed.as_millis() as u64,
-        "the data directory is read"
+        "recovered state from the data directory"
     );
     Ok(OpenedDataDir {
         disk,
@@ -135,7 +141,7 @@ pub(crate) fn compression(config: &ServerConfig) -> Compression {
     }
 }
 
-/// Writes what a server starts from as a snapshot. Returns its unpacked length.
+/// Writes a snapshot of `database` at startup and returns its uncompressed size.
 pub(crate) fn write_snapshot(
     mut writer: SnapshotWriter,
     database: &Database,
@@ -163,7 +169,7 @@ pub(crate) fn write_snapshot(
     Ok(bytes)
 }
 
-/// The table of sessions that a snapshot begins with.
+/// Encodes the session table, which is the first section of a snapshot.
 pub(super) fn put_sessions(sessions: &[(SessionId, i32)], out: &mut BytesMut) {
     put_count(out, sessions.len());
     for (id, timeout) in sessions {

@@ -1,39 +1,42 @@
-//! Lets clients wait for the server while the time of their runtime is paused.
+//! Support for clients whose tokio runtime has paused time.
 //!
-//! Tokio moves a paused time on as soon as all tasks of the runtime wait. It does not know that a thread of the server is
-//! about to answer, so timeouts would be over before the answer arrives. Therefore a client in such a runtime waits, in real
-//! time and in the middle of its write, until the server has nothing left to do. That takes some ten microseconds.
+//! Tokio auto-advances paused time as soon as all tasks in the runtime are idle. It cannot know
+//! that a server thread is about to reply, so timeouts would fire before the reply arrives. To
+//! prevent this, a client in such a runtime blocks inside its write until the server is idle, which
+//! takes tens of microseconds of real time.
 
 use std::time::{Duration, Instant};
 
 use super::shared::Shared;
 use super::shutdown::ShuttingDown;
 
-/// The longest wait. It ends the wait if other clients keep the server busy all the time.
+/// The maximum time to wait for the server to become idle, in case other clients keep it busy.
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(10);
-/// How often to look again. Not every thread that finishes work wakes those that wait here.
+/// The interval between idle checks. Polling is needed because not every thread wakes the waiters
+/// when it finishes its work.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Whether the time of the calling runtime is paused.
+/// Returns whether time is paused in the calling runtime.
 pub(crate) fn is_time_paused() -> bool {
     let tokio_now = || tokio::time::Instant::now();
     let (before, first) = (Instant::now(), tokio_now());
-    // Most often it is the system's time, and that is seen at once.
+    // Fast path: tokio's clock matches the system clock.
     if before <= first.into_std() && first.into_std() <= Instant::now() {
         return false;
     }
-    // Time that was paused once and runs again differs from the system's, and moves with it.
+    // A clock that was paused and resumed is offset from the system clock, so check whether it
+    // advances.
     let start = Instant::now();
     while start.elapsed() < Duration::from_micros(1) {}
     tokio_now() == first
 }
 
-/// Runs something that waits for other threads, during which paused time does not move on.
+/// Runs `work`, which waits on other threads, without letting tokio auto-advance paused time.
 pub(crate) async fn inhibit_auto_advance<T>(work: impl Future<Output = T>) -> T {
     if !is_time_paused() {
         return work.await;
     }
-    // Tokio moves no time on while it runs blocking work.
+    // Tokio does not auto-advance time while a blocking task is running.
     let (done_tx, done_rx) = std::sync::mpsc::channel::<()>();
     let _blocking = tokio::task::spawn_blocking(move || done_rx.recv());
     let output = work.await;
@@ -42,9 +45,9 @@ pub(crate) async fn inhibit_auto_advance<T>(work: impl Future<Output = T>) -> T 
 }
 
 impl Shared {
-    /// Sets the server's clock to the paused time of the calling runtime, before the server gets a request.
+    /// Syncs the server's clock to the calling runtime's paused time before a request is delivered.
     pub(crate) fn sync_clock(&self) {
-        // An ensemble has other clocks beside this one.
+        // Ensemble members always use real time, since the other members have separate clocks.
         if !is_time_paused() || self.quorum.is_some() {
             self.clock.resume();
         } else if !self.faults.is_paused() {
@@ -52,12 +55,13 @@ impl Shared {
         }
     }
 
-    /// If the time of the calling runtime is paused, waits until the server has done everything that it can do now.
+    /// Blocks until the server is idle if time is paused in the calling runtime.
     pub(crate) fn quiesce(&self) {
         self.quiesce_with(Self::tick);
     }
 
-    /// The same after the server stood still: its clients may not have had the time to come back.
+    /// Quiesces the server after a pause, giving overdue sessions a grace tick because their
+    /// clients may not have had a chance to reach it.
     pub(crate) fn quiesce_after_pause(&self) {
         self.quiesce_with(Self::tick_once);
     }
@@ -67,7 +71,7 @@ impl Shared {
             return;
         }
         self.sync_clock();
-        // Pings that have arrived count before any session is found silent.
+        // Process pings that have already arrived before checking for expired sessions.
         self.wait_until_idle();
         if self.quorum.is_none() && !self.faults.is_paused() && tick(self).is_ok() {
             self.wait_until_idle();
@@ -82,7 +86,7 @@ impl Shared {
     }
 
     fn is_idle(&self) -> bool {
-        // Nothing more comes of a server that stands still.
+        // A stopped or paused server makes no further progress.
         if self.shutdown.token().is_cancelled() || self.faults.is_paused() {
             return true;
         }
@@ -92,7 +96,8 @@ impl Shared {
             let all_flushed = locked
                 .conns()
                 .all(|conn| conn.is_flushed() || conn.is_blocked() || conn.is_blackholed());
-            // A member without a leader reads nothing from its clients. It has one soon, or closes their connections.
+            // A member without a leader does not read from its clients. Keep waiting, since it will
+            // soon either find a leader or close their connections.
             let awaits_quorum = self.quorum.as_ref().is_some_and(|quorum| {
                 let has_waiting_clients =
                     !locked.engine.is_serving() && locked.conns().next().is_some();
@@ -103,8 +108,8 @@ impl Shared {
                 && !locked.engine.has_pending()
                 && locked.engine.outstanding() == 0
         };
-        // The poller must sleep throughout. If it ran after `done`, it may have read a request and
-        // passed it to the leader or the log thread.
+        // The poller must stay asleep throughout. If it ran after `is_drained`, it may have read a
+        // request and passed it to the leader or the log thread.
         let before = poller_wakeups();
         before.is_some() && is_drained() && poller_wakeups() == before
     }

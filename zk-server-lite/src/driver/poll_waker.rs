@@ -1,40 +1,42 @@
-//! How other threads wake the poller, and tell it which connections to look at.
+//! Cross-thread wakeups for the poller.
 //!
-//! Waking it takes a system call, which is made only if the poller sleeps. Otherwise it finds the message before it goes to
-//! sleep.
+//! Waking the poller costs a system call, so it is done only if the poller is asleep. An awake
+//! poller checks for notifications before it goes to sleep.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::io::DuplexStream;
 
-/// The index of a connection in the poller's table, which is also the token of its socket. It is used again for another
-/// connection later, so a late message can make the poller look at a connection that has nothing new. That does no harm.
+/// A connection's index in the poller's table, which is also its socket's mio token.
+///
+/// Indices are reused, so a stale notification can cause a harmless spurious wakeup for another
+/// connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PollerIndex(pub(crate) u32);
 
-/// See the [module page](self).
+/// A handle for waking the poller and telling it which connections need attention.
 #[derive(Debug)]
 pub(crate) struct PollWaker {
     waker: mio::Waker,
     state: Mutex<WakeState>,
-    /// Told when the poller goes to sleep and somebody waits for that.
+    /// Notified when the poller goes to sleep, if any thread is waiting for that.
     sleep_started: Condvar,
 }
 
-/// Messages that the poller has not read yet.
+/// The poller's sleep state and pending notifications.
 #[derive(Debug, Default)]
 struct WakeState {
-    /// Whether the poller sleeps and nobody has woken it.
+    /// Whether the poller is asleep and has not yet been woken.
     is_asleep: bool,
-    /// How often the poller has woken up.
+    /// The number of times the poller has woken up.
     wakeups: u64,
-    /// Whether there is any message since it looked last.
+    /// Whether a notification has arrived since the poller last checked.
     is_notified: bool,
-    /// Connections to look at, each at most once.
+    /// The connections to process, without duplicates.
     indices: Vec<PollerIndex>,
     pipes: Vec<DuplexStream>,
-    /// How many wait for the poller to have nothing to do.
+    /// The number of threads waiting for the poller to go to sleep.
     sleep_waiters: usize,
 }
 
@@ -47,17 +49,17 @@ impl PollWaker {
         }
     }
 
-    /// Makes the poller look at a connection.
+    /// Wakes the poller to process a connection.
     pub(crate) fn wake_connection(&self, index: PollerIndex) {
         self.notify(|state| state.indices.push(index));
     }
 
-    /// Gives the poller the server's end of a pipe inside the process.
+    /// Hands the server's end of a new in-process pipe to the poller.
     pub(crate) fn add_pipe(&self, pipe: DuplexStream) {
         self.notify(|state| state.pipes.push(pipe));
     }
 
-    /// Makes the poller look whether the server goes on.
+    /// Wakes the poller so that it rechecks the server's state, for example on shutdown.
     pub(crate) fn wake(&self) {
         self.notify(|_| {});
     }
@@ -69,11 +71,11 @@ impl PollWaker {
         let is_asleep = std::mem::take(&mut state.is_asleep);
         drop(state);
         if is_asleep && let Err(error) = self.waker.wake() {
-            tracing::error!(%error, "cannot wake the thread of the connections");
+            tracing::error!(%error, "failed to wake the poller thread");
         }
     }
 
-    /// The poller wants to sleep; false if it must not, because somebody called.
+    /// Marks the poller as asleep, or returns `false` if a notification is pending.
     pub(crate) fn try_sleep(&self) -> bool {
         let mut state = lock(&self.state);
         state.is_asleep = !state.is_notified;
@@ -83,8 +85,9 @@ impl PollWaker {
         state.is_asleep
     }
 
-    /// Waits up to `timeout` for the poller to sleep. If it does, returns its number of wake-ups:
-    /// two equal results prove that it has not run in between.
+    /// Waits up to `timeout` for the poller to sleep, and returns its wakeup count if it does.
+    ///
+    /// If two calls return the same count, the poller did not run between them.
     pub(crate) fn wait_for_sleep(&self, timeout: Duration) -> Option<u64> {
         let mut state = lock(&self.state);
         if !state.is_asleep {
@@ -96,7 +99,7 @@ impl PollWaker {
         state.is_asleep.then_some(state.wakeups)
     }
 
-    /// The poller is awake and takes what there is.
+    /// Marks the poller as awake and drains the pending notifications.
     pub(crate) fn take_pending(
         &self,
         indices: &mut Vec<PollerIndex>,
@@ -111,7 +114,7 @@ impl PollWaker {
     }
 }
 
-/// The lock guards plain lists that no panic leaves half changed.
+/// Locks `state`, ignoring poisoning because a panic cannot leave the data inconsistent.
 fn lock(state: &Mutex<WakeState>) -> MutexGuard<'_, WakeState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -146,7 +149,7 @@ mod tests {
         let mut events = mio::Events::with_capacity(4);
         let (mut indices, mut pipes) = (Vec::new(), Vec::new());
 
-        // Called while awake: no system call, and no sleep.
+        // Notifying an awake poller makes no system call but prevents it from sleeping.
         poll_waker.wake_connection(PollerIndex(1));
         assert!(!poll_waker.try_sleep());
         poll.poll(&mut events, Some(Duration::ZERO)).unwrap();
@@ -154,7 +157,7 @@ mod tests {
         poll_waker.take_pending(&mut indices, &mut pipes);
         assert_eq!(indices, [PollerIndex(1)]);
 
-        // Called while asleep, by many: each is heard.
+        // A sleeping poller receives every concurrent notification.
         assert!(poll_waker.try_sleep());
         let notifiers: Vec<_> = (2..6)
             .map(|number| {
@@ -172,7 +175,7 @@ mod tests {
         indices.sort_unstable_by_key(|index| index.0);
         assert_eq!(indices, (1..6).map(PollerIndex).collect::<Vec<_>>());
 
-        // A reason to look around is enough.
+        // A wakeup without a connection also prevents the poller from sleeping.
         poll_waker.wake();
         assert!(!poll_waker.try_sleep());
         poll_waker.take_pending(&mut indices, &mut pipes);

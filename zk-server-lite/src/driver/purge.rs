@@ -1,14 +1,16 @@
-//! `autopurge`: removes old snapshots and logs at the start and then at every interval, as Apache ZooKeeper's
-//! `DatadirCleanupManager` does. A purge that fails is logged and tried again at the next interval.
+//! The `autopurge` task, which removes old snapshots and logs.
+//!
+//! Like Apache ZooKeeper's `DatadirCleanupManager`, it runs at startup and then at a fixed
+//! interval. A failed purge is logged and retried at the next interval.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::shared::Shared;
 
-/// Purges until the server stops. `purge` blocks, so it has threads of its own.
+/// Purges periodically until the server stops. `purge` blocks, so it runs on the blocking pool.
 pub(crate) async fn run(shared: Arc<Shared>, purge: impl Fn() + Send + Sync + 'static) {
-    let _guard = shared.shutdown.panic_guard("purge");
+    let _guard = shared.shutdown.panic_guard("purge task");
     let hours = shared.config.purge_interval_hours;
     let interval = Duration::from_secs(hours.saturating_mul(3600));
     tokio::select! {
@@ -17,18 +19,19 @@ pub(crate) async fn run(shared: Arc<Shared>, purge: impl Fn() + Send + Sync + 's
     }
 }
 
-/// At once, then at every interval, counted from start to start.
+/// Runs `purge` immediately and then every `interval`, measured from start to start.
 async fn run_periodically(interval: Duration, purge: impl Fn() + Send + Sync + 'static) {
     let purge = Arc::new(purge);
     let mut ticks = tokio::time::interval(interval);
     loop {
         ticks.tick().await;
         let purge = Arc::clone(&purge);
-        // In a task of its own, since the runtime panics when the system gives it no thread.
+        // Use a separate task, because `spawn_blocking` panics if the OS cannot create a thread.
         let task = tokio::spawn(async move { tokio::task::spawn_blocking(move || purge()).await });
         if !matches!(task.await, Ok(Ok(()))) {
             tracing::warn!(
-                "no thread to purge old snapshots and logs, or it panicked; the next interval tries again"
+                "purge of old snapshots and logs panicked or could not get a thread; retrying at \
+                 the next interval"
             );
         }
     }
@@ -47,10 +50,13 @@ mod tests {
         let start = tokio::time::Instant::now();
         let purge = move || {
             sender.send(start.elapsed()).unwrap();
-            panic!("a purge that fails");
+            panic!("injected purge failure");
         };
         let purging = tokio::time::timeout(hours(100), run_periodically(hours(24), purge));
-        assert!(purging.await.is_err(), "it goes on");
+        assert!(
+            purging.await.is_err(),
+            "the purge loop should survive panics"
+        );
         let times: Vec<_> = receiver.try_iter().collect();
         assert_eq!(times, [0, 24, 48, 72, 96].map(hours));
     }

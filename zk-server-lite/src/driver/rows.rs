@@ -1,16 +1,18 @@
-//! Copies long lists out of the engine, some hundred rows at a time, so that nobody waits long for the lock.
+//! Batched copying of large lists out of the engine, to avoid holding the engine lock for long.
 
 use zk_proto::SessionId;
 
 use super::shared::{LockedState, Shared};
 use super::shutdown::ShuttingDown;
 
-/// How many rows are copied before the lock is released in between.
+/// The maximum number of rows to copy per acquisition of the engine lock.
 pub(crate) const ROWS_PER_BATCH: usize = 500;
 
 impl Shared {
-    /// Copies all rows of a list. `rows_after` gives the rows that follow one, or all. Rows that are added or removed meanwhile
-    /// may be missing or included.
+    /// Copies all rows of a list, releasing the engine lock between batches.
+    ///
+    /// `rows_after` returns the rows after the given one, or all rows for `None`. Rows that are
+    /// added or removed concurrently may or may not be included.
     pub(crate) fn collect_rows<T>(
         &self,
         rows_after: impl for<'a> Fn(&'a LockedState, Option<&'a T>) -> Box<dyn Iterator<Item = T> + 'a>,
@@ -26,7 +28,7 @@ impl Shared {
         }
     }
 
-    /// Sessions and their timeouts in milliseconds, in order of id.
+    /// Returns all sessions with their timeouts in milliseconds, ordered by session id.
     pub(crate) fn sessions(&self) -> Result<Vec<(SessionId, i32)>, ShuttingDown> {
         self.collect_rows(|locked, last: Option<&(SessionId, i32)>| {
             Box::new(locked.engine.sessions_after(last.map(|(id, _)| *id)))

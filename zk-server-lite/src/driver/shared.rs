@@ -1,7 +1,6 @@
-//! What all threads of a server share, and the lock that protects the engine.
+//! State shared by all of a server's threads, including the engine lock.
 //!
-//! [`LockedState`] is everything behind that lock: the engine, the connections with the counts that limit them, and the way to the
-//! log.
+//! The lock protects [`LockedState`], which holds the engine, the connection table and the journal.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -25,19 +24,19 @@ use crate::faults::FaultInjector;
 use crate::pipeline::{Append, Budget, CloseReason, Command, ConnId, Engine};
 use crate::time::Time;
 
-/// How many output buffers are kept to be used again, and how large they may be.
+/// Limits on the number and size of the buffers kept for reuse.
 const MAX_POOLED_BUFFERS: usize = 8;
 const MAX_POOLED_BUFFER_BYTES: usize = 1 << 20;
 
-/// How many connections the poller is told about before the lock is released in between.
+/// The maximum number of connections to wake per acquisition of the engine lock.
 const WAKEUPS_PER_BATCH: usize = 500;
 
-/// See the [module page](self).
+/// The state protected by the engine lock.
 #[derive(Debug)]
 pub(crate) struct LockedState {
     pub(crate) engine: Engine,
     conns: HashMap<ConnId, Arc<ConnHandle>>,
-    /// How many connections come from a loopback address.
+    /// The number of connections from loopback addresses.
     loopback_conns: usize,
     conns_per_ip: HashMap<IpAddr, usize>,
     next_conn_id: u64,
@@ -82,22 +81,22 @@ impl LockedState {
         self.journal.close(crash);
     }
 
-    /// Gives the engine back. A server without a data directory is started again with its state.
+    /// Returns the engine, so that an in-memory server can restart with the same state.
     pub(crate) fn into_engine(self) -> Engine {
         self.engine
     }
 }
 
-/// What all tasks and threads of one server share.
+/// State shared by all tasks and threads of one server.
 #[derive(Debug)]
 pub(crate) struct Shared {
     locked: Mutex<LockedState>,
-    /// Held by the thread that waits for `locked`. So a thread that has just released `locked` cannot take it again before
-    /// the waiting one.
+    /// Held while waiting for `locked`, so that a thread that has just released `locked` cannot
+    /// reacquire it ahead of the waiter.
     turnstile: Mutex<()>,
-    /// Wakes the task that continues work which a thread left to others when it released the lock.
+    /// Wakes the backlog task when a thread leaves work pending in the engine.
     pub(crate) backlog_ready: Notify,
-    /// The last transaction that is stored and that was left to that task. 0: none, or the engine knows of it.
+    /// The last durable zxid that the backlog task has yet to report to the engine, or 0 if none.
     deferred_durable_zxid: AtomicI64,
     buffer_pool: Mutex<Vec<BytesMut>>,
     scratch_pool: Mutex<Vec<Scratch>>,
@@ -109,11 +108,11 @@ pub(crate) struct Shared {
     pub(crate) log_limiter: LogRateLimiter,
     pub(crate) metrics: crate::four_letter::metrics::Metrics,
     pub(crate) four_letter_queue: crate::four_letter::SlowCommandQueue,
-    /// The other members of its ensemble; `None` for a server that stands alone.
+    /// I/O with the rest of the ensemble, or `None` for a standalone server.
     pub(crate) quorum: Option<QuorumIo>,
 }
 
-/// Memory for handling one group of requests. It is lent to the thread that does it, and used again.
+/// Pooled buffers that a thread borrows to process one batch of requests.
 #[derive(Debug, Default)]
 pub(crate) struct Scratch {
     pub(crate) bytes: BytesMut,
@@ -147,11 +146,15 @@ impl Shared {
         }
     }
 
-    /// Takes the lock. Threads get it in the order in which they began to wait. With a mutex alone, a thread that releases
-    /// the lock could take it again before a waiting thread has woken up.
+    /// Acquires the engine lock.
+    ///
+    /// The turnstile makes the lock fair to waiting threads. With a plain mutex, the releasing
+    /// thread could reacquire it before a waiter wakes up.
     ///
     /// # Errors
-    /// When another thread panicked while it had the lock. The engine's state can be inconsistent then, and the server ends.
+    ///
+    /// Returns an error and shuts the server down if another thread panicked while holding the
+    /// lock, since the engine's state may be inconsistent.
     pub(crate) fn lock(&self) -> Result<MutexGuard<'_, LockedState>, ShuttingDown> {
         let turnstile = lock(&self.turnstile);
         let locked = self.locked.lock().map_err(|_| {
@@ -162,11 +165,11 @@ impl Shared {
         locked
     }
 
-    /// Finishes the engine's remaining work when the server stops. No other thread needs the lock then.
+    /// Runs the engine's remaining work at shutdown, when no other thread needs the lock.
     pub(crate) fn finish_pending(&self) {
         if !self.faults.is_crashed() {
             let durable_zxid = self.take_durable_zxid();
-            // A server that halted leaves it to its log.
+            // If the server has failed, the remaining transactions are recovered from the log.
             let _ = self.with_engine(|engine, now| {
                 if let Some(last) = durable_zxid {
                     engine.on_persisted(last, now);
@@ -176,15 +179,17 @@ impl Shared {
         }
     }
 
-    /// Closes the remaining connections after the poller has ended. The program can keep a failed server for long, and its
-    /// clients must not wait for that.
+    /// Closes all remaining connections after the poller has exited.
+    ///
+    /// The application may hold on to a failed server indefinitely, and clients must not be left
+    /// waiting until it is dropped.
     pub(crate) fn drop_all_connections(&self) {
-        // Also when somebody panicked: nothing is done with the engine.
+        // Ignoring poisoning is safe here, because the engine is not touched.
         let mut locked = lock(&self.locked);
         locked.conns.clear();
         locked.conns_per_ip.clear();
         drop(locked);
-        // Pipes that came too late to be taken up.
+        // Drop any pipes that arrived too late for the poller to accept.
         self.poll_waker
             .take_pending(&mut Vec::new(), &mut Vec::new());
     }
@@ -220,7 +225,7 @@ impl Shared {
         }
     }
 
-    /// Registers a new connection, unless there are too many already.
+    /// Registers a new connection, or rejects it if a connection limit has been reached.
     pub(crate) fn add_connection(
         &self,
         peer: SocketAddr,
@@ -253,7 +258,7 @@ impl Shared {
         Ok(Ok(conn))
     }
 
-    /// Removes a connection that has ended.
+    /// Unregisters a closed connection.
     pub(crate) fn remove_connection(&self, conn: &ConnHandle) -> Result<(), ShuttingDown> {
         let mut locked = self.lock()?;
         if locked.conns.remove(&conn.id).is_some() {
@@ -272,8 +277,10 @@ impl Shared {
         Ok(())
     }
 
-    /// Hands a connection's requests to the engine and collects the answers. Requests that the engine does not take yet, or
-    /// that would delay other connections, stay in `scratch.frames`.
+    /// Passes a connection's requests to the engine and queues the replies.
+    ///
+    /// Requests stay in `scratch.frames` if the engine cannot accept them yet or if processing them
+    /// would delay other connections.
     pub(crate) fn process_frames(
         &self,
         conn: &ConnHandle,
@@ -311,14 +318,14 @@ impl Shared {
         Ok(())
     }
 
-    /// Sends the collected answers. To be called after the lock was released.
+    /// Sends the queued replies. Must be called after releasing the engine lock.
     pub(crate) fn flush_all(&self, scratch: &mut Scratch) {
         for conn in scratch.to_flush.drain(..) {
             self.flush(&conn);
         }
     }
 
-    /// Runs `f` with the engine, and then does what the engine decided.
+    /// Calls `f` with the engine locked, then performs the resulting I/O.
     pub(crate) fn with_engine<T>(
         &self,
         f: impl FnOnce(&mut Engine, Time) -> T,
@@ -336,21 +343,23 @@ impl Shared {
         Ok(result)
     }
 
-    /// All transactions up to this one are stored. The task that continues work tells the engine, because the calling thread has
-    /// something else to do.
+    /// Has the backlog task notify the engine that all transactions up to `last` are durable, which
+    /// frees the calling thread for other work.
     pub(crate) fn defer_durable_zxid(&self, last: Zxid) {
         self.deferred_durable_zxid
             .fetch_max(last.0, Ordering::AcqRel);
         self.backlog_ready.notify_one();
     }
 
-    /// Takes what was [left](Self::defer_durable_zxid). The caller tells the engine.
+    /// Takes the [deferred](Self::defer_durable_zxid) zxid. The caller must report it to the
+    /// engine.
     pub(crate) fn take_durable_zxid(&self) -> Option<Zxid> {
         let last = self.deferred_durable_zxid.swap(0, Ordering::AcqRel);
         (last != 0).then_some(Zxid(last))
     }
 
-    /// Tells the engine how much output the client has not taken yet, and sends what the engine has for it.
+    /// Reports the connection's unsent byte count to the engine, then sends any output that the
+    /// engine has buffered for it.
     pub(crate) fn pull_output(&self, conn: &Arc<ConnHandle>) -> Result<(), ShuttingDown> {
         let mut locked = self.lock()?;
         locked
@@ -362,8 +371,10 @@ impl Shared {
         Ok(())
     }
 
-    /// Tells the engine the time, so that sessions expire. Paused time moves on in leaps, and nobody was late then: the engine hears
-    /// of every deadline in between, as if it had lived through that time.
+    /// Advances the engine to the current time, expiring sessions as needed.
+    ///
+    /// Paused time advances in jumps, which must not be mistaken for a server stall. In that case
+    /// the engine is ticked at every intermediate deadline, as if time had passed normally.
     pub(crate) fn tick(&self) -> Result<(), ShuttingDown> {
         let mut last = None;
         while self.clock.is_paused() {
@@ -381,7 +392,9 @@ impl Shared {
         self.tick_once()
     }
 
-    /// The same for a server that may have been late. Sessions that are long over get one more tick.
+    /// Ticks the engine at the current time only, for a server that may have stalled.
+    ///
+    /// Sessions that are long overdue get one grace tick.
     pub(crate) fn tick_once(&self) -> Result<(), ShuttingDown> {
         self.with_engine(|engine, now| engine.tick(now, wall_ms()))?;
         let mut last = None;
@@ -410,7 +423,7 @@ impl Shared {
         }
     }
 
-    /// Gives new transactions to the log, and collects the output of all connections that have some.
+    /// Submits new transactions to the journal and collects the pending output of all connections.
     fn drain_engine(
         &self,
         locked: &mut LockedState,
@@ -449,17 +462,19 @@ impl Shared {
         Ok(())
     }
 
-    /// Wakes the task that continues the engine's work, if some is left.
+    /// Wakes the backlog task if the engine has pending work.
     fn notify_if_backlogged(&self, locked: &LockedState) {
         if locked.engine.has_pending() {
             self.backlog_ready.notify_one();
         }
     }
 
-    /// Takes a connection's output from the engine, and closes the connection if the engine wants that.
+    /// Moves a connection's output from the engine to its queue, and closes the connection if the
+    /// engine requested it.
     fn collect_output(&self, locked: &mut LockedState, conn: &Arc<ConnHandle>) {
         let close_reason = locked.engine.close_reason(conn.id);
-        // The last output of a connection does not wait in the engine for a peer that may never take it.
+        // Take a closing connection's final output even if it is blocked, since the client may
+        // never read it.
         if (close_reason.is_some() || !conn.is_blocked())
             && let Some(out) = locked.engine.output(conn.id)
             && !out.is_empty()
@@ -522,11 +537,10 @@ mod tests {
             let admitted = shared.add_connection(peer.parse().unwrap(), index, pipe);
             admitted.unwrap().unwrap()
         };
-        let assert_counts = |remote, loopback_conns| {
+        let assert_counts = |remote, local| {
             let text = crate::four_letter::metrics::mntr(&shared).unwrap();
-            let lines = format!(
-                "remote_conn_count\t{remote}\nzk_non_mtls_local_conn_count\t{loopback_conns}\n"
-            );
+            let lines =
+                format!("remote_conn_count\t{remote}\nzk_non_mtls_local_conn_count\t{local}\n");
             assert!(text.contains(&lines), "{text}");
         };
         let conns = ["192.0.2.1:1", "192.0.2.2:1", "[::1]:1"].map(connect);
@@ -535,7 +549,6 @@ mod tests {
         assert_counts(1, 1);
     }
 
-    /// A thread that gives the lock back and wants it again at once does not have it before one that waits.
     #[test]
     fn waiting_thread_acquires_lock_before_releaser_reacquires() {
         let shared = shared();
@@ -550,7 +563,10 @@ mod tests {
                 });
                 let start = Instant::now();
                 while shared.turnstile.try_lock().is_ok() {
-                    assert!(start.elapsed() < Duration::from_secs(20), "nobody waits");
+                    assert!(
+                        start.elapsed() < Duration::from_secs(20),
+                        "timed out waiting for the second thread to block on the lock"
+                    );
                     std::thread::yield_now();
                 }
                 drop(locked);

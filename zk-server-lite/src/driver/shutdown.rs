@@ -1,32 +1,33 @@
-//! How a server ends: because it was asked to, or because it failed.
+//! Server shutdown, whether requested or caused by a failure.
 //!
-//! A panic in one thread ends the whole server. Otherwise it would go on without that thread, and answer some requests and
-//! not others.
+//! A panic in any thread shuts down the whole server. Otherwise the server would keep running
+//! without that thread and reply to only some requests.
 
 use std::sync::{Mutex, PoisonError};
 
 use tokio_util::sync::CancellationToken;
 
-/// Why a server ended by itself.
+/// A fatal error that caused a server to shut down.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Failure {
-    /// The data directory could not be written. Everything that was answered before is stored.
-    #[error("the data directory failed: {0}")]
+    /// An operation on the data directory failed. All previously acknowledged writes have been
+    /// persisted.
+    #[error("storage failure in the data directory: {0}")]
     Disk(String),
-    /// A defect of this server: one of its threads panicked.
-    #[error("a task of the server panicked: {0}")]
+    /// A server thread or task panicked, which indicates a bug in the server.
+    #[error("server task panicked: {0}")]
     Panic(&'static str),
     /// The listening socket failed.
-    #[error("the listening socket failed: {0}")]
+    #[error("listening socket failed: {0}")]
     Listen(String),
 }
 
-/// The server is ending. Whoever gets this returns without doing anything else.
+/// An error indicating that the server is shutting down. The caller should return immediately.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ShuttingDown;
 
-/// Tells all threads of a server to end, and keeps the reason if it failed.
+/// The shutdown signal for a server's threads, along with the failure that triggered it, if any.
 #[derive(Debug, Default)]
 pub(crate) struct Shutdown {
     token: CancellationToken,
@@ -34,9 +35,9 @@ pub(crate) struct Shutdown {
 }
 
 impl Shutdown {
-    /// Ends the server because it must not go on. The first reason stays.
+    /// Shuts the server down after a fatal error. Only the first failure is recorded.
     pub(crate) fn fail(&self, failure: Failure) {
-        tracing::error!(%failure, "the server stops");
+        tracing::error!(error = %failure, "fatal error; shutting down the server");
         self.failure
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -44,7 +45,7 @@ impl Shutdown {
         self.token.cancel();
     }
 
-    /// Ends the server because somebody asked for it.
+    /// Requests a normal shutdown.
     pub(crate) fn trigger(&self) {
         self.token.cancel();
     }
@@ -60,7 +61,7 @@ impl Shutdown {
             .clone()
     }
 
-    /// Ends the server if the holder is dropped by a panic.
+    /// Returns a guard that shuts the server down if it is dropped during a panic.
     pub(crate) fn panic_guard(&self, task: &'static str) -> PanicGuard<'_> {
         PanicGuard {
             shutdown: self,
@@ -69,7 +70,7 @@ impl Shutdown {
     }
 }
 
-/// See [`Shutdown::panic_guard`].
+/// The guard returned by [`Shutdown::panic_guard`].
 #[derive(Debug)]
 pub(crate) struct PanicGuard<'a> {
     shutdown: &'a Shutdown,

@@ -1,9 +1,12 @@
-//! When the next snapshot is due.
+//! The policy that decides when to take the next snapshot.
 //!
-//! `snapCount` says after how many transactions. With a large tree and many writes, one snapshot would then follow the other, and
-//! the log would wait for the disk meanwhile. So the log also has to grow by the length of the last snapshot. Then snapshots
-//! are at most about half of what is written, and a start reads about twice the length of the tree at most.
-//! `snapSizeLimitInKb` limits the log of every tree.
+//! `snapCount` sets the number of transactions between snapshots. With a large tree and a high
+//! write rate, that rule alone would produce back-to-back snapshots that compete with the log for
+//! the disk. The log must therefore also grow by the size of the last snapshot. Snapshots then
+//! account for at most about half of all bytes written, and recovery reads at most about twice the
+//! size of the tree.
+//!
+//! `snapSizeLimitInKb` caps log growth regardless of the size of the tree.
 
 use std::sync::Arc;
 
@@ -11,18 +14,20 @@ use super::snapshotter::{Snapshotter, StartOutcome};
 use crate::config::ServerConfig;
 use crate::storage::{StorageError, TxnLog};
 
-/// A snapshot up to this length is written at once, so the log need not be spared.
+/// The size up to which a snapshot is cheap enough to take without waiting for the log to grow.
 const SMALL_SNAPSHOT_BYTES: u64 = 1 << 20;
 
-/// A part of the log.
+/// The size of a section of the transaction log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct LogSize {
     pub(crate) transactions: u64,
     pub(crate) bytes: u64,
 }
 
-/// Whether a snapshot is due when the log has grown by `since_snapshot` the last one began, which took `snapshot_bytes` bytes. A limit of no
-/// bytes is none.
+/// Returns whether a snapshot is due.
+///
+/// `since_snapshot` is the log growth since the last snapshot started, and `snapshot_bytes` is that
+/// snapshot's size. A `limit.bytes` of 0 disables the size limit.
 fn is_due(since_snapshot: LogSize, limit: LogSize, snapshot_bytes: u64) -> bool {
     let count_exceeded = since_snapshot.transactions > limit.transactions
         && (snapshot_bytes <= SMALL_SNAPSHOT_BYTES || since_snapshot.bytes >= snapshot_bytes);
@@ -30,18 +35,20 @@ fn is_due(since_snapshot: LogSize, limit: LogSize, snapshot_bytes: u64) -> bool 
     count_exceeded || size_exceeded
 }
 
-/// Counts what is written. The owner of the log has it.
+/// A tracker of log growth that triggers snapshots. It is kept alongside the log writer.
 #[derive(Debug)]
 pub(crate) struct SnapshotPolicy {
     snapshots: Arc<Snapshotter>,
-    /// The settings.
+    /// The limits set by `snapCount` and `snapSizeLimitInKb`.
     configured_limit: LogSize,
-    /// What was chosen for the next snapshot.
+    /// The randomized limits for the next snapshot.
     limit: LogSize,
-    /// Transactions since the last snapshot began. Those that were read at the start count, so that a server which is often
-    /// restarted takes snapshots too.
+    /// The number of transactions since the last snapshot started.
+    ///
+    /// Transactions replayed at startup are included, so that a server that restarts often still
+    /// takes snapshots.
     transactions: u64,
-    /// Bytes that the start replayed; the log counts its own.
+    /// The number of bytes replayed at startup. The log itself tracks the bytes written since.
     replayed_bytes: u64,
 }
 
@@ -67,8 +74,10 @@ impl SnapshotPolicy {
         policy
     }
 
-    /// The limit is chosen at random between a half and the whole of the setting, as in Apache ZooKeeper, so that the members
-    /// of an ensemble do not take snapshots at the same time.
+    /// Resets the counters and picks random limits between 50% and 100% of the configured values.
+    ///
+    /// As in Apache ZooKeeper, the jitter keeps ensemble members from taking snapshots at the same
+    /// time.
     fn reset(&mut self) {
         let jitter = |max: u64| max / 2 + fastrand::u64(0..=max / 2);
         self.transactions = 0;
@@ -79,7 +88,7 @@ impl SnapshotPolicy {
         };
     }
 
-    /// Counts a group that is in the log; begins a snapshot, and a new log file, when it is time.
+    /// Records an appended batch. If a snapshot is due, starts it and rolls the log.
     pub(crate) fn on_appended(
         &mut self,
         log: &mut TxnLog,
@@ -122,14 +131,14 @@ mod tests {
             };
             is_due(since_snapshot, limit, snapshot_bytes)
         };
-        // A small tree: the count decides.
+        // With a small snapshot, only the transaction count matters.
         assert!(!due(100, 2 * MB, 0, MB));
         assert!(due(101, 0, 0, MB));
-        // A large one: the log has to be as long, however many transactions that takes.
+        // With a large snapshot, the log must also reach the snapshot's size.
         assert!(!due(5000, 99 * MB, 0, 100 * MB));
         assert!(due(5000, 100 * MB, 0, 100 * MB));
         assert!(!due(100, 100 * MB, 0, 100 * MB));
-        // The limit of the log's length needs neither.
+        // The log size limit overrides both conditions.
         assert!(!due(3, 50 * MB, 50 * MB, 100 * MB));
         assert!(due(3, 50 * MB + 1, 50 * MB, 100 * MB));
     }

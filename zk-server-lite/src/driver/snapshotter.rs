@@ -1,7 +1,7 @@
-//! Writes snapshots while the server works.
+//! Background writing of fuzzy snapshots while the server keeps serving requests.
 //!
-//! A thread of its own takes the engine's lock for a small piece of the tree at a time. If a snapshot fails, the server goes
-//! on, because the log has everything.
+//! A dedicated thread copies the tree in small chunks, taking the engine lock for each one. A
+//! failed snapshot is not fatal, because the log still contains every transaction.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,24 +20,25 @@ use super::shutdown::ShuttingDown;
 use crate::pipeline::{Engine, Work};
 use crate::storage::{Compression, Disk, SnapshotWriter, StorageError, purge};
 
-/// How much of the tree is copied before the lock is released in between. It takes some tens of microseconds. A single node
-/// can be larger.
+/// The amount of the tree to copy per acquisition of the engine lock.
+///
+/// Copying a chunk takes tens of microseconds. A single large node can exceed the limit.
 pub(super) const CHUNK_LIMIT: Work = Work {
     items: 400,
     bytes: 128 << 10,
 };
 
-/// Whether a snapshot was begun.
+/// The result of trying to start a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartOutcome {
     Started,
-    /// It failed, and is tried again when the next is due.
+    /// The snapshot could not be started. The next attempt is made when another one is due.
     Failed,
-    /// One is being written, or the server is not there yet or any more.
+    /// A snapshot is already in progress, or the server is not running.
     Deferred,
 }
 
-/// Writes snapshots, one at a time.
+/// A background writer that takes one snapshot at a time.
 #[derive(Debug)]
 pub(crate) struct Snapshotter {
     pub(super) disk: Arc<dyn Disk>,
@@ -45,15 +46,19 @@ pub(crate) struct Snapshotter {
     compression: Compression,
     shared: OnceLock<Weak<Shared>>,
     running: AtomicBool,
-    /// The unpacked length of the last one. 0 when it failed, so that the next does not wait long.
+    /// The uncompressed size of the last snapshot, or 0 if it failed so that the next is due
+    /// sooner.
     last_bytes: AtomicU64,
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// Held while one is written, while old files are removed, and while a member of an ensemble cuts or replaces its files.
+    /// Held while writing a snapshot, and while an ensemble member purges, truncates or replaces
+    /// its files.
     files_lock: Mutex<()>,
 }
 
 impl Snapshotter {
-    /// Writes into `dir`, once there is a server. `last_bytes` is the length of the snapshot that is there.
+    /// Creates a snapshotter that writes to `dir` once it is attached to a server.
+    ///
+    /// `last_bytes` is the uncompressed size of the latest existing snapshot.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
@@ -72,26 +77,29 @@ impl Snapshotter {
         }
     }
 
-    /// Says whose state it is.
+    /// Sets the server whose state is written to the snapshots.
     pub(crate) fn attach(&self, shared: &Arc<Shared>) {
-        // Set once, here.
+        // This is the only place that sets the cell, and it is called once.
         let _ = self.shared.set(Arc::downgrade(shared));
     }
 
-    /// Waits for the thread, which ends with the server.
+    /// Waits for the snapshot thread, which exits early on shutdown.
     pub(crate) fn join(&self) {
         if let Some(thread) = lock(&self.thread).take() {
             let _ = thread.join();
         }
     }
 
-    /// Waits until none is written, and keeps others from beginning.
+    /// Waits for any snapshot in progress, and blocks new ones until the guard is dropped.
     pub(crate) fn lock_files(&self) -> MutexGuard<'_, ()> {
         lock(&self.files_lock)
     }
 
-    /// What `autopurge` does at each interval. `may_truncate`: whether the log may be cut meanwhile, as members do, so that a snapshot is gone which is kept here
-    /// in place of an older one.
+    /// Returns the closure that `autopurge` runs at each interval.
+    ///
+    /// Set `may_truncate` if the log can be truncated concurrently, as on an ensemble member. The
+    /// purge then locks the files, because truncation could delete a snapshot that the purge is
+    /// keeping in place of an older one.
     pub(crate) fn purger(
         self: &Arc<Self>,
         log_dir: PathBuf,
@@ -100,23 +108,23 @@ impl Snapshotter {
     ) -> impl Fn() + Send + Sync + 'static {
         let this = Arc::clone(self);
         move || {
-            // A server that stands alone goes on with its snapshots, however long this takes.
+            // A standalone server skips the lock, so that a slow purge does not delay snapshots.
             let _files = may_truncate.then(|| this.lock_files());
             match purge(&*this.disk, &this.dir, &log_dir, retain) {
                 Ok(removed) => {
                     tracing::info!(files = removed.len(), "purged old snapshots and logs");
                 }
-                Err(error) => tracing::warn!(%error, "cannot purge old snapshots and logs"),
+                Err(error) => tracing::warn!(%error, "failed to purge old snapshots and logs"),
             }
         }
     }
 
-    /// The unpacked length of the last one.
+    /// Returns the uncompressed size of the last snapshot.
     pub(super) fn last_bytes(&self) -> u64 {
         self.last_bytes.load(Ordering::Acquire)
     }
 
-    /// Starts one unless one is running.
+    /// Starts a snapshot unless one is already in progress.
     pub(super) fn try_start(self: &Arc<Self>) -> StartOutcome {
         let Some(shared) = self.shared.get().and_then(Weak::upgrade) else {
             return StartOutcome::Deferred;
@@ -132,7 +140,8 @@ impl Snapshotter {
             match this.write(&shared) {
                 Ok(Some(zxid)) => {
                     shared.metrics.snapshot.add(start.elapsed());
-                    tracing::info!(%zxid, took_ms = start.elapsed().as_millis() as u64, "wrote a snapshot");
+                    let took_ms = start.elapsed().as_millis() as u64;
+                    tracing::info!(%zxid, took_ms, "wrote snapshot");
                 }
                 Ok(None) => {}
                 Err(error) => {
@@ -140,7 +149,7 @@ impl Snapshotter {
                     shared.metrics.record_snapshot_error();
                     tracing::error!(
                         error = error_chain(&error),
-                        "cannot write a snapshot; the log has everything"
+                        "failed to write snapshot; the data is still safe in the transaction log"
                     );
                 }
             }
@@ -151,20 +160,24 @@ impl Snapshotter {
             .spawn(run)
         {
             Ok(thread) => {
-                // The one before is done, or this one had not been begun.
+                // The previous thread has finished its work, since `running` was false.
                 *lock(&self.thread) = Some(thread);
                 StartOutcome::Started
             }
             Err(error) => {
                 shared.metrics.record_snapshot_error();
-                tracing::error!(%error, "cannot start a thread to write a snapshot; the log has everything");
+                tracing::error!(
+                    %error,
+                    "failed to spawn the snapshot thread; the data is still safe in the \
+                     transaction log"
+                );
                 self.running.store(false, Ordering::Release);
                 StartOutcome::Failed
             }
         }
     }
 
-    /// None when the server stops meanwhile.
+    /// Writes a snapshot and returns its zxid, or `None` if shutdown or a resync interrupted it.
     fn write(&self, shared: &Shared) -> Result<Option<Zxid>, StorageError> {
         match self.write_chunks(shared) {
             Ok(zxid) => Ok(Some(zxid)),
@@ -173,15 +186,17 @@ impl Snapshotter {
         }
     }
 
-    /// Writes the tables of sessions and access lists, and then the nodes. The tables are collected in memory, because their
-    /// lengths are written first.
+    /// Writes the session table, the ACL table and then the nodes.
+    ///
+    /// The tables are buffered in memory because each is prefixed with its length.
     fn write_chunks(&self, shared: &Shared) -> Result<Zxid, AbortReason> {
         let _files = self.lock_files();
         let generation = read_engine(shared, None, Engine::state_generation)?;
         let generation = Some(generation);
-        // Room for a piece: what is made under the lock is not made by asking for memory.
+        // Preallocate room for a chunk to avoid allocating under the engine lock.
         let mut out = BytesMut::with_capacity(2 * CHUNK_LIMIT.bytes as usize);
-        // First of all: what the snapshot holds may be newer than its name, not older.
+        // Capture the zxid first. A snapshot's contents may be newer than the zxid in its file
+        // name, but never older.
         let mut cursor = read_engine(shared, generation, |engine| engine.tree().start_snapshot())?;
         let mut writer = SnapshotWriter::create(
             Arc::clone(&self.disk),
@@ -216,8 +231,8 @@ impl Snapshotter {
             })?;
             writer.write(&out)?;
             out.clear();
-            // The thread works for a quarter of the time at most. Writes would be slower otherwise, because under load one
-            // snapshot follows the other.
+            // Limit this thread to a 25% duty cycle. Under load snapshots run back to back and
+            // would otherwise slow down writes.
             std::thread::park_timeout(start.elapsed() * 3);
         }
         let bytes = writer.bytes_written();
@@ -227,11 +242,10 @@ impl Snapshotter {
     }
 }
 
-/// Why there is no snapshot.
+/// The reason a snapshot was abandoned.
 enum AbortReason {
-    /// The server stops.
     ShuttingDown,
-    /// The server has another state now, or is about to.
+    /// The server's state has been replaced, or is about to be.
     StateReplaced,
     Failed(StorageError),
 }
@@ -248,7 +262,10 @@ impl From<StorageError> for AbortReason {
     }
 }
 
-/// Takes the engine's lock for one look, unless the server stops, gets another state, or has another one than when it was replaced so often.
+/// Calls `f` with the engine locked.
+///
+/// Fails if the server is shutting down, its state is being replaced, or its state generation no
+/// longer matches `generation`.
 fn read_engine<T>(
     shared: &Shared,
     generation: Option<u64>,
@@ -266,7 +283,7 @@ fn read_engine<T>(
     Ok(f(engine))
 }
 
-/// These locks guard plain values that no panic leaves half changed.
+/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,7 +1,8 @@
-//! Tells the engine the time, so that sessions expire.
+//! Periodic task that advances the engine's time so that sessions expire.
 //!
-//! After the process was paused (by SIGSTOP, or a suspended machine) every session seems to be over, while the pings of its
-//! clients wait in the sockets. So when the ticker is late, it waits for one more tick before any session expires.
+//! After the process stalls (for example on SIGSTOP or system suspend), every session looks expired
+//! even though the clients' pings are waiting in the socket buffers. If the ticker wakes up late,
+//! it therefore waits one more tick before expiring any session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,8 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         let Ok(deadline) = shared.lock().map(|locked| locked.engine.next_deadline()) else {
             return;
         };
-        // A session opened meanwhile may end before the deadline seen now, but not within less than a tick.
+        // Sleep for at most one tick. A session created in the meantime may expire before
+        // `deadline`, but not in less than a tick.
         let wait = deadline
             .map_or(tick, |deadline| deadline.since(now).min(tick))
             .max(Duration::from_millis(1));
@@ -34,7 +36,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         {
             tracing::warn!(
                 late_ms = lag.as_millis() as u64,
-                "the server was stopped for a while; clients get one more tick"
+                "server was stalled; delaying session expiry by one tick"
             );
             tokio::select! {
                 () = shared.shutdown.token().cancelled() => return,
@@ -45,7 +47,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             return;
         }
         for (kind, count) in shared.log_limiter.expire_windows(shared.clock.now()) {
-            tracing::info!(kind, count, "more lines like those before were left out");
+            tracing::info!(kind, count, "suppressed repeated log messages");
         }
     }
 }

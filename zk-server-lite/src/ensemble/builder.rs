@@ -1,4 +1,4 @@
-//! The options of an ensemble, and its start.
+//! Configuration and startup of an in-process ensemble.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,14 +18,14 @@ use crate::server::{StartError, ZkServer, ZkServerBuilder};
 use crate::storage::memory::MemoryDisk;
 use crate::storage::{Disk, RealDisk, random_session_secret};
 
-/// Where a member has its files on a disk in memory.
+/// The path of a member's data directory on its in-memory disk.
 const MEMORY_DATA_DIR: &str = "/zookeeper";
 
-/// Options of a [`ZkEnsemble`], from [`ZkEnsemble::builder`].
+/// A builder for a [`ZkEnsemble`], created by [`ZkEnsemble::builder`].
 ///
-/// The defaults are three members with the defaults of [`ZkServer::builder`].
+/// By default the ensemble has three members, each with the defaults of [`ZkServer::builder`].
 #[derive(Debug, Clone)]
-#[must_use = "a builder starts nothing"]
+#[must_use = "a builder does nothing until `start` is called"]
 pub struct ZkEnsembleBuilder {
     voters: usize,
     observers: usize,
@@ -45,54 +45,71 @@ impl Default for ZkEnsembleBuilder {
 }
 
 impl ZkEnsembleBuilder {
-    /// How many members vote. With an even number one more has to run than with one less.
+    /// Sets the number of voting members.
+    ///
+    /// An even number tolerates no more failures than the odd number below it, and needs one more
+    /// member for a quorum.
     pub fn members(mut self, members: usize) -> Self {
         self.voters = members;
         self
     }
 
-    /// How many more members only learn what the others agree on. They have the last numbers.
+    /// Sets the number of additional, non-voting observers.
+    ///
+    /// Observers are indexed after the voting members.
     pub fn observers(mut self, observers: usize) -> Self {
         self.observers = observers;
         self
     }
 
-    /// Keeps the data below this directory, in the formats of Apache ZooKeeper. Each member has a directory of its own there: member 0 has
-    /// `1`, member 1 has `2`. An ensemble that is started on the same directory later has the data. Default: in memory.
+    /// Stores the data under `dir` in Apache ZooKeeper's on-disk formats, instead of in memory.
+    ///
+    /// Each member uses a subdirectory named after its server id: `1` for member 0, `2` for member
+    /// 1, and so on. An ensemble started later in the same directory recovers the data.
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.dir = Some(dir.into());
         self
     }
 
-    /// The length of a tick (`tickTime`) of all members.
+    /// Sets the tick length (`tickTime`) for all members.
     pub fn tick_time(mut self, tick: Duration) -> Self {
         self.server = self.server.tick_time(tick);
         self
     }
 
-    /// Changes any other setting of all members, by its field in [`ServerConfig`]. Directories cannot be set there, since each member has its own: see
-    /// [`data_dir`](Self::data_dir).
+    /// Modifies the [`ServerConfig`] used by all members.
+    ///
+    /// Do not set the data directories here, since each member needs a separate one. Use
+    /// [`data_dir`](Self::data_dir) instead.
     pub fn configure(mut self, change: impl FnOnce(&mut ServerConfig)) -> Self {
         self.server = self.server.configure(change);
         self
     }
 
-    /// Starts the members, and waits until all of them serve clients.
+    /// Starts the members and waits until all of them are serving clients.
     ///
     /// # Errors
-    /// When an address cannot be had or a data directory cannot be used, or when [`configure`](Self::configure) has set one.
+    ///
+    /// Returns an error if a port cannot be bound, a data directory is unusable, or
+    /// [`configure`](Self::configure) was used to set a data directory.
     ///
     /// # Panics
-    /// When there is no member that votes, or there are more than 255.
+    ///
+    /// Panics if there are no voting members, or more than 255 members in total.
     ///
     /// # Cancellation
-    /// Safe: if the future is dropped, all members stop.
+    ///
+    /// Cancel safe. Dropping the future stops all members.
     pub async fn start(self) -> Result<ZkEnsemble, StartError> {
         let total = self.voters + self.observers;
-        assert!(self.voters > 0, "an ensemble needs a member that votes");
+        assert!(
+            self.voters > 0,
+            "an ensemble needs at least one voting member"
+        );
         assert!(
             total <= 255,
-            "the ids of sessions have one byte for the member"
+            "an ensemble is limited to 255 members because session ids store the server id in one \
+             byte"
         );
         let ids: Vec<_> = (1..).map(ServerId).take(total).collect();
         let mut sets_directory = false;
@@ -100,26 +117,28 @@ impl ZkEnsembleBuilder {
             sets_directory = config.data_dir.is_some() || config.data_log_dir.is_some();
         });
         if sets_directory {
-            let reason = "all would have the same: use `ZkEnsembleBuilder::data_dir`";
+            let reason = "all members would share it; use `ZkEnsembleBuilder::data_dir` instead";
             let reason = io::Error::new(io::ErrorKind::InvalidInput, reason);
-            return Err(StartError::system("give the members this directory")(
+            return Err(StartError::system("use the directory set in `configure`")(
                 reason,
             ));
         }
         let transport = Arc::new(MemoryTransport::new(ids.iter().copied()));
-        let secret = random_session_secret().map_err(StartError::system("get randomness"))?;
-        // All ports before any member: each of them shows where all are.
+        let secret =
+            random_session_secret().map_err(StartError::system("generate the session secret"))?;
+        // Bind every port before starting any member, because each member's configuration lists all
+        // client addresses.
         let mut ports = Vec::new();
         let mut config = String::new();
         for (index, id) in ids.iter().enumerate() {
             let port = server.bind_port()?;
             let address = port.as_ref().map(BoundPort::address).transpose();
-            let address = address.map_err(StartError::system("learn the port of a member"))?;
+            let address = address.map_err(StartError::system("get a member's client address"))?;
             let role = match index < self.voters {
                 true => "participant",
                 false => "observer",
             };
-            // In one process members have no ports for each other.
+            // In-process members have no quorum or election ports.
             config += &format!("server.{}=127.0.0.1:0:0:{role}", id.0);
             if let Some(address) = address.flatten() {
                 config += &format!(";{address}");
@@ -158,7 +177,7 @@ impl ZkEnsembleBuilder {
                 .unwrap_or_else(|| MEMORY_DATA_DIR.into());
             let builder = server.clone().data_dir(dir).configure(|config| {
                 if self.dir.is_none() {
-                    // There is nothing to be gained by it in memory.
+                    // Preallocation has no benefit on an in-memory disk.
                     config.pre_alloc_kb = 0;
                 }
             });
@@ -175,7 +194,7 @@ impl ZkEnsembleBuilder {
     }
 }
 
-/// Where a member's data is: a directory, or a disk in memory.
+/// The location of a member's data, either a real directory or an in-memory disk.
 #[derive(Debug)]
 pub(super) struct MemberStorage {
     dir: Option<PathBuf>,
@@ -189,7 +208,7 @@ impl MemberStorage {
         }
     }
 
-    /// Removes the data.
+    /// Deletes the member's data and returns the disk to restart with.
     pub(super) fn wipe(&self) -> io::Result<Arc<dyn Disk>> {
         if let Some(dir) = &self.dir
             && dir.exists()

@@ -1,7 +1,8 @@
-//! Which writes of a member become durable with one force.
+//! Group commit, which batches an ensemble member's log writes into one fsync.
 //!
-//! A leader gives up a follower that acknowledges nothing for some time. The disk may be slow and have much to do, so a member says how far it is
-//! after each group, and no group is long.
+//! The leader drops a follower that sends no ACK for too long. To keep ACKs flowing when a slow
+//! disk has a large backlog, the batch size is bounded and the member reports its progress after
+//! every batch.
 
 use std::iter::Peekable;
 
@@ -9,21 +10,24 @@ use zk_zab::{Ticket, Write};
 
 use super::quorum_peer::DiskJob;
 
-/// Bytes of transactions after which a group ends. Any disk writes so much in a short time, and the force costs little beside it.
+/// The number of transaction bytes at which a batch is closed.
+///
+/// This is small enough for any disk to write quickly, and large enough to amortize the fsync.
 const MAX_BATCH_BYTES: usize = 2 << 20;
 
-/// Writes that one force makes durable.
+/// A batch of writes made durable by a single fsync.
 #[derive(Debug)]
 pub(super) struct WriteBatch {
     pub(super) writes: Vec<Write>,
-    /// Names the last of them.
+    /// The ticket of the last write in the batch.
     pub(super) last_ticket: Ticket,
-    /// How long their transactions are.
+    /// The total size of the batch's transactions.
     pub(super) bytes: usize,
 }
 
 impl WriteBatch {
-    /// This write, and as many of those that come next as belong to its group.
+    /// Builds a batch from `write` and the consecutive writes at the front of `jobs`, up to the
+    /// size limit.
     pub(super) fn collect(
         mut last_ticket: Ticket,
         write: Write,
@@ -47,7 +51,7 @@ impl WriteBatch {
     }
 }
 
-/// The bytes of the transaction that is written, if it is one.
+/// Returns the size of the appended transaction, or 0 for any other kind of write.
 pub(super) fn txn_bytes(write: &Write) -> usize {
     match write {
         Write::Append(txn) => txn.bytes.len(),

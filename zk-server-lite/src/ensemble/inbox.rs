@@ -1,4 +1,4 @@
-//! `Inbox`: what has arrived at a member, from whatever network, and is not handled yet.
+//! The transport-independent queue of events that a member has received from its peers.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,44 +14,47 @@ use super::transport::AcceptId;
 use crate::pipeline::PeerEvent;
 use crate::time::Time;
 
-/// With so much that is not handled, connections are not read on.
+/// The queue length at which the transport stops reading from peer connections.
 const MAX_QUEUED_EVENTS: usize = 4096;
 
-/// With so many bytes that are not written, a learner hears no more of its leader. That is more than an ensemble has in process, so only a member
-/// that no quorum waits for gets there. Its leader gives it up then, and it is synchronised when its disk has caught up.
+/// The disk backlog at which a learner stops reading from its leader.
+///
+/// This exceeds what an ensemble can have in flight, so only a member that the quorum is not
+/// waiting for can reach it. The leader then drops that member, which resyncs once its disk has
+/// caught up.
 const MAX_UNWRITTEN_BYTES: usize = 256 << 20;
 
-/// Something for a member.
+/// An item in a member's inbox.
 #[derive(Debug)]
 pub(crate) enum Incoming {
-    /// For its engine.
+    /// An event to pass to the engine.
     Event(PeerEvent),
-    /// A piece of the image behind a `SNAP`.
+    /// A chunk of the snapshot that follows a SNAP packet.
     SnapshotChunk(QuorumConnId, Bytes),
-    /// Another member wants a connection to its quorum port.
+    /// An incoming connection on this member's quorum port.
     ConnectRequest(AcceptId),
-    /// The learner behind this connection has been sent what was read of the log before: [`Command::ReadLog`](crate::pipeline::Command::ReadLog) can
-    /// be executed.
+    /// A [`Command::ReadLog`](crate::pipeline::Command::ReadLog) that is ready to run, because the
+    /// previously read part of the log has been sent to the learner on this connection.
     ReadLog(QuorumConnId, Zxid, bool),
 }
 
-/// What has arrived at a member and is not handled yet.
+/// A queue of incoming events for a member's peer thread.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     state: Mutex<InboxState>,
     wakeup: Condvar,
-    /// Told when the member has taken what was there, or its disk has caught up.
+    /// Notified when the queue is drained or the disk catches up.
     capacity_freed: Notify,
-    /// Bytes of transactions that the disk has not taken.
+    /// The number of transaction bytes queued for the disk but not yet persisted.
     unwritten_bytes: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
 struct InboxState {
     incoming: VecDeque<Incoming>,
-    /// Until when the member's thread sleeps, if it does.
+    /// The time at which the peer thread will wake up, or `None` if it is awake.
     sleeps_until: Option<Time>,
-    /// The earliest deadline that was named since it slept last.
+    /// The earliest deadline passed to `wake_at` since the thread last woke up.
     earliest_deadline: Option<Time>,
     is_closed: bool,
 }
@@ -60,7 +63,7 @@ impl Inbox {
     pub(super) fn push(&self, incoming: Incoming) {
         let mut state = lock(&self.state);
         state.incoming.push_back(incoming);
-        // To wake somebody takes a system call, also if nobody sleeps.
+        // Notifying a condvar costs a system call even if no thread is waiting.
         let was_sleeping = state.sleeps_until.take().is_some();
         drop(state);
         if was_sleeping {
@@ -68,10 +71,11 @@ impl Inbox {
         }
     }
 
-    /// Waits until the member has caught up with what has arrived.
+    /// Waits until the queue is below its length limit.
     ///
     /// # Cancellation
-    /// Safe.
+    ///
+    /// Cancel safe.
     pub(super) async fn wait_for_capacity(&self) {
         loop {
             let capacity_freed = self.capacity_freed.notified();
@@ -82,12 +86,12 @@ impl Inbox {
         }
     }
 
-    /// So many bytes more are to be written.
+    /// Records that `bytes` of transactions were queued for the disk.
     pub(super) fn on_write_queued(&self, bytes: usize) {
         self.unwritten_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// So many of them are.
+    /// Records that `bytes` of queued transactions were persisted.
     pub(super) fn on_write_persisted(&self, bytes: usize) {
         let before = self.unwritten_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if before >= MAX_UNWRITTEN_BYTES {
@@ -95,10 +99,11 @@ impl Inbox {
         }
     }
 
-    /// Waits until the disk has caught up with what a leader has sent.
+    /// Waits until the backlog of unwritten transactions is below its limit.
     ///
     /// # Cancellation
-    /// Safe.
+    ///
+    /// Cancel safe.
     pub(super) async fn wait_for_disk_capacity(&self) {
         loop {
             let capacity_freed = self.capacity_freed.notified();
@@ -109,10 +114,11 @@ impl Inbox {
         }
     }
 
-    /// The engine has to hear the time then.
+    /// Ensures that the peer thread wakes up by `deadline` to tick the engine.
     pub(crate) fn wake_at(&self, deadline: Time) {
         let mut state = lock(&self.state);
-        // Also while the thread is awake: it may have asked for the deadline before.
+        // Record the deadline even if the thread is awake, since it may already have read an older
+        // one.
         state.earliest_deadline = Some(
             state
                 .earliest_deadline
@@ -124,7 +130,10 @@ impl Inbox {
         }
     }
 
-    /// Waits for something, so long, which is until then, and takes all there is. False when the member ends.
+    /// Waits up to `timeout` for events, then moves all queued events to `out`.
+    ///
+    /// `until` is the server time at which `timeout` elapses. Returns `false` once the inbox is
+    /// closed.
     pub(crate) fn recv_all(
         &self,
         timeout: Duration,
@@ -149,7 +158,7 @@ impl Inbox {
         is_open
     }
 
-    /// Whether the member's thread has done everything, and sleeps.
+    /// Returns whether the peer thread has handled all events and is asleep.
     pub(crate) fn is_idle(&self) -> bool {
         lock(&self.state).sleeps_until.is_some()
     }
@@ -160,7 +169,7 @@ impl Inbox {
     }
 }
 
-/// These locks guard plain values that no panic leaves half changed.
+/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

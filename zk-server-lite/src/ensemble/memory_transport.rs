@@ -1,6 +1,7 @@
-//! The network between the members of an ensemble in one process: who is connected to whom, and what a test has broken.
+//! In-memory network for an in-process ensemble, with support for partitions.
 //!
-//! It stands for the election ports and the quorum ports. What is sent arrives in order, or the connection ends.
+//! It replaces both the election and quorum ports. Messages are either delivered in order or the
+//! connection is eventually closed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,7 +15,8 @@ use super::inbox::{Inbox, Incoming};
 use super::transport::{AcceptId, PeerTransport};
 use crate::pipeline::{Command, PeerEvent};
 
-/// The end of a connection: the place of a member, how often that was taken, and the member's number for the connection.
+/// One end of a quorum connection, identified by the member's index and incarnation and by its
+/// local connection id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Endpoint {
     index: usize,
@@ -22,30 +24,30 @@ struct Endpoint {
     conn_id: QuorumConnId,
 }
 
-/// See the [module page](self).
+/// The in-memory network shared by all members of an ensemble.
 #[derive(Debug)]
 pub(crate) struct MemoryTransport {
     state: Mutex<NetworkState>,
-    /// Told when a member has another role.
+    /// Notified when a member's role changes.
     role_changed: Notify,
 }
 
 #[derive(Debug)]
 struct NetworkState {
     members: Vec<MemberSlot>,
-    /// Both ends of each connection between quorum ports.
+    /// The two endpoints of each open quorum connection.
     conns: Vec<[Endpoint; 2]>,
-    /// Who has dialled and was not accepted yet, and how many there have been.
+    /// The initiating endpoint of each connection that has not been accepted yet.
     pending_accepts: BTreeMap<AcceptId, Endpoint>,
     last_accept_id: u64,
-    /// Nothing gets from the first to the second.
+    /// The `(from, to)` pairs of member indices whose messages are dropped.
     blocked_pairs: BTreeSet<(usize, usize)>,
 }
 
 #[derive(Debug)]
 struct MemberSlot {
     id: ServerId,
-    /// Counts the members that had this place.
+    /// Incremented each time the member starts.
     incarnation: u64,
     inbox: Option<Arc<Inbox>>,
     role: Role,
@@ -71,13 +73,13 @@ impl MemoryTransport {
         }
     }
 
-    /// What each member does.
+    /// Returns the current role of each member.
     pub(crate) fn roles(&self) -> Vec<Role> {
         let network = lock(&self.state);
         network.members.iter().map(|slot| slot.role).collect()
     }
 
-    /// Waits until the roles are such that there is an answer.
+    /// Waits until `condition` returns `Some` for the members' current roles.
     pub(crate) async fn wait_for<T>(&self, condition: impl Fn(&[Role]) -> Option<T>) -> T {
         loop {
             let role_changed = self.role_changed.notified();
@@ -88,7 +90,7 @@ impl MemoryTransport {
         }
     }
 
-    /// A member begins.
+    /// Connects a starting member to the network and returns its inbox.
     fn join(&self, index: usize) -> Arc<Inbox> {
         let inbox = Arc::new(Inbox::default());
         let mut network = lock(&self.state);
@@ -100,7 +102,7 @@ impl MemoryTransport {
         inbox
     }
 
-    /// A member ends, and all its connections.
+    /// Removes a member from the network and closes all of its connections.
     fn leave(&self, index: usize) {
         let mut network = lock(&self.state);
         network.close_conns(|endpoints| endpoints.iter().any(|endpoint| endpoint.index == index));
@@ -112,7 +114,7 @@ impl MemoryTransport {
         }
     }
 
-    /// Only members of one group hear each other. Whoever is in none hears nobody.
+    /// Blocks all traffic between different groups. A member that is in no group is isolated.
     pub(crate) fn partition(&self, groups: &[&[usize]]) {
         let mut network = lock(&self.state);
         let group = |index: usize| groups.iter().position(|group| group.contains(&index));
@@ -123,7 +125,8 @@ impl MemoryTransport {
         network.blocked_pairs = pairs.filter(is_blocked).collect();
     }
 
-    /// Everybody hears everybody. Connections that have lost something end.
+    /// Removes the partition and closes the connections that crossed it, which may have lost
+    /// messages.
     pub(crate) fn heal(&self) {
         let mut network = lock(&self.state);
         let blocked_pairs = std::mem::take(&mut network.blocked_pairs);
@@ -137,7 +140,7 @@ impl MemoryTransport {
         }
     }
 
-    /// Does what a member wants, in order.
+    /// Executes a member's commands in order.
     fn execute(&self, index: usize, commands: impl IntoIterator<Item = Command>) {
         let mut network = lock(&self.state);
         let mut any_role_change = false;
@@ -151,7 +154,7 @@ impl MemoryTransport {
         }
     }
 
-    /// A member has taken a piece of an image, and its leader can send the next one.
+    /// Acknowledges a snapshot chunk so that the leader can send the next one.
     fn ack_snapshot_chunk(&self, index: usize, conn_id: QuorumConnId) {
         let network = lock(&self.state);
         if let Some(from) = network.remote_endpoint(index, conn_id) {
@@ -159,7 +162,7 @@ impl MemoryTransport {
         }
     }
 
-    /// A member accepts a connection, with this number.
+    /// Accepts a pending connection, which the accepting member identifies as `conn_id`.
     fn accept(&self, index: usize, conn_id: QuorumConnId, accept_id: AcceptId) {
         let mut network = lock(&self.state);
         let Some(remote) = network.pending_accepts.remove(&accept_id) else {
@@ -181,7 +184,7 @@ impl MemoryTransport {
     }
 }
 
-/// The place of one member.
+/// One member's handle to the in-memory network.
 #[derive(Debug)]
 pub(crate) struct MemberTransport {
     pub(crate) transport: Arc<MemoryTransport>,
@@ -255,14 +258,14 @@ impl NetworkState {
                 let mut endpoints = endpoints.iter();
                 endpoints.any(|endpoint| (endpoint.index, endpoint.conn_id) == (index, conn_id))
             }),
-            // What is sent has arrived.
+            // Sends complete immediately, so the next part of the log can be read right away.
             Command::ReadLog(conn_id, last_zxid, allow_snapshot) => {
                 if let Some(inbox) = &self.members[index].inbox {
                     inbox.push(Incoming::ReadLog(conn_id, last_zxid, allow_snapshot));
                 }
             }
             Command::RoleChanged(role) => self.members[index].role = role,
-            // The member's own files.
+            // These commands are handled locally and never involve the network.
             Command::Write(..)
             | Command::Rebuild
             | Command::LogReason(_)
@@ -280,7 +283,7 @@ impl NetworkState {
         }
     }
 
-    /// Two members that are there, and hear each other, connect their election ports.
+    /// Connects the election ports of two members if both are running and not partitioned.
     fn connect_election_ports(&self, a: usize, b: usize) {
         let is_running = |index: usize| self.members[index].inbox.is_some();
         if a == b || !is_running(a) || !is_running(b) || self.blocked_pairs.contains(&(a, b)) {
@@ -294,7 +297,7 @@ impl NetworkState {
         }
     }
 
-    /// Where it arrives; `None` if it gets lost.
+    /// Returns the other end of a connection, or `None` if it is closed or partitioned.
     fn remote_endpoint(&self, index: usize, conn_id: QuorumConnId) -> Option<Endpoint> {
         let is_local = |endpoint: &Endpoint| (endpoint.index, endpoint.conn_id) == (index, conn_id);
         let conn = self
@@ -318,7 +321,7 @@ impl NetworkState {
     }
 }
 
-/// These locks guard plain values that no panic leaves half changed.
+/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! Several servers that are one service: the members of an ensemble in one process, for tests.
+//! Ensemble support, including an in-process ensemble for tests.
 
 mod builder;
 mod group_commit;
@@ -26,11 +26,13 @@ use crate::server::{CurrentServer, InProcessStream, StartError, StoppedServer, Z
 use crate::storage::Disk;
 use memory_transport::MemoryTransport;
 
-/// An ensemble of servers in this process, which a test can break: members that are killed, paused or cut off from the others. Each
-/// member is a whole [`ZkServer`] with its own port, its own data and its own faults.
+/// An in-process ensemble whose members a test can kill, pause or partition.
 ///
-/// Members have numbers from 0 on. Their disks are in memory and outlive them, so that a member comes back with its data, unless the
-/// ensemble was [built](ZkEnsemble::builder) on a directory. Dropping the ensemble stops all members.
+/// Each member is a full [`ZkServer`] with a separate port, data and injected faults.
+///
+/// Members are indexed from 0. They store their data on in-memory disks, unless the ensemble was
+/// [built](ZkEnsemble::builder) with a data directory. Either way, a member's data survives a
+/// restart. Dropping the ensemble stops all members.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -41,7 +43,8 @@ use memory_transport::MemoryTransport;
 ///
 /// let leader = ensemble.wait_for_leader().await;
 /// ensemble.kill(leader).await;
-/// assert_ne!(ensemble.wait_for_leader().await, leader); // the others go on
+/// // The remaining members elect a new leader.
+/// assert_ne!(ensemble.wait_for_leader().await, leader);
 /// ensemble.restart(leader).await?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// # })?;
@@ -53,13 +56,13 @@ pub struct ZkEnsemble {
     members: Vec<MemberSlot>,
 }
 
-/// A member, running or not.
+/// A running or stopped member of the ensemble.
 #[derive(Debug)]
 struct MemberSlot {
     address: Option<SocketAddr>,
     current: CurrentServer,
     state: MemberState,
-    /// Makes an empty disk, and removes what was on the last one.
+    /// The location of the member's data, used to wipe it.
     storage: builder::MemberStorage,
 }
 
@@ -67,11 +70,11 @@ struct MemberSlot {
 enum MemberState {
     Running(ZkServer),
     Stopped(Box<StoppedServer>),
-    /// Only while it changes.
+    /// A kill or restart is in progress, or one was canceled or failed.
     Transitioning,
 }
 
-/// Omits the messages in transit, which hold the identities and the data of clients.
+/// Omits in-flight messages, which contain client credentials and data.
 impl std::fmt::Debug for ZkEnsemble {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ZkEnsemble")
@@ -81,26 +84,31 @@ impl std::fmt::Debug for ZkEnsemble {
 }
 
 impl ZkEnsemble {
-    /// Options, for an ensemble with other settings than [`start`](Self::start) uses.
+    /// Returns a builder for an ensemble with custom settings.
     pub fn builder() -> ZkEnsembleBuilder {
         ZkEnsembleBuilder::default()
     }
 
-    /// Starts so many members that keep their data in memory, and waits until all of them serve.
+    /// Starts an in-memory ensemble of `members` servers and waits until all of them are serving.
     ///
     /// # Errors
-    /// When the operating system refuses a port, a thread or random numbers.
+    ///
+    /// Returns an error if the OS cannot provide a port, a thread or random numbers.
     ///
     /// # Panics
-    /// When `members` is 0 or greater than 255.
+    ///
+    /// Panics if `members` is 0 or greater than 255.
     ///
     /// # Cancellation
-    /// Safe: if the future is dropped, all members stop.
+    ///
+    /// Cancel safe. Dropping the future stops all members.
     pub async fn start(members: usize) -> Result<Self, StartError> {
         Self::builder().members(members).start().await
     }
 
-    /// `host:port` of all members, with commas, as clients take it. Members that do not run are there, too: they may come back.
+    /// Returns the connect string, a comma-separated list of every member's `host:port`.
+    ///
+    /// Stopped members are included, since they may be restarted.
     #[must_use]
     #[doc(alias = "getConnectString")]
     pub fn connect_string(&self) -> String {
@@ -109,10 +117,11 @@ impl ZkEnsemble {
         texts.join(",")
     }
 
-    /// Connects clients inside the process, without a port. This is the only way to connect while tokio's time is paused. The host that
-    /// the client has chosen says which member it is.
+    /// Returns a connector that connects clients in-process, without opening a socket.
     ///
-    /// It is what `ClientBuilder::connector` of `zk-client` takes.
+    /// Pass it to `ClientBuilder::connector` in `zk-client`. This is the only way to connect while
+    /// tokio's time is paused. The host that the client picks from the connect string selects the
+    /// member.
     pub fn connector<H: Display + 'static>(
         &self,
     ) -> impl Fn(H) -> Ready<io::Result<InProcessStream>> + Clone + Send + Sync + use<H> {
@@ -131,31 +140,34 @@ impl ZkEnsemble {
         }
     }
 
-    /// How many members there are, running or not.
+    /// Returns the number of members, including stopped ones.
     #[must_use]
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether there is none.
+    /// Returns `true` if the ensemble has no members.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// A member that runs, with all that can be done to a single server. Its faults concern the clients that it has, and end when it is
-    /// [killed](Self::kill). A [`ZkServer::network`] to it stays valid when it is restarted.
+    /// Returns the server at index `member`, or `None` if it does not exist or is not running.
+    ///
+    /// Faults injected through the server affect only its clients and are cleared when the member
+    /// is [killed](Self::kill). A [`ZkServer::network`] handle remains valid across restarts.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
     /// # use zk_server_lite::ZkEnsemble;
     /// let ensemble = ZkEnsemble::start(3).await?;
-    /// let member = ensemble.member(2).expect("it runs");
+    /// let member = ensemble.member(2).expect("member 2 is running");
     ///
-    /// let refusing = member.refuse_connections();
-    /// tokio::net::TcpStream::connect(member.connect_string()).await?; // accepted by the system, closed by the member
-    /// refusing.wait().await;
-    /// refusing.end();
+    /// let fault = member.refuse_connections();
+    /// // The OS accepts the connection, and the member then closes it.
+    /// tokio::net::TcpStream::connect(member.connect_string()).await?;
+    /// fault.wait().await;
+    /// fault.end();
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// # })?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -168,28 +180,36 @@ impl ZkEnsemble {
         }
     }
 
-    /// The member that leads, if one does. During a partition there can be one that does not know yet that it is none any more: the one
-    /// with the latest epoch counts.
+    /// Returns the index of the current leader, if there is one.
+    ///
+    /// During a partition, a deposed leader may still consider itself the leader. In that case this
+    /// returns the one with the highest epoch.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
         find_leader(&self.transport.roles())
     }
 
-    /// Waits until a member leads, and says which. It does not return while there is no majority.
+    /// Waits until there is a leader and returns its index.
     ///
-    /// After [`kill`](Self::kill) this is the next leader. After [`pause`](Self::pause) or [`partition`](Self::partition) it is still the old
-    /// one for a moment, until the others have chosen another.
+    /// This waits indefinitely while there is no quorum. After the leader is [killed](Self::kill),
+    /// it returns the next leader. After [`pause`](Self::pause) or [`partition`](Self::partition),
+    /// it briefly keeps returning the old leader until the other members elect a new one.
     ///
     /// # Cancellation
-    /// Safe: nothing is lost by dropping the future.
+    ///
+    /// Cancel safe. Dropping the future has no effect on the ensemble.
     pub async fn wait_for_leader(&self) -> usize {
         inhibit_auto_advance(self.transport.wait_for(find_leader)).await
     }
 
-    /// Waits until all members that run serve clients. It does not return while a [`partition`](Self::partition) keeps one from the majority.
+    /// Waits until all running members are serving clients.
+    ///
+    /// This waits indefinitely while a [`partition`](Self::partition) separates any of them from
+    /// the quorum.
     ///
     /// # Cancellation
-    /// Safe: nothing is lost by dropping the future.
+    ///
+    /// Cancel safe. Dropping the future has no effect on the ensemble.
     pub async fn wait_until_serving(&self) {
         let all_serving = |roles: &[Role]| {
             let members = self.members.iter().zip(roles);
@@ -202,13 +222,19 @@ impl ZkEnsemble {
         inhibit_auto_advance(self.transport.wait_for(all_serving)).await;
     }
 
-    /// Ends a member as the signal SIGKILL does. What it has written stays on its disk. Nothing happens if it does not run.
+    /// Kills a member as if by SIGKILL.
+    ///
+    /// Data that the member has already written stays on its disk. Does nothing if the member is
+    /// not running.
     ///
     /// # Panics
-    /// When there is no such member.
+    ///
+    /// Panics if `member` is out of range.
     ///
     /// # Cancellation
-    /// Once called, the member ends; if the future is dropped, it cannot be restarted.
+    ///
+    /// Not cancel safe. If the future is dropped before it completes, the member still stops but
+    /// cannot be restarted.
     #[doc(alias = "killServer")]
     pub async fn kill(&mut self, member: usize) {
         let state = &mut self.members[member].state;
@@ -218,17 +244,25 @@ impl ZkEnsemble {
         };
     }
 
-    /// Starts a member that was killed, with the data that it has. Nothing happens if it runs. The member serves clients a moment later, when
-    /// it has learned what it missed: [`wait_until_serving`](Self::wait_until_serving) waits for that.
+    /// Restarts a killed member with its existing data.
+    ///
+    /// Does nothing if the member is already running. The member serves clients only after it has
+    /// synced with the leader. Use [`wait_until_serving`](Self::wait_until_serving) to wait for
+    /// that.
     ///
     /// # Errors
-    /// As [`start`](Self::start); also when somebody took its port, and when the future of an earlier kill or restart was dropped.
+    ///
+    /// Fails for the same reasons as [`start`](Self::start). Also fails if the member's port is now
+    /// in use, or if an earlier kill or restart of this member was canceled or failed.
     ///
     /// # Panics
-    /// When there is no such member.
+    ///
+    /// Panics if `member` is out of range.
     ///
     /// # Cancellation
-    /// If the future is dropped, the member does not run, and cannot be restarted.
+    ///
+    /// Not cancel safe. If the future is dropped before it completes, the member stays stopped and
+    /// cannot be restarted.
     #[doc(alias = "restartServer")]
     pub async fn restart(&mut self, member: usize) -> Result<(), StartError> {
         let state = &mut self.members[member].state;
@@ -238,28 +272,33 @@ impl ZkEnsemble {
             }
             MemberState::Running(server) => *state = MemberState::Running(server),
             MemberState::Transitioning => {
-                let reason =
-                    "the future of an earlier kill or restart was dropped, or that restart failed";
-                return Err(StartError::system("start this member again")(
-                    io::Error::other(reason),
-                ));
+                let reason = "an earlier kill or restart was canceled or failed";
+                return Err(StartError::system("restart the member")(io::Error::other(
+                    reason,
+                )));
             }
         }
         Ok(())
     }
 
-    /// Kills a member, and takes its disk away. When it is [restarted](Self::restart), it knows nothing, and the others give it all.
-    /// Until then it has no vote, unlike in Apache ZooKeeper, because it may have forgotten a write that it had acknowledged. So if a majority
-    /// has lost its disks and another member still has data, no member leads any more, even when all run.
+    /// Kills a member and erases its disk.
+    ///
+    /// Once [restarted](Self::restart), the member is empty and resyncs from the leader. Unlike in
+    /// Apache ZooKeeper, it does not vote until then, because it may have lost a write that it had
+    /// acknowledged. If a majority of members are wiped while another still has data, the ensemble
+    /// therefore cannot elect a leader, even with every member running.
     ///
     /// # Errors
-    /// When its directory cannot be removed.
+    ///
+    /// Returns an error if the member's data directory cannot be removed.
     ///
     /// # Panics
-    /// When there is no such member.
+    ///
+    /// Panics if `member` is out of range.
     ///
     /// # Cancellation
-    /// As [`kill`](Self::kill).
+    ///
+    /// Not cancel safe. See [`kill`](Self::kill).
     pub async fn wipe(&mut self, member: usize) -> io::Result<()> {
         self.kill(member).await;
         let slot = &mut self.members[member];
@@ -270,12 +309,15 @@ impl ZkEnsemble {
         Ok(())
     }
 
-    /// Stops a member where it stands, as the signal SIGSTOP does, until [`resume`](Self::resume). Its connections stay open.
-    /// This is [`ZkServer::pause`] of that member, which [`ZkServer::resume`] and [`ZkServer::clear_faults`] end too. Nothing happens if it does not
-    /// run.
+    /// Pauses a member as if by SIGSTOP, until [`resume`](Self::resume) is called.
+    ///
+    /// The member's connections stay open. This is equivalent to calling [`ZkServer::pause`] on the
+    /// member, so [`ZkServer::resume`] and [`ZkServer::clear_faults`] also resume it. Does nothing
+    /// if the member is not running.
     ///
     /// # Panics
-    /// When there is no such member.
+    ///
+    /// Panics if `member` is out of range.
     pub fn pause(&self, member: usize) {
         self.assert_member_exists(member);
         if let Some(server) = self.member(member) {
@@ -283,10 +325,11 @@ impl ZkEnsemble {
         }
     }
 
-    /// Ends [`pause`](Self::pause).
+    /// Resumes a member after [`pause`](Self::pause).
     ///
     /// # Panics
-    /// When there is no such member.
+    ///
+    /// Panics if `member` is out of range.
     pub fn resume(&self, member: usize) {
         self.assert_member_exists(member);
         if let Some(server) = self.member(member) {
@@ -294,14 +337,18 @@ impl ZkEnsemble {
         }
     }
 
-    /// Breaks the network between members: only those of one group hear each other, until [`heal`](Self::heal). Whoever is in no group
-    /// hears nobody. Clients reach all members; see [`ZkServer::network`] for theirs.
+    /// Partitions the members into `groups` until [`heal`](Self::heal) is called.
     ///
-    /// A member that is partitioned from the quorum serves reads and pings for about 1.2 seconds
-    /// more. During that time its clients do not know that the leader may expire their sessions.
+    /// Members can communicate only within their group, and a member that is in no group is
+    /// isolated. Clients can still reach every member. Use [`ZkServer::network`] to partition
+    /// clients.
+    ///
+    /// A member that is partitioned from the quorum keeps serving reads and pings for about 1.2
+    /// seconds. During that time its clients are unaware that the leader may expire their sessions.
     ///
     /// # Panics
-    /// When there is no such member.
+    ///
+    /// Panics if any member index is out of range.
     pub fn partition(&self, groups: &[&[usize]]) {
         groups
             .iter()
@@ -311,17 +358,18 @@ impl ZkEnsemble {
         self.transport.partition(groups);
     }
 
-    /// Ends [`partition`](Self::partition).
+    /// Restores connectivity between all members after a [`partition`](Self::partition).
     pub fn heal(&self) {
         self.transport.heal();
     }
 
-    /// Members are counted from 0. Whoever counts from 1 would test something else than what is meant.
+    /// Catches tests that count members from 1, which would otherwise silently test the wrong
+    /// thing.
     fn assert_member_exists(&self, member: usize) {
         let members = self.members.len();
         assert!(
             member < members,
-            "no member {member}: there are 0 to {}",
+            "member index {member} is out of range; valid indices are 0 to {}",
             members - 1
         );
     }

@@ -1,4 +1,5 @@
-//! What makes a server a member: its place in the ensemble, and the threads that connect its engine to the others and to its files.
+//! An ensemble member's identity, and the threads that connect its engine to its peers and its
+//! disk.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -30,29 +31,32 @@ use crate::server::StartError;
 use crate::storage::{Disk, StorageError};
 use crate::time::Time;
 
-/// Events that are told to the engine before others get its lock.
+/// The maximum number of events to deliver per acquisition of the engine lock.
 const MAX_EVENTS_PER_BATCH: usize = 64;
 
-/// Transactions of this length are taken from a leader, whatever `jute.maxbuffer` is here.
+/// The transaction size that is always accepted from a leader, regardless of the local
+/// `jute.maxbuffer`.
 const MIN_PEER_TXN_LIMIT_BYTES: usize = 64 << 20;
 
-/// How long to look away at most, whatever the engine says.
+/// The maximum time the peer thread sleeps, regardless of the engine's next deadline.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A server's place in an ensemble.
+/// A server's identity, configuration and transport within an ensemble.
 #[derive(Debug, Clone)]
 pub(crate) struct QuorumPeer {
     pub(crate) transport: Arc<dyn PeerTransport>,
     pub(crate) id: ServerId,
     pub(crate) quorum_config: QuorumConfig,
-    /// The text of all members, as `/zookeeper/config` has it.
+    /// The ensemble configuration, as it appears in `/zookeeper/config`.
     pub(crate) config_text: Bytes,
     pub(crate) timeouts: Timeouts,
-    /// Of all members, so that sessions can move; `None` if some may be members of Apache ZooKeeper.
+    /// The session secret, shared by all members so that sessions can move between them.
+    ///
+    /// `None` if some members may be running Apache ZooKeeper.
     pub(crate) secret: Option<Secret>,
 }
 
-/// Something for the thread that writes the files.
+/// A job for the log thread.
 #[derive(Debug)]
 pub(super) enum DiskJob {
     Write(Ticket, Write),
@@ -70,12 +74,12 @@ struct DiskQueue {
 #[derive(Debug, Default)]
 struct DiskQueueState {
     jobs: Vec<DiskJob>,
-    /// Whether the thread sleeps, and nobody has woken it.
+    /// Whether the log thread is asleep and has not yet been woken.
     is_sleeping: bool,
     is_closed: bool,
 }
 
-/// What the engine's lock leads to, on a member.
+/// The queues and transport that carry out the engine's commands on an ensemble member.
 #[derive(Debug)]
 pub(crate) struct QuorumIo {
     peer: QuorumPeer,
@@ -84,10 +88,10 @@ pub(crate) struct QuorumIo {
     disk: Arc<dyn Disk>,
 }
 
-/// What a thread of a member does.
+/// The entry point of one of a member's threads.
 type ThreadFn = Box<dyn FnOnce(&Arc<Shared>) + Send>;
 
-/// The threads of a member, and what keeps others away from its files.
+/// Handles to a member's threads and to the snapshotter that guards its files.
 #[derive(Debug)]
 pub(crate) struct MemberThreads {
     threads: Vec<JoinHandle<()>>,
@@ -96,7 +100,7 @@ pub(crate) struct MemberThreads {
 }
 
 impl QuorumPeer {
-    /// That of a server which is a process of its own.
+    /// Creates a peer that communicates with the other members over TCP.
     pub(crate) fn from_config(
         config: &EnsembleConfig,
         tick: Duration,
@@ -116,7 +120,7 @@ impl QuorumPeer {
         };
         let quorum_config = quorum_config.map_err(|error| {
             let reason = std::io::Error::new(std::io::ErrorKind::InvalidInput, error);
-            StartError::system("use the groups of the configuration")(reason)
+            StartError::system("build a hierarchical quorum from the group.N settings")(reason)
         })?;
         let members = config.members.iter().map(|member| {
             let port = |port| HostPort {
@@ -131,17 +135,17 @@ impl QuorumPeer {
         });
         if config.session_secret.is_none() {
             tracing::warn!(
-                "zkServerLite.sessionSecret is not set: session passwords can be computed from \
-                 session ids, so any client can hijack a session. Once no member runs Apache \
-                 ZooKeeper, set the same secret of at least 16 characters on all of them; that \
-                 ends all existing sessions"
+                "zkServerLite.sessionSecret is not set, so session passwords can be derived from \
+                 session ids and any client can hijack a session; once no member runs Apache \
+                 ZooKeeper, set the same secret (at least 16 characters) on all members, which \
+                 invalidates existing sessions"
             );
         }
         let transport_config = TransportConfig {
             my_id: ServerId(config.my_id),
             members: members.collect(),
             connect_timeout: config.connect_timeout,
-            // The others may take longer ones than this member.
+            // Other members may be configured with a higher limit.
             max_txn_bytes: max_txn_bytes
                 .saturating_mul(2)
                 .max(MIN_PEER_TXN_LIMIT_BYTES),
@@ -161,7 +165,7 @@ impl QuorumPeer {
         })
     }
 
-    /// Reads the files, and makes the member.
+    /// Recovers the member's state from disk and starts its ZAB state machine.
     pub(crate) fn open(
         &self,
         disk: Arc<dyn Disk>,
@@ -177,12 +181,19 @@ impl QuorumPeer {
             trust_empty: config.trust_empty,
         };
         let (store, database, recovered) = MemberStore::open(disk, options)?;
-        tracing::info!(member = self.id.0, data = %data_dir.display(), last = %database.tree.last_zxid(), "is a member of an ensemble");
+        tracing::info!(
+            sid = self.id.0,
+            path = %data_dir.display(),
+            zxid = %database.tree.last_zxid(),
+            "starting as an ensemble member"
+        );
         if recovered.may_have_lost_log {
             tracing::warn!(
-                member = self.id.0,
-                "has no history, and may have lost one: it does not vote before all others have said that they have none either, or have a leader. \
-                 In an ensemble that has never had data, a file named initialize in the data directory says that nothing is missing"
+                sid = self.id.0,
+                "this server has no transaction history and may have lost its data; it will not \
+                 vote until all other members report an empty history or a leader is elected; to \
+                 bootstrap a new ensemble that has never had data, create a file named \
+                 `initialize` in the data directory"
             );
         }
         let zab = Member::start(
@@ -196,13 +207,13 @@ impl QuorumPeer {
         Ok((store, database, zab))
     }
 
-    /// The top byte of the ids of its sessions.
+    /// Returns the server id as stored in the top byte of session ids.
     pub(crate) fn server_id(&self) -> u8 {
-        // As Apache ZooKeeper does it with greater numbers.
+        // As in Apache ZooKeeper, larger ids are truncated to their low byte.
         self.id.0.to_le_bytes()[0]
     }
 
-    /// Takes the place.
+    /// Joins the ensemble's network and returns the member's I/O handle.
     pub(crate) fn join(&self, disk: Arc<dyn Disk>) -> std::io::Result<QuorumIo> {
         Ok(QuorumIo {
             inbox: self.transport.join()?,
@@ -218,9 +229,10 @@ impl QuorumIo {
         self.peer.id
     }
 
-    /// Takes what the engine wants to have done, while its lock is held: so the order stays.
+    /// Dispatches the engine's commands. Must be called with the engine lock held to preserve their
+    /// order.
     pub(crate) fn submit(&self, commands: &mut Vec<Command>, deadline: Option<Time>) {
-        // Each lock is taken once for all orders.
+        // Split off the local commands, so that each lock is taken only once for the whole batch.
         let is_local = |command: &mut Command| {
             matches!(
                 command,
@@ -230,26 +242,32 @@ impl QuorumIo {
                     | Command::DigestMismatch(_)
             )
         };
-        let jobs = commands.extract_if(.., is_local).filter_map(|command| match command {
-            Command::Write(ticket, write) => {
-                self.inbox.on_write_queued(txn_bytes(&write));
-                Some(DiskJob::Write(ticket, write))
-            }
-            Command::Rebuild => Some(DiskJob::Rebuild),
-            Command::LogReason(reason) => {
-                tracing::info!(member = self.peer.id.0, reason, "looks for a leader");
-                None
-            }
-            Command::DigestMismatch(zxid) => {
-                tracing::error!(
-                    member = self.peer.id.0,
-                    %zxid,
-                    "the tree is not what the leader has after this transaction, and is replaced"
-                );
-                None
-            }
-            _ => None,
-        });
+        let jobs = commands
+            .extract_if(.., is_local)
+            .filter_map(|command| match command {
+                Command::Write(ticket, write) => {
+                    self.inbox.on_write_queued(txn_bytes(&write));
+                    Some(DiskJob::Write(ticket, write))
+                }
+                Command::Rebuild => Some(DiskJob::Rebuild),
+                Command::LogReason(reason) => {
+                    tracing::info!(
+                        sid = self.peer.id.0,
+                        reason,
+                        "entering LOOKING; starting leader election"
+                    );
+                    None
+                }
+                Command::DigestMismatch(zxid) => {
+                    tracing::error!(
+                        sid = self.peer.id.0,
+                        %zxid,
+                        "data tree digest mismatch; resyncing from the leader"
+                    );
+                    None
+                }
+                _ => None,
+            });
         self.disk_queue.push(jobs);
         for command in &*commands {
             if let Command::RoleChanged(role) = command {
@@ -265,23 +283,30 @@ impl QuorumIo {
     }
 
     fn log_role(&self, role: Role) {
-        let member = self.peer.id.0;
+        let sid = self.peer.id.0;
         match role {
-            // The reason has been told.
+            // Already logged, with the reason, for `Command::LogReason`.
             Role::Looking => {}
-            Role::Leading(epoch) => tracing::info!(member, epoch, "leads the ensemble"),
+            Role::Leading(epoch) => {
+                tracing::info!(sid, epoch, "now LEADING the ensemble");
+            }
             Role::Following(epoch, leader) => {
-                tracing::info!(member, epoch, leader = leader.0, "follows a leader");
+                tracing::info!(
+                    sid,
+                    epoch,
+                    leader_sid = leader.0,
+                    "now following the leader"
+                );
             }
         }
     }
 
-    /// Whether this member's threads have done everything, and sleep.
+    /// Returns whether both the peer thread and the log thread are asleep with no pending work.
     pub(crate) fn is_idle(&self) -> bool {
         self.inbox.is_idle() && lock(&self.disk_queue.state).is_sleeping
     }
 
-    /// Starts the threads.
+    /// Spawns the log thread and the peer thread.
     pub(crate) fn start(
         shared: &Arc<Shared>,
         mut store: MemberStore,
@@ -313,7 +338,7 @@ impl QuorumIo {
         })
     }
 
-    /// Leaves the ensemble.
+    /// Leaves the ensemble and signals the member's threads to exit.
     pub(crate) fn leave(&self) {
         self.peer.transport.leave();
         self.inbox.close();
@@ -323,14 +348,14 @@ impl QuorumIo {
 }
 
 impl MemberThreads {
-    /// What `autopurge` does at each interval.
+    /// Returns the closure that `autopurge` runs at each interval.
     pub(crate) fn purger(&self, retain: usize) -> impl Fn() + Send + Sync + 'static {
         self.snapshotter.purger(self.log_dir.clone(), retain, true)
     }
 
     pub(crate) fn join(self) {
         for thread in self.threads {
-            // A panic has ended the server by itself.
+            // The thread's panic guard has already reported any panic.
             let _ = thread.join();
         }
     }
@@ -340,7 +365,7 @@ impl DiskQueue {
     fn push(&self, jobs: impl IntoIterator<Item = DiskJob>) {
         let mut state = lock(&self.state);
         state.jobs.extend(jobs);
-        // To wake somebody takes a system call, also if nobody sleeps.
+        // Notifying a condvar costs a system call even if no thread is waiting.
         let should_wake = !state.jobs.is_empty() && std::mem::take(&mut state.is_sleeping);
         drop(state);
         if should_wake {
@@ -348,7 +373,8 @@ impl DiskQueue {
         }
     }
 
-    /// Waits for something to do. False when there will be no more.
+    /// Waits for jobs and moves them all to `out`. Returns `false` once the queue is closed and
+    /// empty.
     fn recv_all(&self, out: &mut Vec<DiskJob>) -> bool {
         let mut state = lock(&self.state);
         while state.jobs.is_empty() && !state.is_closed {
@@ -361,15 +387,16 @@ impl DiskQueue {
     }
 }
 
-/// The thread that hears the other members.
+/// Runs the peer thread, which delivers messages from other members to the engine.
 fn run_peer_thread(shared: &Shared) {
-    let _guard = shared.shutdown.panic_guard("thread of the ensemble");
+    let _guard = shared.shutdown.panic_guard("peer thread");
     let Some(quorum) = &shared.quorum else {
         return;
     };
     let mut snapshot = None;
     let mut incoming = VecDeque::new();
-    // What the member wants first. One that is alone hears of nobody who would make it go on.
+    // Run the engine's startup work now. In a single-member ensemble, no incoming message would
+    // ever trigger it.
     let started = shared.with_engine(|engine, now| engine.run_pending(now, wall_ms()));
     while started.is_ok() {
         let Ok(deadline) = shared.lock().map(|locked| locked.engine.quorum_deadline()) else {
@@ -392,7 +419,7 @@ fn run_peer_thread(shared: &Shared) {
     }
 }
 
-/// Tells the engine what has arrived, and then the time.
+/// Delivers the incoming events to the engine, then ticks it if its deadline has passed.
 fn dispatch_incoming(
     shared: &Shared,
     quorum: &QuorumIo,
@@ -403,7 +430,7 @@ fn dispatch_incoming(
         let mut accepts = Vec::new();
         let mut decoded = None;
         if let Some(Incoming::SnapshotChunk(conn_id, chunk)) = incoming.front_mut() {
-            // Without the engine's lock: it may take long.
+            // Decoding can be slow, so do it outside the engine lock.
             decoded = read_snapshot_chunk(quorum, snapshot, *conn_id, std::mem::take(chunk));
             incoming.pop_front();
         }
@@ -460,22 +487,25 @@ fn dispatch_incoming(
         if engine.quorum_deadline().is_some_and(is_due) {
             engine.tick_quorum(now, wall_ms());
         }
-        // Whoever has ended the connection, the rest will never come.
+        // Abandon a partial snapshot if either side has closed its connection.
         snapshot.take_if(|(from, _)| !engine.expects_snapshot(*from))
     })?;
-    // Without the engine's lock: it may be large.
+    // Freeing a large tree can be slow, so do it outside the engine lock.
     drop(abandoned);
     Ok(())
 }
 
-/// Reads a piece of an image. `None` if nobody waits for it any more. What is to be written of a whole image comes with it.
+/// Decodes one snapshot chunk and returns the resulting event.
+///
+/// After the final chunk, this also returns the raw chunks to write to disk. Returns `None` if no
+/// snapshot is expected on this connection.
 fn read_snapshot_chunk(
     quorum: &QuorumIo,
     snapshot: &mut Option<(QuorumConnId, SnapshotDecoder)>,
     conn_id: QuorumConnId,
     chunk: Bytes,
 ) -> Option<(PeerEvent, Option<Vec<Bytes>>)> {
-    // The next one is made meanwhile.
+    // Acknowledge first, so that the leader prepares the next chunk while this one is decoded.
     quorum.peer.transport.ack_snapshot_chunk(conn_id);
     let (_, decoder) = snapshot.as_mut().filter(|(from, _)| *from == conn_id)?;
     match decoder.decode_chunk(chunk) {
@@ -489,13 +519,17 @@ fn read_snapshot_chunk(
         }
         Err(error) => {
             *snapshot = None;
-            tracing::error!(%error, "a leader has sent a state that cannot be read; the connection ends");
+            tracing::error!(
+                sid = quorum.peer.id.0,
+                %error,
+                "failed to decode the leader's snapshot; closing the connection"
+            );
             Some((PeerEvent::QuorumDisconnected(conn_id), None))
         }
     }
 }
 
-/// The thread that writes the files.
+/// Runs the log thread, which executes the member's disk jobs.
 fn run_log_thread(shared: &Arc<Shared>, store: MemberStore, snapshotter: Arc<Snapshotter>) {
     let _guard = shared.shutdown.panic_guard("log thread");
     let Some(quorum) = &shared.quorum else {
@@ -528,16 +562,16 @@ fn run_log_thread(shared: &Arc<Shared>, store: MemberStore, snapshotter: Arc<Sna
     }
     writer.snapshotter.join();
     if let Err(error) = writer.store.close() {
-        tracing::error!(%error, "cannot end the log cleanly");
+        tracing::error!(%error, "failed to close the transaction log");
     }
 }
 
-/// A member's files, and when its next snapshot is due.
+/// The log thread's state, consisting of the member's store and its snapshot schedule.
 struct DiskWriter {
     store: MemberStore,
     snapshotter: Arc<Snapshotter>,
     snapshot_policy: SnapshotPolicy,
-    /// Nobody purges them by hand.
+    /// Whether the disk is in memory, in which case old files must be purged automatically.
     is_in_memory: bool,
 }
 
@@ -557,7 +591,7 @@ impl DiskWriter {
         };
         let before = log.size();
         self.snapshot_policy.on_appended(log, count)?;
-        // A new file was begun, and so was a snapshot.
+        // The log shrinks only when it rolls over, which means that a snapshot was started.
         if self.is_in_memory && log.size() < before {
             self.store.purge()?;
         }
@@ -572,7 +606,7 @@ fn run_disk_jobs(
     jobs: &mut Vec<DiskJob>,
 ) -> Result<Result<(), StorageError>, ShuttingDown> {
     let notify_engine = |event| {
-        // It may have been paused while it wrote.
+        // The server may have been paused during the write.
         shared.faults.park_while_paused(&shared.shutdown);
         if shared.faults.is_crashed() {
             return Err(ShuttingDown);
@@ -599,7 +633,7 @@ fn run_disk_jobs(
                 Ok(Some(PeerEvent::LogRead(conn_id, result)))
             }
             DiskJob::Rebuild => {
-                // It would remove a snapshot that is being written.
+                // Rebuilding would delete the temporary file of a snapshot in progress.
                 let _files_guard = writer.snapshotter.lock_files();
                 let start = Instant::now();
                 let result = writer.store.rebuild();
@@ -616,7 +650,7 @@ fn run_disk_jobs(
     Ok(Ok(()))
 }
 
-/// These locks guard plain values that no panic leaves half changed.
+/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -650,7 +684,8 @@ mod tests {
         }
     }
 
-    /// `dataLogDir` and `snapshot.trust.empty`, and how much was read at the start, from which the next snapshot follows.
+    /// Also checks the number of replayed transactions, which determines when the next snapshot is
+    /// due.
     #[test]
     fn member_recovery_honors_data_log_dir_and_trust_empty() {
         let disk = Arc::new(MemoryDisk::new());
@@ -693,7 +728,7 @@ mod tests {
         let (store, database, _) = open(&config).unwrap();
         assert_eq!(database.tree.last_zxid(), zxid);
         assert_eq!(store.since_snapshot().transactions, 1);
-        // From now on nobody has to be trusted.
+        // Recovery wrote a snapshot, so `snapshot.trust.empty` is no longer needed.
         drop(store);
         config.trust_empty = false;
         assert_eq!(open(&config).unwrap().1.tree.last_zxid(), zxid);

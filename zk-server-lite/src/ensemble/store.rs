@@ -1,4 +1,6 @@
-//! The files of a member: what the ensemble's protocol wants to have written, in the order in which it must be durable.
+//! On-disk state of an ensemble member.
+//!
+//! Executes the writes that ZAB requests and makes them durable in order.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,62 +20,73 @@ use crate::storage::{
 };
 use crate::summary::Summary;
 
-/// Transactions that a member keeps in memory for others.
+/// Number of recent transactions kept in memory for syncing learners.
 const COMMITTED_LOG_TXNS: usize = 500;
 
-/// An empty file beside the snapshots: the log may have less than this member has acknowledged.
+/// Marker file in the snapshot directory, present while the log may be missing transactions that
+/// this member has acknowledged.
 const LOST_LOG_MARKER_FILE: &str = "blank";
-/// The name of a file that is there if an operator has said that nothing is missing: until there is a leader, each start asks for that again.
+/// Marker file recording that the operator declared this member's empty directory intentional.
+///
+/// The `initialize` file is consumed at the first start, but every restart needs the same
+/// information until a leader has been elected.
 const NEW_ENSEMBLE_MARKER_FILE: &str = "new";
 
-/// Bytes of the log that a learner is sent at a time.
+/// Size at which a batch of transactions read from the log for a learner is ended.
 const MAX_LOG_CHUNK_BYTES: usize = 1 << 20;
 
-/// So many bytes of the log are sent to a learner in any case: an image replaces all that it has, and ends the connections of its clients.
+/// A DIFF up to this size is preferred even to a smaller snapshot, because a SNAP replaces the
+/// learner's entire state and disconnects its clients.
 const ALWAYS_DIFF_BYTES: u64 = 8 << 20;
 
-/// Where the files of a member are, and how they are read and written. The names in quotes are those of `zoo.cfg`.
+/// Directories and storage settings of a [`MemberStore`].
+///
+/// Field descriptions give the corresponding `zoo.cfg` key where there is one.
 #[derive(Debug, Clone, Default)]
 pub struct MemberStoreOptions {
-    /// `dataDir`: snapshots and epochs.
+    /// The directory for snapshots and epoch files (`dataDir`).
     pub data_dir: PathBuf,
-    /// `dataLogDir`: the log. `None`: where the snapshots are.
+    /// The directory for the transaction log (`dataLogDir`). Defaults to `data_dir`.
     pub data_log_dir: Option<PathBuf>,
-    /// How the log is written.
+    /// Settings for writing the transaction log.
     pub log: LogOptions,
-    /// Whether there are containers and nodes with a time to live.
+    /// Whether extended node types, such as TTL nodes, are enabled.
     pub extended_types: bool,
-    /// `snapshot.trust.empty`: whether a log without any snapshot is taken for whole.
+    /// Whether to treat a log without any snapshot as complete (`snapshot.trust.empty`).
     pub trust_empty: bool,
 }
 
-/// The directory of a member, opened. Its calls block.
+/// The open data directory of an ensemble member.
+///
+/// All operations use blocking I/O.
 #[derive(Debug)]
 pub struct MemberStore {
     disk: Arc<dyn Disk>,
     dir: DataDir,
     options: MemberStoreOptions,
-    /// How much of the log was read at the start because the newest snapshot does not include it.
+    /// Amount of log replayed on top of the newest snapshot at startup.
     since_snapshot: LogSize,
-    /// The unpacked length of that snapshot.
+    /// Uncompressed size of the newest snapshot at startup.
     snapshot_bytes: u64,
     epochs: EpochFiles,
-    /// `None` only while it is cut or read.
+    /// `None` only during truncation, snapshot installation or a rebuild.
     log: Option<TxnLog>,
-    /// The image that was read last from a leader.
+    /// The snapshot most recently received from a leader, awaiting installation.
     staged_snapshot: Vec<Bytes>,
     pending_appends: Vec<Txn>,
-    /// The log is whole from this transaction on.
+    /// The log has no gaps from this zxid onward.
     log_start: Zxid,
     chunk_reader: LogChunkReader,
     fsync_times: Arc<Summary>,
 }
 
 impl MemberStore {
-    /// Opens and reads a member's directory: the state of its replica, and what its part in the ensemble begins with.
+    /// Opens a member's data directory and recovers its database and initial ZAB state.
     ///
     /// # Errors
-    /// When another server uses the directory, or it cannot be read or written, or is damaged.
+    ///
+    /// Returns an error if the directory is locked by another server, cannot be read or written, or
+    /// is corrupt.
     pub fn open(
         disk: Arc<dyn Disk>,
         options: MemberStoreOptions,
@@ -82,8 +95,9 @@ impl MemberStore {
         let (database, state, recovered) = recover_state(&*disk, &dir, &options)?;
         let mut snapshot_bytes = recovered.snapshot_bytes;
         if recovered.snapshot.is_none() {
-            // Apache ZooKeeper refuses a log without one, and so does the next start. It is that of the beginning, also if a log was trusted: then the
-            // log can still be cut anywhere.
+            // Apache ZooKeeper rejects a log without a snapshot, and so would our next start. Write
+            // an empty snapshot at zxid 0 even if a log was just trusted and replayed, so that the
+            // log can still be truncated at any point.
             let (disk, compression) = (Arc::clone(&disk), Compression::None);
             let writer = SnapshotWriter::create(disk, dir.snap_dir(), Zxid(0), compression)?;
             snapshot_bytes = write_snapshot(writer, &Database::empty(options.extended_types))?;
@@ -96,7 +110,8 @@ impl MemberStore {
         let state = RecoveredState {
             accepted_epoch: epochs.accepted(),
             current_epoch: epochs.current(),
-            // Who has followed no leader knows nothing, also if it has been started before. Who has only begun to has a part.
+            // A member that has never followed a leader cannot rule out data loss, even if it has
+            // been started before. The marker covers one whose first sync was interrupted.
             may_have_lost_log: is_empty && !is_new
                 || has_file(&*disk, dir.snap_dir(), LOST_LOG_MARKER_FILE)?,
             ..state
@@ -121,10 +136,12 @@ impl MemberStore {
         Ok((store, database, state))
     }
 
-    /// Writes all of it, in order. When this returns, it is durable.
+    /// Executes `writes` in order and returns once all of them are durable.
     ///
     /// # Errors
-    /// When some of it may not be. Nothing more may be written, and nothing of it acknowledged.
+    ///
+    /// Returns an error if any write may not be durable. The caller must not acknowledge any of
+    /// them and must not write to the store again.
     pub fn write(&mut self, writes: impl IntoIterator<Item = Write>) -> Result<(), StorageError> {
         for write in writes {
             if let Write::Append(txn) = write {
@@ -149,16 +166,21 @@ impl MemberStore {
         self.sync_appends()
     }
 
-    /// What comes behind this transaction in the log, or a part of it, and the one before that. `None` if the log is not known to be whole
-    /// there, or if an image may take its place and is shorter than all that comes behind. Also if it cannot be read, which is logged: an old file may
-    /// be purged at any time, and this member does not need it.
+    /// Reads a chunk of the transactions after `last_zxid`, along with the zxid that precedes them.
+    ///
+    /// Returns `None` if the log is not known to be complete from `last_zxid` onward, or if
+    /// `allow_snapshot` is set and a snapshot would be smaller than the rest of the log.
+    ///
+    /// A read error is logged and also yields `None`. It is not fatal, because old log files can be
+    /// purged at any time and this member does not need them itself.
     pub fn read_log(&mut self, last_zxid: Zxid, allow_snapshot: bool) -> Option<(Zxid, Vec<Txn>)> {
         self.try_read_log(last_zxid, allow_snapshot)
             .unwrap_or_else(|error| {
                 let error = error_chain(&error);
                 tracing::error!(
+                    zxid = %last_zxid,
                     error,
-                    "cannot read the log for another member, which is sent the whole tree instead"
+                    "failed to read the transaction log for a learner; falling back to a SNAP sync"
                 );
                 None
             })
@@ -185,7 +207,7 @@ impl MemberStore {
         if diff_bytes <= ALWAYS_DIFF_BYTES {
             return Ok(false);
         }
-        // The tree was as long when the last snapshot was taken.
+        // Use the size of the newest snapshot as an estimate for the current tree.
         let dir = self.dir.snap_dir();
         let listed = self.disk.list(dir).map_err(StorageError::io("list", dir))?;
         let zxid = |name: &String| names::parse_snapshot(name).map(|(zxid, _)| zxid);
@@ -196,24 +218,26 @@ impl MemberStore {
         Ok(file_len(&*self.disk, &dir.join(newest))? < diff_bytes)
     }
 
-    /// Keeps the image that came from a leader, for [`Write::InstallSnapshot`].
+    /// Stages a snapshot received from the leader for a later [`Write::InstallSnapshot`].
     pub fn stage_snapshot(&mut self, chunks: Vec<Bytes>) {
         self.staged_snapshot = chunks;
     }
 
-    /// Reads the state again, after it was cut.
+    /// Reloads the database from disk after the log has been truncated.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    ///
+    /// Fails for the same reasons as [`open`](Self::open).
     pub fn rebuild(&mut self) -> Result<Database, StorageError> {
-        // Reading removes what looks unfinished, and so does the file that an open log has prepared.
+        // Close the log first. Recovery deletes files that look unfinished, which would include the
+        // file that an open log has preallocated.
         self.close_log()?;
         let (database, ..) = recover_state(&*self.disk, &self.dir, &self.options)?;
         self.open_log()?;
         Ok(database)
     }
 
-    /// Adds the duration of every later fsync of the log to `summary`.
+    /// Records the duration of all subsequent log fsyncs in `summary`.
     pub(crate) fn record_fsyncs(&mut self, summary: Arc<Summary>) {
         if let Some(log) = &mut self.log {
             log.record_fsyncs(Arc::clone(&summary));
@@ -221,44 +245,44 @@ impl MemberStore {
         self.fsync_times = summary;
     }
 
-    /// The log, for whoever counts what is in it.
+    /// Returns the transaction log, so that the caller can track its size.
     pub(crate) fn log(&mut self) -> Option<&mut TxnLog> {
         self.log.as_mut()
     }
 
-    /// How much of the log was read at the start because the newest snapshot does not include it.
+    /// Returns the amount of log replayed on top of the newest snapshot at startup.
     pub(crate) fn since_snapshot(&self) -> LogSize {
         self.since_snapshot
     }
 
-    /// The unpacked length of that snapshot.
+    /// Returns the uncompressed size of the newest snapshot at startup.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
         self.snapshot_bytes
     }
 
-    /// Where the snapshots are.
     pub(crate) fn snap_dir(&self) -> &Path {
         self.dir.snap_dir()
     }
 
-    /// Where the logs are.
     pub(crate) fn log_dir(&self) -> &Path {
         self.dir.log_dir()
     }
 
-    /// Removes old snapshots, and logs that nobody needs.
+    /// Deletes old snapshots and the log files that are no longer needed.
     ///
     /// # Errors
-    /// When a file cannot be removed.
+    ///
+    /// Returns an error if a file cannot be deleted.
     pub(crate) fn purge(&self) -> Result<(), StorageError> {
         let (snap_dir, log_dir) = (self.dir.snap_dir(), self.dir.log_dir());
         purge(&*self.disk, snap_dir, log_dir, MIN_RETAIN_COUNT).map(drop)
     }
 
-    /// Ends the log cleanly.
+    /// Closes the transaction log cleanly.
     ///
     /// # Errors
-    /// When what was written may not be durable.
+    ///
+    /// Returns an error if earlier writes may not be durable.
     pub fn close(mut self) -> Result<(), StorageError> {
         self.log.take().map_or(Ok(()), TxnLog::close)
     }
@@ -279,7 +303,10 @@ impl MemberStore {
         Ok(())
     }
 
-    /// The snapshots first: one that is left would bring back what is cut.
+    /// Discards all transactions after `last_zxid`.
+    ///
+    /// Newer snapshots are deleted first, because one that survived a crash would bring the
+    /// truncated transactions back.
     fn truncate(&mut self, last_zxid: Zxid) -> Result<(), StorageError> {
         self.close_log()?;
         self.remove_files(self.dir.snap_dir(), |name| {
@@ -287,7 +314,7 @@ impl MemberStore {
         })?;
         self.log_start = self.log_start.min(last_zxid);
         match truncate(&*self.disk, self.dir.log_dir(), last_zxid) {
-            // A snapshot has all that is kept.
+            // A snapshot covers all the transactions that remain.
             Err(StorageError::TruncateBeforeLogStart { .. }) => self.remove_logs(|_| true)?,
             result => drop(result?),
         }
@@ -309,7 +336,7 @@ impl MemberStore {
             writer.write(&chunk)?;
         }
         writer.finish(None)?;
-        // All of it is another history.
+        // The existing logs and snapshots belong to the history that is being replaced.
         self.remove_logs(|_| true)?;
         self.remove_files(self.dir.snap_dir(), |name| {
             names::parse_snapshot(name).is_some_and(|(zxid, _)| zxid != last_zxid)
@@ -320,7 +347,7 @@ impl MemberStore {
     }
 
     fn close_log(&mut self) -> Result<(), StorageError> {
-        // The files may be other ones afterwards.
+        // The log files may be replaced while the log is closed, so drop the cached read position.
         self.chunk_reader = LogChunkReader::default();
         self.log.take().map_or(Ok(()), TxnLog::close)
     }
@@ -333,7 +360,7 @@ impl MemberStore {
         Ok(())
     }
 
-    /// The newest first: a crash in between leaves a history without a hole.
+    /// Deletes the matching log files newest first, so that a crash partway through leaves no gap.
     fn remove_logs(&self, should_remove: impl Fn(Zxid) -> bool) -> Result<(), StorageError> {
         let is_log = |name: &str| names::parse_log(name).is_some_and(&should_remove);
         self.remove_files(self.dir.log_dir(), is_log)
@@ -361,7 +388,7 @@ impl MemberStore {
                 .map_err(StorageError::io("remove", &path))?;
             self.disk
                 .sync_dir(dir)
-                .map_err(StorageError::io("force", dir))?;
+                .map_err(StorageError::io("fsync", dir))?;
         }
         Ok(())
     }
@@ -372,16 +399,17 @@ fn has_file(disk: &dyn Disk, dir: &Path, name: &str) -> Result<bool, StorageErro
     Ok(names.iter().any(|other| other == name))
 }
 
-/// Makes an empty file that stays.
+/// Creates an empty file and fsyncs both the file and its directory.
 fn create_marker_file(disk: &dyn Disk, dir: &Path, name: &str) -> Result<(), StorageError> {
     let path = dir.join(name);
     let file = disk.create(&path);
     let result = file.and_then(|file| file.sync());
     result.map_err(StorageError::io("write", &path))?;
-    disk.sync_dir(dir).map_err(StorageError::io("force", dir))
+    disk.sync_dir(dir).map_err(StorageError::io("fsync", dir))
 }
 
-/// Whether an operator has said that a directory without a history lacks none, now or before.
+/// Returns whether the operator has declared the empty directory intentional, at this start or an
+/// earlier one.
 fn is_new_ensemble(
     disk: &dyn Disk,
     dir: &DataDir,
@@ -402,7 +430,7 @@ fn is_new_ensemble(
     Ok(is_new)
 }
 
-/// The state that the files lead to, the end of the log, and how much was read.
+/// Loads the database and the tail of the log from disk, and reports how much was replayed.
 fn recover_state(
     disk: &dyn Disk,
     dir: &DataDir,

@@ -1,4 +1,7 @@
-//! What a member needs of the network to the others, whether that is a [`MemoryTransport`](super::memory_transport::MemoryTransport) in this process or sockets.
+//! The network interface between ensemble members.
+//!
+//! Implemented over TCP, and in process by
+//! [`MemoryTransport`](super::memory_transport::MemoryTransport).
 
 use std::fmt::Debug;
 use std::io;
@@ -9,24 +12,24 @@ use zk_zab::QuorumConnId;
 use super::inbox::Inbox;
 use crate::pipeline::Command;
 
-/// Somebody who wants a connection to the member's quorum port, by a number that is used once.
+/// Identifies an inbound quorum port connection that is waiting to be accepted. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct AcceptId(pub(super) u64);
 
-/// The election port and the quorum port of one member, and its connections to those of the others.
+/// A member's election and quorum ports, and its connections to its peers.
 pub(crate) trait PeerTransport: Debug + Send + Sync {
-    /// The member begins, and finds there what the others say.
+    /// Starts the transport and returns the inbox that receives peer events.
     fn join(&self) -> io::Result<Arc<Inbox>>;
 
-    /// Does what the member wants, in order. Other members' business and files are none of this.
+    /// Executes network commands in order. Other commands, such as disk writes, are ignored.
     fn execute(&self, commands: &mut dyn Iterator<Item = Command>);
 
-    /// The member accepts a connection, with this number.
+    /// Accepts the pending connection `accept_id` and assigns it `conn_id`.
     fn accept(&self, conn_id: QuorumConnId, accept_id: AcceptId);
 
-    /// The member has read a piece of an image: the next one can come.
+    /// Acknowledges a snapshot chunk, which lets the transport deliver the next one.
     fn ack_snapshot_chunk(&self, conn_id: QuorumConnId);
 
-    /// The member ends, and all its connections.
+    /// Stops the transport and closes all its connections.
     fn leave(&self);
 }

@@ -1,11 +1,12 @@
-//! Which requests a fault is for, in the words of a test.
+//! Filters that select the requests a fault applies to.
 
 use zk_proto::session::{MultiOp, Request};
 use zk_proto::{OpCode, SessionId};
 
-/// An operation of a client, with the name that clients give it.
+/// A client operation, named as in the client API.
 ///
-/// It says which requests a fault is for, by itself or with conditions: `Operation::Create.under("/orders").succeeded()`.
+/// Selects the requests that a fault applies to. Use it directly, or add conditions as in
+/// `Operation::Create.under("/orders").succeeded()`.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -13,8 +14,9 @@ use zk_proto::{OpCode, SessionId};
 ///
 /// let server = ZkServer::start().await?;
 /// let any = server.drop_next_reply(Operation::Create, AfterDrop::Close);
-/// let some = server.drop_next_reply(Operation::Create.under("/orders"), AfterDrop::Close);
-/// assert!(!any.triggered() && !some.triggered()); // no client has created anything
+/// let orders = server.drop_next_reply(Operation::Create.under("/orders"), AfterDrop::Close);
+/// // No client has created a node yet.
+/// assert!(!any.triggered() && !orders.triggered());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -22,14 +24,16 @@ use zk_proto::{OpCode, SessionId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Operation {
-    /// Every operation that the application calls. Excludes what a client sends by itself: pings,
-    /// quorum heartbeats, and the credentials and watches that it restores after a reconnect.
+    /// Any operation that the application issues.
+    ///
+    /// Excludes requests that the client sends automatically: pings, quorum heartbeats, and the
+    /// credentials and watches that it restores after a reconnect.
     Any,
-    /// Creating a node, of every mode.
+    /// Creating a node, in any create mode.
     Create,
     /// Deleting a node.
     Delete,
-    /// Asking whether a node exists.
+    /// Checking whether a node exists.
     Exists,
     /// Reading a node's data.
     GetData,
@@ -37,35 +41,36 @@ pub enum Operation {
     SetData,
     /// Listing a node's children.
     GetChildren,
-    /// Reading a node's access control list.
+    /// Reading a node's ACL.
     GetAcl,
-    /// Writing a node's access control list.
+    /// Setting a node's ACL.
     SetAcl,
-    /// Waiting until the server has seen all earlier writes.
+    /// Syncing the server, so that it has seen all earlier writes.
     Sync,
-    /// A transaction, or several reads in one request. The operations inside do not count as operations of their own.
+    /// A transaction or a multi-read. The operations inside it do not match the other variants.
     Multi,
-    /// Adding a persistent watch. A one-shot watch is part of the read that sets it.
+    /// Adding a persistent watch. A one-shot watch counts as part of the read that sets it.
     Watch,
-    /// Ending the session.
+    /// Closing the session.
     Close,
 }
 
 impl Operation {
-    /// Only requests for this node and the nodes below it. This is the full path at the server, with the client's chroot or
-    /// namespace.
+    /// Matches only requests for `path` or its descendants.
+    ///
+    /// `path` is the full server-side path, including the client's chroot or namespace.
     #[must_use]
     pub fn under(self, path: impl AsRef<str>) -> RequestFilter {
         RequestFilter::from(self).under(path)
     }
 
-    /// Only requests that the server carried out without an error.
+    /// Matches only requests that the server executed successfully.
     #[must_use]
     pub fn succeeded(self) -> RequestFilter {
         RequestFilter::from(self).succeeded()
     }
 
-    /// Only requests of this session.
+    /// Matches only requests from `session`.
     #[must_use]
     pub fn for_session(self, session: SessionId) -> RequestFilter {
         RequestFilter::from(self).for_session(session)
@@ -100,11 +105,13 @@ impl Operation {
     }
 }
 
-/// An [`Operation`] with conditions: which requests a fault is for. All conditions must hold.
+/// An [`Operation`] plus conditions that select the requests a fault applies to.
+///
+/// A request must satisfy all conditions to match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestFilter {
     operation: Operation,
-    /// Without the slash at its end; empty for the root.
+    /// Stored without a trailing slash, so the root is the empty string.
     path_prefix: Option<String>,
     only_succeeded: bool,
     session: Option<SessionId>,
@@ -122,7 +129,7 @@ impl From<Operation> for RequestFilter {
 }
 
 impl RequestFilter {
-    /// As [`Operation::under`].
+    /// Matches only requests for `path` or its descendants. See [`Operation::under`].
     #[must_use]
     pub fn under(mut self, path: impl AsRef<str>) -> Self {
         let path = path.as_ref().trim_matches('/');
@@ -134,21 +141,21 @@ impl RequestFilter {
         self
     }
 
-    /// As [`Operation::succeeded`].
+    /// Matches only requests that the server executed successfully.
     #[must_use]
     pub fn succeeded(mut self) -> Self {
         self.only_succeeded = true;
         self
     }
 
-    /// As [`Operation::for_session`].
+    /// Matches only requests from `session`.
     #[must_use]
     pub fn for_session(mut self, session: SessionId) -> Self {
         self.session = Some(session);
         self
     }
 
-    /// Whether a request is meant, as far as it can be told before it is answered.
+    /// Returns whether a request satisfies the conditions that do not depend on its reply.
     pub(super) fn matches(&self, session: SessionId, op: OpCode, request: &Request<'_>) -> bool {
         self.operation.matches(op)
             && self.session.is_none_or(|expected| expected == session)
@@ -158,7 +165,7 @@ impl RequestFilter {
                 .is_none_or(|prefix| any_path(request, &|path| is_under(path, prefix)))
     }
 
-    /// Whether a request that is meant counts with this answer.
+    /// Returns whether the outcome of a matching request satisfies the filter.
     pub(super) fn matches_outcome(&self, succeeded: bool) -> bool {
         succeeded || !self.only_succeeded
     }
@@ -169,7 +176,7 @@ fn is_under(path: &str, prefix: &str) -> bool {
         .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Whether any path that a request names is one that is looked for.
+/// Returns whether any path in `request` satisfies `predicate`.
 fn any_path(request: &Request<'_>, predicate: &dyn Fn(&str) -> bool) -> bool {
     let path = match request {
         Request::Create(request) => &request.path,

@@ -1,8 +1,9 @@
-//! The faults that a test can ask for.
+//! Fault injection for tests.
 //!
-//! They act between the engine and its clients, and never change the engine. So clients see exactly what a real fault would
-//! show them. [`rules`] decides which requests and replies a fault concerns, and this module carries it out. Without a fault,
-//! the cost is one atomic load for each request and each answer.
+//! Faults act between the engine and its clients and never modify the engine, so clients observe
+//! exactly what they would in a real failure. [`rules`] decides which requests and replies a fault
+//! affects, and this module applies the result. With no fault active, the overhead is one atomic
+//! load per request and per reply.
 
 mod filter;
 mod rules;
@@ -24,29 +25,32 @@ use crate::driver::shutdown::Shutdown;
 use crate::pipeline::{ConnId, Engine};
 use rules::{Admission, Effect, Rules};
 
-/// What happens to a connection after its reply was swallowed.
+/// The fate of a connection after one of its replies has been dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterDrop {
-    /// The connection is closed in place of the reply, as when a server crashes after it has carried out a request.
+    /// Close the connection instead of replying, as if the server crashed after executing the
+    /// request.
     Close,
-    /// The connection stays open, and the server sends nothing more on it, as when the network loses all packets.
+    /// Keep the connection open but send nothing more, as if the network dropped all packets.
     Blackhole,
 }
 
-/// A fault that a test asked for. It says whether the fault has happened; a test whose fault never happened has tested
-/// nothing.
+/// A handle to an injected fault.
 ///
-/// Dropping this value does not end the fault; [`end`](Self::end) does.
+/// Use it to check that the fault was triggered. A test whose fault never triggers proves nothing.
+///
+/// Dropping the handle leaves the fault active. Call [`clear`](Self::clear) to remove it.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
 /// let server = zk_server_lite::ZkServer::start().await?;
 ///
-/// let refusing = server.refuse_connections();
-/// assert!(!refusing.triggered());
-/// tokio::net::TcpStream::connect(server.connect_string()).await?; // accepted by the system, closed by the server
-/// refusing.wait().await;
-/// refusing.end();
+/// let fault = server.refuse_connections();
+/// assert!(!fault.triggered());
+/// // The OS accepts the connection, then the server closes it.
+/// tokio::net::TcpStream::connect(server.connect_string()).await?;
+/// fault.wait().await;
+/// fault.clear();
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -58,18 +62,21 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// Whether the fault has had an effect, at least once.
+    /// Returns `true` if the fault has been triggered at least once.
     #[must_use]
     pub fn triggered(&self) -> bool {
         *self.triggered.borrow()
     }
 
-    /// Waits until the fault has had an effect. Use a timeout if that may never happen.
+    /// Waits until the fault has been triggered.
+    ///
+    /// Wrap the call in a timeout if the fault might never trigger.
     ///
     /// # Cancellation
-    /// Safe: nothing is lost by dropping the future.
+    ///
+    /// Cancel safe. Dropping the future has no effect on the fault.
     pub async fn wait(&self) {
-        // The sending end is this value's.
+        // Cannot fail, because `self` keeps the sender alive.
         let _ = self
             .triggered
             .subscribe()
@@ -77,7 +84,7 @@ impl Fault {
             .await;
     }
 
-    /// Ends the fault. If it has not happened yet, it never will.
+    /// Removes the fault. If it has not been triggered yet, it never will be.
     pub fn clear(&self) {
         if let Some(server) = self.server.upgrade() {
             server.clear_faults(|_, fault| Arc::ptr_eq(&fault.triggered, &self.triggered));
@@ -90,13 +97,13 @@ impl Fault {
     }
 }
 
-/// The hooks of one server.
+/// The fault injection state of one server.
 #[derive(Debug)]
 pub(crate) struct FaultInjector {
-    /// Whether there is any rule.
+    /// Whether `rules` is non-empty. Lets the fast path skip the lock.
     armed: AtomicBool,
     rules: Mutex<Rules<Fault>>,
-    /// Whether the whole server stands still.
+    /// Whether the whole server is paused.
     paused: watch::Sender<bool>,
     crashed: AtomicBool,
     runtime: OnceLock<Handle>,
@@ -132,11 +139,11 @@ impl Shared {
     }
 
     pub(crate) fn pause(self: &Arc<Self>, session: Option<SessionId>) -> Fault {
-        // With paused time, the client first gets everything that the server has for it.
+        // Under paused tokio time, first deliver all pending output to the clients.
         self.quiesce();
         let fault = self.inject_fault(Effect::Pause(session));
         match session {
-            // The poller reports the fault when it has stopped. It may be asleep now.
+            // The poller marks the fault as triggered once it has stopped, so wake it up.
             None => self.poll_waker.wake(),
             Some(session) => {
                 let Ok(locked) = self.lock() else {
@@ -152,12 +159,12 @@ impl Shared {
         fault
     }
 
-    /// Ends all freezes, of the server and of sessions.
+    /// Clears all server and session pauses.
     pub(crate) fn resume(&self) {
         self.clear_faults(|effect, _| matches!(effect, Effect::Pause(_)));
     }
 
-    /// Ends all faults that last or have not happened.
+    /// Clears all faults, whether or not they have been triggered.
     pub(crate) fn clear_all_faults(&self) {
         self.clear_faults(|_, _| true);
     }
@@ -176,7 +183,7 @@ impl Shared {
         let was_paused = self.faults.is_paused();
         self.faults
             .update_rules(|rules| rules.remove_if(should_clear));
-        // A server that has halted has nobody left to thaw.
+        // A server that has shut down has no connections to resume.
         let Ok(locked) = self.lock() else { return };
         let resumed: Vec<_> = {
             let rules = lock(&self.faults.rules);
@@ -185,7 +192,7 @@ impl Shared {
                     .session_pause(locked.engine.session_of(conn.id))
                     .is_some()
             };
-            // A new connection without a session is checked again with its first request.
+            // A connection that has no session yet is checked again on its first request.
             let conns = locked.conns().filter(|conn| !is_paused(conn));
             conns.cloned().collect()
         };
@@ -205,7 +212,7 @@ impl Shared {
 }
 
 impl FaultInjector {
-    /// Gives the runtime on which delays are waited for.
+    /// Sets the runtime that runs the timers for delayed replies.
     pub(crate) fn attach_runtime(&self, runtime: Handle) {
         let _ = self.runtime.set(runtime);
     }
@@ -224,7 +231,7 @@ impl FaultInjector {
         self.armed.load(Ordering::Acquire)
     }
 
-    /// Whether a connection that is being made is to be closed. Counts as done.
+    /// Returns whether to close a new connection, and if so marks the fault as triggered.
     pub(crate) fn should_refuse_connection(&self) -> bool {
         let refusal = self
             .is_armed()
@@ -240,14 +247,14 @@ impl FaultInjector {
         *self.paused.borrow()
     }
 
-    /// The thread of the connections has found the server frozen, so nothing more is read.
+    /// Marks the server pause as triggered. Called by the poller once it has stopped reading.
     pub(crate) fn on_poller_paused(&self) {
         if let Some(fault) = lock(&self.rules).server_pause() {
             fault.mark_triggered();
         }
     }
 
-    /// From now on nothing is written or sent any more.
+    /// Simulates a crash. From now on, the server writes and sends nothing.
     pub(crate) fn set_crashed(&self) {
         self.crashed.store(true, Ordering::Release);
     }
@@ -256,28 +263,30 @@ impl FaultInjector {
         self.crashed.load(Ordering::Acquire)
     }
 
-    /// Waits while the server is frozen. True if it was.
+    /// Waits until the server is resumed or shut down. Returns `true` if it was paused.
     pub(crate) async fn wait_while_paused(&self, shutdown: &Shutdown) -> bool {
         if !self.is_paused() {
             return false;
         }
         let mut paused = self.paused.subscribe();
         tokio::select! {
-            // The sender is a field of this value, so it is not gone.
+            // Cannot fail, because `self` owns the sender.
             _ = paused.wait_for(|paused| !paused) => {}
             () = shutdown.token().cancelled() => {}
         }
         true
     }
 
-    /// The same for a thread that may block.
+    /// Blocks the current thread until the server is resumed or shut down.
     pub(crate) fn park_while_paused(&self, shutdown: &Shutdown) {
         while self.is_paused() && !shutdown.token().is_cancelled() {
             std::thread::park_timeout(Duration::from_millis(5));
         }
     }
 
-    /// Whether the engine may see a request. If not, its connection is kept silent, or closed.
+    /// Returns whether `frame` may be passed to the engine.
+    ///
+    /// If not, also blackholes or closes the connection.
     pub(crate) fn admit_frame(&self, engine: &Engine, conn: &ConnHandle, frame: &Bytes) -> bool {
         if !self.is_armed() {
             return true;
@@ -297,21 +306,20 @@ impl FaultInjector {
         false
     }
 
-    /// The engine has taken a request.
+    /// Records a request that the engine has accepted, so that rules can match its reply.
     pub(crate) fn on_request(&self, engine: &Engine, conn_id: ConnId, frame: &Bytes) {
         if self.is_armed() {
             lock(&self.rules).on_request(conn_id, engine.session_of(conn_id), frame);
         }
     }
 
-    /// A connection is gone.
     pub(crate) fn on_disconnect(&self, conn_id: ConnId) {
         if self.is_armed() {
             lock(&self.rules).on_disconnect(conn_id);
         }
     }
 
-    /// Queues a connection's output, without replies that are swallowed, and later if it is delayed.
+    /// Queues a connection's output, dropping or delaying replies as the rules require.
     pub(crate) fn send(&self, conn: &Arc<ConnHandle>, mut out: BytesMut) {
         if !self.is_armed() {
             conn.push(out);
@@ -336,7 +344,8 @@ impl FaultInjector {
         }
     }
 
-    /// Holds back what is queued from now on, unless somebody does already.
+    /// Holds back the connection's subsequent output for `delay`, unless a delay is already
+    /// running.
     fn delay(&self, conn: &Arc<ConnHandle>, delay: Duration) {
         if let Some(runtime) = self.runtime.get()
             && !conn.hold_output(HoldReason::Delay)
@@ -351,7 +360,7 @@ impl FaultInjector {
     }
 }
 
-/// These locks guard plain lists that no panic leaves half changed.
+/// Locks `mutex`, ignoring poisoning. A panic cannot leave the guarded lists inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,8 +1,8 @@
-//! Decides which requests and replies each fault concerns. It knows requests and sessions, but no socket, no clock and no
-//! lock.
+//! Matching of faults against requests and replies, without I/O, clocks or locks.
 //!
-//! The driver reports every request that the engine takes and all output before it is sent, and then does what the rules
-//! decide. `F` is the driver's own value for a fault; the rules only keep it and return it.
+//! The driver reports each request that the engine accepts and all output before it is sent, then
+//! applies the rules' decision. `F` is the driver's handle for a fault; the rules only store it and
+//! hand it back.
 
 use std::time::Duration;
 
@@ -15,16 +15,16 @@ use super::AfterDrop;
 use super::filter::RequestFilter;
 use crate::pipeline::ConnId;
 
-/// What goes wrong, and for whom.
+/// The effect of a fault, and the requests or sessions that it targets.
 #[derive(Debug)]
 pub(super) enum Effect {
-    /// The next reply to such a request is not sent. Once.
+    /// Drops the reply to the next matching request. Fires once.
     DropReply(RequestFilter, AfterDrop),
-    /// Replies to such requests are sent later.
+    /// Delays the replies to matching requests.
     Delay(RequestFilter, Duration),
-    /// Nothing is read of this session, and nothing sent to it; of everybody, if there is none.
+    /// Stops all reads and writes for the session, or for the whole server if `None`.
     Pause(Option<SessionId>),
-    /// A connection that wants to attach this session is closed; every new one, if there is none.
+    /// Closes connections that try to reattach to the session, or all new connections if `None`.
     Refuse(Option<SessionId>),
 }
 
@@ -35,36 +35,35 @@ struct Rule<F> {
     fault: F,
 }
 
-/// A request whose reply some rule waits for.
+/// A request that matched at least one rule and is awaiting its reply.
 #[derive(Debug)]
 struct TrackedRequest {
     conn_id: ConnId,
     xid: Xid,
-    /// The rules that cover it, by number.
     rule_ids: Vec<u64>,
 }
 
-/// What becomes of a connection's frame.
+/// The verdict on an incoming frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Admission<F> {
-    /// The engine takes it.
+    /// Pass the frame to the engine.
     Accept,
-    /// Nothing is read until the fault ends.
+    /// Stop reading from the connection until the fault is cleared.
     Blackhole(F),
-    /// The connection is closed.
+    /// Close the connection.
     Refuse(F),
 }
 
-/// What happens to a piece of output.
+/// The faults to apply to a buffer of output.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct OutputAction<F> {
-    /// From this byte on the output is held back for so long.
+    /// The byte offset from which output is delayed, and the length of the delay.
     pub(super) delay: Option<(usize, Duration, F)>,
-    /// From this byte on nothing is sent any more.
+    /// The byte offset from which all output is dropped.
     pub(super) drop: Option<(usize, AfterDrop, F)>,
 }
 
-/// The faults that a server was asked for and that are not over.
+/// The active faults of a server.
 #[derive(Debug)]
 pub(super) struct Rules<F> {
     rules: Vec<Rule<F>>,
@@ -92,7 +91,6 @@ impl<F: Clone> Rules<F> {
         self.next_id += 1;
     }
 
-    /// Ends the faults for which `should_remove` holds.
     pub(super) fn remove_if(&mut self, should_remove: impl Fn(&Effect, &F) -> bool) {
         self.retain(|rule| !should_remove(&rule.effect, &rule.fault));
     }
@@ -104,22 +102,23 @@ impl<F: Clone> Rules<F> {
     fn retain(&mut self, keep: impl Fn(&Rule<F>) -> bool) {
         self.rules.retain(keep);
         if self.rules.is_empty() {
-            // From now on nobody tells of replies and of connections that are gone.
+            // Without rules, the driver stops reporting replies and disconnects, so these entries
+            // would go stale.
             self.tracked.clear();
         }
     }
 
-    /// The fault that has the whole server stand still.
+    /// Returns the fault that pauses the whole server, if any.
     pub(super) fn server_pause(&self) -> Option<F> {
         self.find(|effect| matches!(effect, Effect::Pause(None)))
     }
 
-    /// The fault that has the server stand still for this session.
+    /// Returns the fault that pauses `session`, if any.
     pub(super) fn session_pause(&self, session: SessionId) -> Option<F> {
         self.find(|effect| matches!(effect, Effect::Pause(Some(paused)) if *paused == session))
     }
 
-    /// The fault that closes every new connection.
+    /// Returns the fault that refuses all new connections, if any.
     pub(super) fn connection_refusal(&self) -> Option<F> {
         self.find(|effect| matches!(effect, Effect::Refuse(None)))
     }
@@ -130,8 +129,10 @@ impl<F: Clone> Rules<F> {
         Some(rule.fault.clone())
     }
 
-    /// Decides about a request that the engine has not seen yet. The first one of a connection has no session; it says which
-    /// session it wants.
+    /// Decides whether a frame may reach the engine.
+    ///
+    /// `session` is `None` for a connection's first frame, in which case the session id is taken
+    /// from the `ConnectRequest`.
     pub(super) fn admit(&self, session: Option<SessionId>, frame: &Bytes) -> Admission<F> {
         if let Some(session) = session {
             return match self.session_pause(session) {
@@ -141,7 +142,7 @@ impl<F: Clone> Rules<F> {
         }
         let requested = ConnectRequest::decode(&mut Reader::new(frame, "ConnectRequest"))
             .map(|request| request.session_id);
-        // What is no handshake is for the engine to refuse.
+        // Let the engine reject a malformed handshake.
         let Ok(requested) = requested else {
             return Admission::Accept;
         };
@@ -155,7 +156,7 @@ impl<F: Clone> Rules<F> {
         }
     }
 
-    /// The engine has taken a request.
+    /// Starts tracking an accepted request if a drop or delay rule matches it.
     pub(super) fn on_request(&mut self, conn_id: ConnId, session: SessionId, frame: &Bytes) {
         let mut reader = Reader::new(frame, "Request");
         let Ok(header) = RequestHeader::decode(&mut reader) else {
@@ -169,7 +170,7 @@ impl<F: Clone> Rules<F> {
             let (Effect::DropReply(filter, _) | Effect::Delay(filter, _)) = &rule.effect else {
                 return false;
             };
-            // Read once, and only if somebody wants to know. A malformed one names no path.
+            // Decode lazily and at most once. A malformed request is treated as having no path.
             let request = request.get_or_insert_with(|| {
                 Request::decode(header.op, &mut reader).unwrap_or(Request::Empty)
             });
@@ -186,7 +187,7 @@ impl<F: Clone> Rules<F> {
         }
     }
 
-    /// Decides about replies that are about to be sent. Replies after a swallowed one are not looked at.
+    /// Decides which replies in `out` to delay or drop. Stops at the first dropped reply.
     pub(super) fn on_output(&mut self, conn_id: ConnId, out: &[u8]) -> OutputAction<F> {
         let mut action = OutputAction {
             delay: None,
@@ -244,7 +245,7 @@ impl<F: Clone> Rules<F> {
         }
     }
 
-    /// A connection is gone: what it asked for is not answered.
+    /// Stops tracking the requests of a closed connection, which will never get a reply.
     pub(super) fn on_disconnect(&mut self, conn_id: ConnId) {
         self.tracked.retain(|tracked| tracked.conn_id != conn_id);
     }

@@ -1,4 +1,4 @@
-//! `conf`, `envi`, `dirs`: what the server was told and where it runs.
+//! The `conf`, `envi` and `dirs` commands, which report configuration and environment.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -36,7 +36,7 @@ pub(super) fn conf(shared: &Shared) -> String {
     )
 }
 
-/// What a member says besides.
+/// Returns the additional `conf` lines of an ensemble member.
 fn ensemble_conf(ensemble: &EnsembleConfig) -> String {
     let mut members = ensemble.members.iter();
     let own = members
@@ -64,7 +64,7 @@ pub(super) fn dirs(config: &ServerConfig) -> String {
     )
 }
 
-/// The snapshot and log directories, with the folder of the format's version.
+/// Returns the `version-2` subdirectories that hold the snapshots and the logs.
 fn directories(config: &ServerConfig) -> (Option<std::path::PathBuf>, Option<std::path::PathBuf>) {
     let data = config.data_dir.as_ref();
     let log = config.data_log_dir.as_ref().or(data);
@@ -74,7 +74,7 @@ fn directories(config: &ServerConfig) -> (Option<std::path::PathBuf>, Option<std
     )
 }
 
-/// Bytes of the files in a directory; a file that goes away meanwhile counts nothing.
+/// Returns the total size of the files in `dir`, skipping any that are deleted concurrently.
 fn dir_size(dir: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else {
         return 0;
@@ -87,7 +87,7 @@ fn dir_size(dir: &Path) -> u64 {
         .sum()
 }
 
-/// What Java's system properties tell, as far as it means something here.
+/// Returns the `envi` response, with `<NA>` for Java system properties that have no equivalent.
 pub(super) fn envi() -> String {
     let mut text = format!("Environment:\nzookeeper.version={VERSION}\n");
     let mut line = |key: &str, value: &str| {
@@ -138,7 +138,7 @@ fn read_line(path: &str) -> Option<String> {
         .map(|text| text.trim_end().to_owned())
 }
 
-/// `Thu Nov 26 23:09:00 UTC 2026`, as Java's `Date` prints, in UTC.
+/// Formats a timestamp in UTC like Java's `Date`, for example `Thu Nov 26 23:09:00 UTC 2026`.
 pub(super) fn java_date(wall_ms: i64) -> String {
     const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
     const MONTHS: [&str; 12] = [
@@ -146,7 +146,7 @@ pub(super) fn java_date(wall_ms: i64) -> String {
     ];
     let seconds = wall_ms.div_euclid(1000);
     let (days, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
-    // Days since 1 March of year 0, in eras of 400 years: the civil-from-days method.
+    // The civil-from-days algorithm, which counts from March 1 of year 0 in 400-year eras.
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
     let year_of_era =

@@ -1,7 +1,8 @@
-//! The answer to `mntr`: all counters, with the names of Apache ZooKeeper. The engine counts requests and sessions; what the
-//! driver counts is kept here.
+//! The `mntr` command, which reports metrics under their Apache ZooKeeper names.
 //!
-//! Every key is measured. Those of features that this server lacks are omitted, not reported as 0.
+//! The engine counts requests and sessions. The driver's metrics are kept here.
+//!
+//! Every reported value is measured. Keys for unsupported features are omitted, not reported as 0.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ fn write_summary(name: &str, summary: &Summary, text: &mut String) {
     );
 }
 
-/// What the driver counts.
+/// Metrics recorded by the driver.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     rejected_connections: AtomicU64,
@@ -115,7 +116,7 @@ pub(crate) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
     line("version", &VERSION);
     line("server_state", &engine.mode());
     if let Some(quorum) = engine.quorum_counters() {
-        // A member replies only while it serves, which is the broadcast phase.
+        // A member only responds to `mntr` while serving, which implies the broadcast phase.
         let peer_state = match engine.mode() {
             "leader" => "leading - broadcast",
             "follower" => "following - broadcast",
@@ -131,7 +132,7 @@ pub(crate) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
         line("learners", &learners.learners);
         line("synced_followers", &learners.synced_followers);
         line("synced_observers", &learners.synced_observers);
-        // Apache ZooKeeper does not count them.
+        // Apache ZooKeeper does not have this metric.
         line("followers_lag", &learners.max_follower_lag);
     }
     line("ephemerals_count", &tree.ephemeral_count());
@@ -184,7 +185,7 @@ pub(crate) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
 }
 
 fn open_descriptors() -> Option<usize> {
-    // The listing itself has one open.
+    // Exclude the descriptor that `read_dir` itself holds.
     std::fs::read_dir("/proc/self/fd")
         .ok()
         .map(|entries| entries.count().saturating_sub(1))

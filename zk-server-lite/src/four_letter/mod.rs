@@ -1,4 +1,6 @@
-//! The four-letter words that the server answers. The texts are exactly those of Apache ZooKeeper, because scripts read them.
+//! Four-letter-word commands.
+//!
+//! The output matches Apache ZooKeeper's exactly, because scripts parse it.
 
 pub(crate) mod conf;
 pub(crate) mod metrics;
@@ -17,7 +19,7 @@ use crate::driver::rows::ROWS_PER_BATCH;
 use crate::driver::shared::Shared;
 use crate::driver::shutdown::ShuttingDown;
 
-/// Makes [`Word`] and its names from one list.
+/// Defines [`Word`] and its string conversions from a single list.
 macro_rules! words {
     ($($variant:ident $name:literal),+ $(,)?) => {
         /// A four-letter word.
@@ -25,7 +27,7 @@ macro_rules! words {
         pub(crate) enum Word { $($variant),+ }
 
         impl Word {
-            /// The word that a connection's first four bytes are, if they are one.
+            /// Parses the first four bytes of a connection as a four-letter word.
             pub(crate) fn parse(bytes: &[u8; 4]) -> Option<Self> {
                 match std::str::from_utf8(bytes) {
                     $(Ok($name) => Some(Self::$variant),)+
@@ -46,26 +48,26 @@ words! {
 }
 
 impl Word {
-    /// Whether eight more bytes belong to it.
+    /// Returns whether the command is followed by an 8-byte argument.
     pub(crate) fn has_argument(self) -> bool {
         self == Self::Stmk
     }
 
-    /// Whether its answer may be long, or asks the system for files.
+    /// Returns whether the command can produce large output or accesses the file system.
     fn is_slow(self) -> bool {
         use Word::*;
         matches!(self, Stat | Cons | Crst | Dirs | Dump | Wchc | Wchp | Mntr)
     }
 }
 
-/// A word whose answer takes long, and who asked.
+/// A queued slow command and the connection that sent it.
 #[derive(Debug)]
 struct SlowCommand {
     conn: Arc<ConnHandle>,
     word: Word,
 }
 
-/// Questions that are not answered yet: one of a connection at most.
+/// Slow commands waiting to run. Holds at most one per connection.
 #[derive(Debug, Default)]
 pub(crate) struct SlowCommandQueue {
     pending: Mutex<VecDeque<SlowCommand>>,
@@ -73,13 +75,16 @@ pub(crate) struct SlowCommandQueue {
 }
 
 impl SlowCommandQueue {
-    /// The lock guards a plain list that no panic leaves half changed.
+    /// Locks the queue, ignoring poisoning. A panic cannot leave it inconsistent.
     fn lock(&self) -> MutexGuard<'_, VecDeque<SlowCommand>> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Answers a word, now or, if that takes long, on another thread: whoever calls has other connections to serve.
+/// Executes a four-letter word and sends the response.
+///
+/// Slow commands are queued for another thread, so that the poller can keep serving other
+/// connections.
 pub(crate) fn dispatch(
     shared: &Shared,
     conn: &Arc<ConnHandle>,
@@ -99,16 +104,15 @@ pub(crate) fn dispatch(
     Ok(())
 }
 
-/// Sends an answer. The connection ends with it.
 fn send_and_close(conn: &ConnHandle, response: &str) {
     conn.push(BytesMut::from(response.as_bytes()));
     conn.close();
     conn.flush();
 }
 
-/// Answers the words that take long, one after the other, on a thread that may wait for files.
+/// Runs queued slow commands one at a time on the blocking thread pool, until shutdown.
 pub(crate) async fn run(shared: Arc<Shared>) {
-    let _guard = shared.shutdown.panic_guard("four-letter words");
+    let _guard = shared.shutdown.panic_guard("four-letter word task");
     loop {
         let next = shared.four_letter_queue.lock().pop_front();
         let Some(SlowCommand { conn, word }) = next else {
@@ -121,32 +125,40 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         let job = move || {
             execute(&task_shared, word, None).map(|response| send_and_close(&task_conn, &response))
         };
-        // In a task of its own, since the runtime panics when the system gives it no thread.
+        // Use a separate task, because `spawn_blocking` panics if the OS cannot create a thread.
         let result = tokio::spawn(async move { tokio::task::spawn_blocking(job).await }).await;
         match result {
             Ok(Ok(Ok(()))) => {}
             Ok(Ok(Err(ShuttingDown))) => return,
             Ok(Err(error)) => std::panic::resume_unwind(error.into_panic()),
             Err(_) => {
-                // The question, and with it the socket, is kept until there is a thread some day.
+                // The job keeps the socket alive until a thread becomes available, so shut it down
+                // explicitly.
                 conn.shutdown_socket();
                 let now = shared.clock.now();
-                if shared.log_limiter.should_log("no thread for a word", now) {
-                    tracing::warn!(word = word.name(), "no thread to answer a four-letter word");
+                if shared
+                    .log_limiter
+                    .should_log("four-letter word thread spawn failure", now)
+                {
+                    tracing::warn!(
+                        word = word.name(),
+                        "failed to spawn a thread for a four-letter word; closing the connection"
+                    );
                 }
             }
         }
     }
 }
 
-/// The version whose behaviour this server has; scripts take it apart.
+/// The reported version, starting with the Apache ZooKeeper release that this server emulates.
+/// Scripts parse this string.
 const VERSION: &str = concat!(
     "3.9.3-zk-server-lite-",
     env!("CARGO_PKG_VERSION"),
     ", built on 2024-10-17 23:21 UTC"
 );
 
-/// The whole answer to a word.
+/// Executes a command and returns its complete response.
 fn execute(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String, ShuttingDown> {
     if !shared.config.four_letter_words.allows(word.name()) {
         return Ok(format!(
@@ -206,7 +218,7 @@ fn execute(shared: &Shared, word: Word, argument: Option<i64>) -> Result<String,
     tracing::debug!(
         word = word.name(),
         took_us = start.elapsed().as_micros() as u64,
-        "answered a four-letter word"
+        "executed four-letter word"
     );
     Ok(text)
 }

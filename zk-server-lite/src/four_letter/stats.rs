@@ -1,4 +1,4 @@
-//! `srvr`, `stat`, `cons`, `hash`: the server's and its connections' statistics.
+//! The `srvr`, `stat`, `cons` and `hash` commands, which report server and connection statistics.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -31,7 +31,9 @@ pub(super) fn stat(shared: &Shared) -> Result<String, ShuttingDown> {
     Ok(text)
 }
 
-/// How many nodes there are, and how many bytes they have with their paths. Apache ZooKeeper has the root under two names, and counts both.
+/// Returns the node count and the total size of paths and data, as Apache ZooKeeper reports them.
+///
+/// Apache stores the root under two names and counts both.
 pub(super) fn node_count_and_size(tree: &DataTree) -> (usize, u64) {
     (tree.node_count() + 1, tree.data_size() + 1)
 }
@@ -56,13 +58,13 @@ fn write_totals(locked: &LockedState, text: &mut String) {
     );
 }
 
-/// As Java prints a double of at most four decimals: `0.0`, `1.25`.
+/// Formats `value` like a Java double rounded to four decimals, for example `0.0` or `1.25`.
 pub(super) fn format_mean(value: f64) -> String {
     let rounded = (value * 10_000.0).round() / 10_000.0;
     format!("{rounded:?}")
 }
 
-/// A connection, and its sending side.
+/// A connection's statistics and its I/O handle.
 type ConnectionRow = (ConnectionInfo, Option<Arc<ConnHandle>>);
 
 fn connections(shared: &Shared) -> Result<Vec<ConnectionRow>, ShuttingDown> {
@@ -72,10 +74,11 @@ fn connections(shared: &Shared) -> Result<Vec<ConnectionRow>, ShuttingDown> {
     })
 }
 
-/// The part of a connection's line that `stat` and `cons` share, without the closing parenthesis.
+/// Writes the part of a connection line shared by `stat` and `cons`, without the closing
+/// parenthesis.
 fn write_connection_prefix(conn: Option<&ConnHandle>, info: &ConnectionInfo, text: &mut String) {
     let peer = conn.map_or_else(String::new, |conn| conn.peer().to_string());
-    // Interest bits of a selection key: 1 = read, 4 = write.
+    // Java NIO `SelectionKey` interest ops: 1 = read, 4 = write.
     let ops = conn.map_or(0, |conn| {
         u8::from(conn.can_read()) + if conn.is_blocked() { 4 } else { 0 }
     });
@@ -122,7 +125,8 @@ pub(super) fn cons(shared: &Shared) -> Result<String, ShuttingDown> {
     Ok(text)
 }
 
-/// ZooKeeper keeps a history of digests; this server knows that of now.
+/// Returns the `hash` response. Unlike Apache ZooKeeper, which keeps a history of digests, it
+/// reports only the current one.
 pub(super) fn hash(shared: &Shared) -> Result<String, ShuttingDown> {
     let locked = shared.lock()?;
     let tree = locked.engine.tree();
@@ -133,7 +137,7 @@ pub(super) fn hash(shared: &Shared) -> Result<String, ShuttingDown> {
     ))
 }
 
-/// The names of `cons`.
+/// Returns the abbreviation that `cons` prints for `op`.
 fn op_name(op: OpCode) -> &'static str {
     match op {
         OpCode::CREATE_SESSION => "SESS",

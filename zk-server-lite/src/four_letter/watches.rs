@@ -1,4 +1,4 @@
-//! `wchs`, `wchc`, `wchp`, `dump`: watches, sessions, ephemerals.
+//! The `wchs`, `wchc`, `wchp` and `dump` commands, which report watches, sessions and ephemerals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -19,7 +19,7 @@ pub(super) fn wchs(shared: &Shared) -> Result<String, ShuttingDown> {
     ))
 }
 
-/// What is watched in the data table, and by whom: in order of connection, then of path.
+/// Returns all data watches, ordered by connection and then by path.
 fn watches(shared: &Shared) -> Result<Vec<(ConnId, SessionId, String)>, ShuttingDown> {
     shared.collect_rows(|locked, last: Option<&(ConnId, SessionId, String)>| {
         let last = last.map(|(conn_id, _, path)| (*conn_id, path.as_str()));
@@ -27,7 +27,8 @@ fn watches(shared: &Shared) -> Result<Vec<(ConnId, SessionId, String)>, Shutting
     })
 }
 
-/// Escapes control characters. Watched paths are not validated, so one could forge lines.
+/// Escapes control characters. Watched paths are not validated, so a client could otherwise inject
+/// lines into the output.
 fn escape_control_chars(path: &str) -> String {
     let mut text = String::with_capacity(path.len());
     for char in path.chars() {
@@ -77,7 +78,7 @@ pub(super) fn wchc(shared: &Shared) -> Result<String, ShuttingDown> {
     Ok(text)
 }
 
-/// Sessions with the time at which each ends, unless it is ending now, and where its connection comes from.
+/// A session, its expiry time (`None` if it is already closing) and its client's address.
 type SessionExpiry = (SessionId, Option<Time>, Option<SocketAddr>);
 
 fn session_expiries(shared: &Shared) -> Result<Vec<SessionExpiry>, ShuttingDown> {
@@ -100,7 +101,7 @@ pub(super) fn dump(shared: &Shared) -> Result<String, ShuttingDown> {
             deadline.since(now).as_millis() as i64 - now.since(deadline).as_millis() as i64;
         super::conf::java_date(wall + remaining_ms)
     };
-    // Here a connection lives as long as its session does.
+    // Connections have no separate expiry here, so list them under their session's deadline.
     let mut sessions: BTreeMap<Time, Vec<String>> = BTreeMap::new();
     let mut connections: BTreeMap<Time, Vec<String>> = BTreeMap::new();
     for (session, deadline, peer) in session_expiries(shared)? {
@@ -118,7 +119,7 @@ pub(super) fn dump(shared: &Shared) -> Result<String, ShuttingDown> {
         let title = "SessionTracker dump:\nSession Sets";
         write_expiry_sets(title, &sessions, date, &mut text);
     } else {
-        // Only the leader knows the deadlines. This is the format of Apache ZooKeeper's learners.
+        // Only the leader tracks deadlines, so use the format of Apache ZooKeeper's learners.
         let sessions = shared.sessions()?;
         let count = sessions.len();
         let _ = writeln!(text, "SessionTracker dump:\nGlobal Sessions({count}):");
@@ -152,7 +153,7 @@ pub(super) fn dump(shared: &Shared) -> Result<String, ShuttingDown> {
     Ok(text)
 }
 
-/// Prints lines by the time at which what they name ends.
+/// Writes a `dump` section whose entries are grouped by expiry time.
 fn write_expiry_sets(
     title: &str,
     sets: &BTreeMap<Time, Vec<String>>,

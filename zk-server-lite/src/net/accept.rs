@@ -1,4 +1,4 @@
-//! The port of a server, and the socket that listens there.
+//! Binding and listening on the client port.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
@@ -6,16 +6,17 @@ use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use mio::net::TcpListener;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
-/// Java's default backlog.
+/// The listen backlog used if none is configured.
 const DEFAULT_BACKLOG: i32 = 1024;
 
-/// A port that belongs to a server, which does not listen yet or not any more. Nobody else is given it meanwhile.
+/// A bound socket that is not listening. It reserves the port for the server.
 #[derive(Debug)]
 pub(crate) struct BoundPort(Socket);
 
 impl BoundPort {
-    /// Binds with `SO_REUSEADDR`, so that a restart on the same port need not wait for old connections. The wildcard of IPv4 also
-    /// takes IPv6 where the machine has it, as with Java.
+    /// Binds to `address` with `SO_REUSEADDR`, so that a restart need not wait for old connections.
+    ///
+    /// As in Java, the IPv4 wildcard address also accepts IPv6 connections if IPv6 is available.
     pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
         if address.ip() == Ipv4Addr::UNSPECIFIED {
             match bind_socket((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
@@ -26,12 +27,10 @@ impl BoundPort {
         bind_socket(address).map(Self)
     }
 
-    /// Where clients will connect.
     pub(crate) fn address(&self) -> io::Result<Option<SocketAddr>> {
         self.0.local_addr().map(|address| address.as_socket())
     }
 
-    /// Lets clients connect.
     pub(crate) fn listen(self, backlog: Option<u32>) -> io::Result<Listener> {
         let backlog = backlog.and_then(|backlog| i32::try_from(backlog).ok());
         self.0.listen(backlog.unwrap_or(DEFAULT_BACKLOG))?;
@@ -39,7 +38,7 @@ impl BoundPort {
     }
 }
 
-/// Whether an error is about the port and not about IPv6.
+/// Returns whether a bind failed because of the port, as opposed to missing IPv6 support.
 fn is_port_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -62,7 +61,7 @@ fn bind_socket(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// The socket at which clients arrive.
+/// The listening socket for client connections.
 #[derive(Debug)]
 pub(crate) struct Listener(pub(super) TcpListener);
 
@@ -73,15 +72,18 @@ impl Listener {
 }
 
 impl Drop for Listener {
-    /// It listens no more, whoever has a copy. A process that the program is starting has one of every socket for a moment, and the server could
-    /// not be started again meanwhile.
+    /// Stops listening even if the descriptor has been duplicated.
+    ///
+    /// A child process briefly inherits every socket while it is being spawned, which would
+    /// otherwise keep the server from restarting on the same port.
     fn drop(&mut self) {
-        // Systems that refuse this end it when the last copy is closed.
+        // Some platforms reject this call. There, listening stops when the last duplicate is
+        // closed.
         let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
     }
 }
 
-/// Whether only the one connection failed.
+/// Returns whether an accept error affects only that connection and not the listener.
 pub(super) fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -1,9 +1,10 @@
-//! One connection, from its first bytes to its end. It begins with a four-letter word or a handshake, and then sends
-//! requests.
+//! The poller's state machine for a single client connection.
 //!
-//! The poller reads all available bytes into a buffer that all connections share, and hands all complete requests to the
-//! engine together. Requests that the engine does not take yet stay here, and nothing more is read before they are handled.
-//! So an idle connection has no buffer.
+//! A connection starts with either a four-letter word or a session handshake followed by requests.
+//!
+//! The poller reads into a buffer shared by all connections and passes the complete requests to the
+//! engine as a batch. Requests that the engine cannot accept yet stay with the connection, and
+//! reading pauses until they are handled. An idle connection therefore holds no buffer.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,8 +19,8 @@ use crate::driver::shared::{Scratch, Shared};
 use crate::driver::shutdown::ShuttingDown;
 use crate::four_letter::{self, Word};
 
-/// Whether the socket is empty after a read that did not fill the buffer, and the poller is told when more arrives. That is
-/// so with epoll and kqueue.
+/// Whether a short read means that the socket is drained and that new data will raise another
+/// readiness event. True for epoll and kqueue.
 const SHORT_READ_DRAINS_SOCKET: bool = cfg!(any(
     target_os = "linux",
     target_os = "android",
@@ -31,62 +32,62 @@ const SHORT_READ_DRAINS_SOCKET: bool = cfg!(any(
     target_os = "dragonfly",
 ));
 
-/// The largest room for received bytes that is kept for the next turn.
+/// The largest receive buffer that is kept for reuse.
 const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
-/// How far a connection is.
+/// The lifecycle stage of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Nobody knows yet what it wants.
+    /// Waiting for a connect request or a four-letter word.
     Handshake,
-    /// It sends requests.
+    /// Processing requests.
     Serving,
-    /// It has said a four-letter word, and ends with the answer.
+    /// Executing a four-letter word. The connection closes after the response.
     FourLetterWord,
-    /// It ends when its output is sent.
+    /// Flushing the remaining output before closing.
     Closing,
 }
 
-/// What a connection needs next.
+/// The poller's next action for a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextStep {
-    /// News.
+    /// Wait for a readiness event or a wakeup.
     Wait,
-    /// Another turn, after the others had theirs.
+    /// Process the connection again after the other ready connections.
     Requeue,
-    /// Nothing ever: it is over.
+    /// Remove the connection.
     Remove,
 }
 
-/// Received bytes that are not handled yet.
+/// Input that has been received but not yet processed.
 #[derive(Debug, Default)]
 struct PendingInput {
-    /// Complete requests that the engine has not taken.
+    /// Complete requests that the engine has not accepted yet.
     frames: VecDeque<Bytes>,
-    /// The beginning of a frame whose rest has not arrived.
+    /// The start of an incomplete frame.
     partial: BytesMut,
-    /// An invalid length after the complete requests. The connection ends with it.
+    /// An invalid frame length that follows `frames`. Closes the connection once they are handled.
     frame_error: Option<FrameError>,
 }
 
-/// See the [module page](self).
+/// The poller's state for one client connection. See the [module documentation](self).
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) handle: Arc<ConnHandle>,
     pending: Option<Box<PendingInput>>,
     pub(super) stage: Stage,
-    /// There may be something to read.
+    /// Whether the socket may have data to read.
     pub(super) readable: bool,
-    /// Whether the client has closed its side, which is found only by reading to the end.
+    /// Whether the client has shut down its write side. If so, keep reading until EOF.
     pub(super) read_closed: bool,
-    /// Whether it is queued for a turn.
+    /// Whether the connection is in the poller's ready queue.
     pub(super) queued: bool,
 }
 
-/// Memory of the poller that each connection uses during its turn.
+/// Buffers that the poller lends to each connection while processing it.
 #[derive(Debug)]
 pub(super) struct Buffers {
-    /// Received bytes, until they are copied in one piece behind what they continue.
+    /// The target of socket reads. Its contents are then appended to any partial frame.
     pub(super) read_buf: Box<[u8]>,
     pub(super) scratch: Scratch,
 }
@@ -103,7 +104,7 @@ impl Connection {
         }
     }
 
-    /// Does what can be done now, reading at most once.
+    /// Makes as much progress as possible without blocking, reading at most once.
     pub(super) fn process(
         &mut self,
         shared: &Shared,
@@ -114,7 +115,8 @@ impl Connection {
             self.readable = true;
         }
         if self.handle.is_blocked() {
-            // There may be less room than sockets tell of.
+            // Retry even without a writable event, since sockets do not report small amounts of
+            // space.
             self.handle.retry_flush();
             shared.pull_output(&self.handle)?;
         }
@@ -158,11 +160,15 @@ impl Connection {
                 return Ok(NextStep::Requeue);
             }
             Err(error) => {
-                tracing::debug!(peer = %self.handle.peer(), %error, "cannot receive");
+                tracing::debug!(
+                    peer = %self.handle.peer(),
+                    %error,
+                    "failed to read from client; closing the connection"
+                );
                 return Ok(NextStep::Remove);
             }
         };
-        // A pipe registers its waker only when it is found empty.
+        // A pipe registers its waker only when a read finds it empty.
         let short_read_drains = SHORT_READ_DRAINS_SOCKET && !self.handle.is_pipe();
         if short_read_drains && bytes_read < buffers.read_buf.len() && !self.read_closed {
             self.readable = false;
@@ -178,7 +184,7 @@ impl Connection {
         }
     }
 
-    /// Handles what is in the window.
+    /// Processes the first `bytes_read` bytes of the read buffer.
     fn on_read(
         &mut self,
         shared: &Shared,
@@ -212,7 +218,8 @@ impl Connection {
         let decoder = FrameDecoder::new(shared.config.jute_max_buffer);
         let decoded = decode_frames(decoder, &mut bytes, &mut buffers.scratch.frames);
         let has_frames = !buffers.scratch.frames.is_empty();
-        // The handshake could complete before the engine is passed the frame that follows it.
+        // Report pipelining now, because the handshake could complete before the engine receives
+        // the next frame.
         let may_be_pipelined = match self.stage {
             Stage::Handshake => {
                 has_frames && (buffers.scratch.frames.len() > 1 || !bytes.is_empty())
@@ -228,7 +235,7 @@ impl Connection {
             self.pending_mut().partial = if has_frames {
                 BytesMut::from(&bytes[..])
             } else {
-                // Not copied again for each piece that arrives.
+                // Take the buffer, so that a large frame is not copied again on every read.
                 std::mem::take(&mut bytes)
             };
         }
@@ -238,7 +245,7 @@ impl Connection {
         self.submit_frames(shared, buffers)
     }
 
-    /// Hands the complete requests to the engine, as many as it takes now.
+    /// Passes as many complete requests to the engine as it currently accepts.
     fn submit_frames(
         &mut self,
         shared: &Shared,
@@ -259,7 +266,7 @@ impl Connection {
             .as_ref()
             .and_then(|pending| pending.frame_error)
         else {
-            // An idle connection owns nothing.
+            // Free the allocation, so that an idle connection holds no buffers.
             self.pending.take_if(|pending| pending.partial.is_empty());
             return Ok(self.next_step());
         };
@@ -273,12 +280,12 @@ impl Connection {
         }
         Ok(match self.stage {
             Stage::Handshake => NextStep::Remove,
-            // What came before it counts.
+            // Requests before the invalid frame are still valid, so flush their output first.
             Stage::Serving | Stage::FourLetterWord | Stage::Closing => NextStep::Requeue,
         })
     }
 
-    /// Whether there is something to do as soon as the others had their turn.
+    /// Returns `Requeue` if there is more input to process right away, and `Wait` otherwise.
     fn next_step(&self) -> NextStep {
         let has_frames = self
             .pending
@@ -296,7 +303,7 @@ impl Connection {
     }
 }
 
-/// What a connection begins with.
+/// The interpretation of a connection's first bytes.
 enum Preamble {
     Incomplete,
     Word(Word, Option<i64>),
@@ -317,10 +324,11 @@ fn parse_preamble(bytes: &[u8]) -> Preamble {
     }
 }
 
-/// Cuts every whole frame off the front.
+/// Moves all complete frames from the front of `bytes` into `frames`.
 ///
 /// # Errors
-/// When a length follows that no frame may have.
+///
+/// Returns an error on reaching an invalid frame length.
 fn decode_frames(
     decoder: FrameDecoder,
     bytes: &mut BytesMut,

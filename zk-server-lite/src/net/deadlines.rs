@@ -1,5 +1,7 @@
-//! A queue of deadlines that are all equally long, so that they end in the order in which they began. Most are not reached:
-//! the connection has gone on, and its deadline is dropped when it comes to the front.
+//! A queue of connection deadlines that share one timeout and therefore expire in FIFO order.
+//!
+//! Most deadlines become obsolete before they expire. They are discarded lazily when they reach the
+//! front of the queue.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,11 +9,12 @@ use std::time::{Duration, Instant};
 use crate::driver::poll_waker::PollerIndex;
 use crate::pipeline::ConnId;
 
-/// See the [module page](self).
+/// A FIFO queue of connection deadlines. See the [module documentation](self).
 #[derive(Debug)]
 pub(super) struct DeadlineQueue {
     timeout: Duration,
-    /// A connection's number beside its place, which may have been given to another one.
+    /// Each entry includes the `ConnId`, because a poller index can be reused by another
+    /// connection.
     entries: VecDeque<(Instant, PollerIndex, ConnId)>,
 }
 
@@ -25,13 +28,13 @@ impl DeadlineQueue {
 
     pub(super) fn add(&mut self, index: PollerIndex, conn_id: ConnId) {
         let now = Instant::now();
-        // None is further away than time goes.
+        // A deadline that overflows `Instant` would never expire.
         if let Some(deadline) = now.checked_add(self.timeout) {
             self.entries.push_back((deadline, index, conn_id));
         }
     }
 
-    /// Forgets those at the front for which nobody waits any more; the time of the first that counts.
+    /// Returns the earliest active deadline, discarding the inactive ones before it.
     pub(super) fn next_deadline(
         &mut self,
         is_active: impl Fn(PollerIndex, ConnId) -> bool,
@@ -42,12 +45,12 @@ impl DeadlineQueue {
             }
             self.entries.pop_front();
         }
-        // Room for a burst is given back.
+        // Release the capacity left over from a burst.
         self.entries.shrink_to(64);
         None
     }
 
-    /// The next one that is over.
+    /// Removes and returns the first entry if its deadline has passed.
     pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(PollerIndex, ConnId)> {
         let (deadline, index, conn_id) = *self.entries.front()?;
         if deadline > now {

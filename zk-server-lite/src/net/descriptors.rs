@@ -1,16 +1,19 @@
-//! Reserves some open files for the server itself, because a log that cannot open its next file ends the server.
+//! A reserve of file descriptors that connections may not use.
 //!
-//! The system always gives the lowest free file number. A new number within the reserve therefore means that all lower ones
-//! are in use, whether by connections or by the program that embeds the server.
+//! The server needs the reserve because failing to open the next log file is fatal.
+//!
+//! The OS always allocates the lowest free descriptor. If a new descriptor falls within the
+//! reserve, all lower ones are in use, either by connections or by the application that embeds the
+//! server.
 
 use std::os::fd::{AsFd, AsRawFd};
 
 use rlimit::Resource;
 
-/// Kept for log files, snapshots, directories that are forced, and a purge, each several times over.
+/// Enough for log files, snapshots, directory fsyncs and a purge, several times over.
 const RESERVED_FDS: u64 = 32;
 
-/// How many descriptors this process may have, and how many of them are not for connections.
+/// The process's file descriptor limit, and the share of it that connections may not use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FdLimit {
     pub(super) total: u64,
@@ -18,9 +21,9 @@ pub(crate) struct FdLimit {
 }
 
 impl FdLimit {
-    /// As it is now: the program that embeds the server may change it.
+    /// Reads the current limit, which the embedding application may change at any time.
     pub(crate) fn current() -> Self {
-        // A system that does not say it shows it when it gives no more.
+        // If the limit is unavailable, assume there is none. Exhaustion still makes the probe fail.
         let (soft, _) = Resource::NOFILE
             .get()
             .unwrap_or((rlimit::INFINITY, rlimit::INFINITY));
@@ -30,7 +33,7 @@ impl FdLimit {
     fn new(total: u64) -> Self {
         Self {
             total,
-            // Where there are few, some are left for clients.
+            // With a low limit, leave most descriptors for clients.
             reserved: RESERVED_FDS.min(total / 4),
         }
     }
@@ -39,7 +42,9 @@ impl FdLimit {
         fd < self.total - self.reserved
     }
 
-    /// Whether the next descriptor is one for a connection. Asks the system for one, by copying `probe`, and gives it back.
+    /// Returns whether a descriptor is available for a new connection.
+    ///
+    /// Finds the next free descriptor by briefly duplicating `probe`.
     pub(crate) fn has_free_fd(self, probe: &impl AsFd) -> bool {
         probe
             .as_fd()

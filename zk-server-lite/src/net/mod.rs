@@ -1,5 +1,7 @@
-//! Connections of clients. One thread, the poller, accepts them, reads what arrives, and hands complete requests to the
-//! engine.
+//! Client connection I/O.
+//!
+//! A single thread, the poller, accepts connections, reads from them and passes complete requests
+//! to the engine.
 
 pub(crate) mod accept;
 pub(crate) mod connection;

@@ -1,8 +1,10 @@
-//! The thread that serves all connections. It waits until sockets have data or other threads send it messages, and gives each
-//! connection that has something new a turn.
+//! The event loop that serves all client connections.
 //!
-//! A connection is an entry in a table, and has no task or timer of its own, so an idle session takes little memory. In one
-//! turn, a connection is read at most once, so that the others do not wait long.
+//! The poller waits for socket readiness or a wakeup from another thread, then processes each ready
+//! connection in turn.
+//!
+//! A connection is just a table entry with no task or timer, so idle sessions use little memory.
+//! For fairness, each connection is read at most once per iteration.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -24,22 +26,20 @@ use crate::driver::poll_waker::{PollWaker, PollerIndex};
 use crate::driver::shared::Shared;
 use crate::driver::shutdown::{Failure, ShuttingDown};
 
-/// How much is read at once.
 const READ_BUFFER_BYTES: usize = 128 << 10;
-/// Events taken at once.
 const MAX_EVENTS_PER_POLL: usize = 1024;
-/// Connections accepted before others get their turn.
+/// Limits accepts per iteration, so that existing connections are not starved.
 const MAX_ACCEPTS_PER_POLL: usize = 64;
-/// How long a connection that is being closed may take to receive what it has coming.
+/// Time allowed for a closing connection to flush its remaining output.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait before accepting again, when the system refused a connection or too few files are free, and no connection
-/// ends meanwhile.
+/// Backoff after a failed accept or a shortage of file descriptors. Ends early if a connection
+/// closes.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const LISTENER: Token = Token(usize::MAX);
 const WAKER: Token = Token(usize::MAX - 1);
 
-/// The poller before it runs. Everything that can fail at a start has been done.
+/// A poller that has completed all fallible setup and is ready to run.
 #[derive(Debug)]
 pub(crate) struct PreparedPoller {
     poll: Poll,
@@ -47,7 +47,7 @@ pub(crate) struct PreparedPoller {
 }
 
 impl PreparedPoller {
-    /// Takes the listening socket, if there is one. Also returns the means to wake the poller.
+    /// Creates a poller for an optional listener and returns it with its waker.
     pub(crate) fn new(mut listener: Option<Listener>) -> io::Result<(Self, PollWaker)> {
         let poll = Poll::new()?;
         let poll_waker = PollWaker::new(Waker::new(poll.registry(), WAKER)?);
@@ -58,7 +58,7 @@ impl PreparedPoller {
         Ok((Self { poll, listener }, poll_waker))
     }
 
-    /// Serves until the server stops.
+    /// Runs the event loop until the server shuts down.
     pub(crate) fn run(self, shared: &Arc<Shared>) {
         let _guard = shared.shutdown.panic_guard("poller");
         let mut poller = Poller {
@@ -81,7 +81,7 @@ impl PreparedPoller {
                 scratch: shared.take_scratch(),
             },
         };
-        // A halted server drops its sockets with everything else.
+        // On shutdown, dropping the poller closes its sockets.
         let Err(ShuttingDown) = poller.serve();
     }
 }
@@ -90,17 +90,17 @@ struct Poller<'a> {
     shared: &'a Arc<Shared>,
     poll: Poll,
     listener: Option<Listener>,
-    /// Whether there may be a new connection to accept.
+    /// Whether the listener may have a pending connection.
     accept_ready: bool,
-    /// No connection is accepted before this time, unless another one ends.
+    /// Accepting is suspended until this time, or until a connection closes.
     accept_retry_at: Option<Instant>,
     connections: Vec<Option<Connection>>,
     free_indices: Vec<PollerIndex>,
-    /// The connections that have something new, each once.
+    /// Connections to process in the next pass, without duplicates.
     ready: Vec<PollerIndex>,
-    /// The connections that have their turn now.
+    /// Connections being processed in the current pass.
     processing: Vec<PollerIndex>,
-    /// Connections that have ended and are to be removed.
+    /// Closed connections awaiting removal.
     finished: Vec<PollerIndex>,
     woken: Vec<PollerIndex>,
     pipes: Vec<DuplexStream>,
@@ -141,7 +141,7 @@ impl Poller<'_> {
         }
     }
 
-    /// How long the poller can sleep if nothing happens.
+    /// Returns how long the next poll may block, or `None` for no limit.
     fn poll_timeout(&mut self) -> Option<Duration> {
         if !self.ready.is_empty() || self.accept_ready || !self.shared.poll_waker.try_sleep() {
             return Some(Duration::ZERO);
@@ -165,7 +165,7 @@ impl Poller<'_> {
         Some(next.saturating_duration_since(Instant::now()))
     }
 
-    /// Queues the connections that have something new.
+    /// Queues the connections that have a readiness event or were woken by another thread.
     fn enqueue_ready(&mut self, events: &Events) {
         for event in events {
             match event.token() {
@@ -179,7 +179,8 @@ impl Poller<'_> {
                         let closed = event.is_read_closed() || event.is_error();
                         connection.readable |= event.is_readable() || closed;
                         connection.read_closed |= closed;
-                        // Every new socket reports that it can be written. That matters only for a blocked connection.
+                        // Every new socket reports writability, which only matters if output is
+                        // blocked.
                         if connection.readable || connection.handle.is_blocked() {
                             enqueue(&mut self.ready, connection, index);
                         }
@@ -194,7 +195,7 @@ impl Poller<'_> {
         }
     }
 
-    /// Gives each queued connection one turn.
+    /// Processes each queued connection once.
     fn process_ready(&mut self) -> Result<(), ShuttingDown> {
         std::mem::swap(&mut self.ready, &mut self.processing);
         for index in self.processing.drain(..) {
@@ -222,7 +223,6 @@ impl Poller<'_> {
         Ok(())
     }
 
-    /// Removes a connection.
     fn remove(&mut self, index: PollerIndex) -> Result<(), ShuttingDown> {
         if let Some(connection) = self
             .connections
@@ -231,7 +231,8 @@ impl Poller<'_> {
         {
             self.free_indices.push(index);
             self.shared.remove_connection(&connection.handle)?;
-            // Its file is closed when the last thread that uses the connection releases it, which is now or soon.
+            // The descriptor is freed as soon as the last thread drops its handle, so try accepting
+            // again.
             if self.accept_retry_at.take().is_some() {
                 self.accept_ready = true;
             }
@@ -239,7 +240,7 @@ impl Poller<'_> {
         Ok(())
     }
 
-    /// Closes connections that have not begun a session in time, or take too long to end.
+    /// Closes connections whose handshake or linger timeout has expired.
     fn close_timed_out(&mut self) -> Result<(), ShuttingDown> {
         let now = Instant::now();
         while let Some((index, id)) = self.handshake_deadlines.pop_expired(now) {
@@ -287,19 +288,20 @@ impl Poller<'_> {
             };
             if !fd_limit.has_free_fd(&listener.0) {
                 self.accept_later();
-                if self.should_log("no descriptors") {
+                if self.should_log("file descriptor shortage") {
                     tracing::warn!(
                         limit = fd_limit.total,
-                        kept = fd_limit.reserved,
-                        "no connection is accepted until one ends: the descriptors left are kept for the log and snapshots. \
-                         Raise the limit of open files (ulimit -n, LimitNOFILE=) or lower maxCnxns"
+                        reserved = fd_limit.reserved,
+                        "not accepting new connections: the remaining file descriptors are \
+                         reserved for the transaction log and snapshots; raise the open file limit \
+                         (ulimit -n, LimitNOFILE=) or lower maxCnxns"
                     );
                 }
                 return Ok(());
             }
             match listener.0.accept() {
                 Ok((stream, mut peer)) => {
-                    // A socket for both families shows IPv4 as a part of IPv6.
+                    // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
                     peer.set_ip(peer.ip().to_canonical());
                     self.admit_socket(stream, peer)?;
                 }
@@ -310,8 +312,8 @@ impl Poller<'_> {
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     self.accept_later();
-                    if self.should_log("cannot accept") {
-                        tracing::warn!(%error, "no connection is accepted until one ends: the system refuses");
+                    if self.should_log("client accept failure") {
+                        tracing::warn!(%error, "failed to accept a client connection; retrying");
                     }
                     return Ok(());
                 }
@@ -325,7 +327,7 @@ impl Poller<'_> {
         self.accept_retry_at = Some(Instant::now() + ACCEPT_RETRY_DELAY);
     }
 
-    /// Whether the log has room for another line of this kind.
+    /// Returns whether the rate limit allows another log message of this kind.
     fn should_log(&self, kind: &'static str) -> bool {
         self.shared
             .log_limiter
@@ -338,13 +340,13 @@ impl Poller<'_> {
         peer: SocketAddr,
     ) -> Result<(), ShuttingDown> {
         if self.shared.faults.should_refuse_connection() {
-            tracing::debug!(%peer, "refusing a connection: a fault hook says so");
+            tracing::debug!(%peer, "refusing client connection because of an injected fault");
             return Ok(());
         }
         if self.shared.config.tcp_keep_alive
             && let Err(error) = socket2::SockRef::from(&stream).set_keepalive(true)
         {
-            tracing::debug!(%peer, %error, "no keep-alive for a connection");
+            tracing::debug!(%peer, %error, "failed to enable TCP keepalive on client connection");
         }
         let index = self.allocate_index();
         let registered = stream.set_nodelay(true).and_then(|()| {
@@ -355,7 +357,7 @@ impl Poller<'_> {
             )
         });
         if let Err(error) = registered {
-            tracing::debug!(%peer, %error, "a connection died young");
+            tracing::debug!(%peer, %error, "failed to set up client connection; closing it");
             self.free_indices.push(index);
             return Ok(());
         }
@@ -367,7 +369,7 @@ impl Poller<'_> {
         let peer = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
         let transport = Transport::pipe(pipe, Arc::clone(&self.shared.poll_waker), index);
         self.admit(peer, index, transport)?;
-        // Nobody has told its waker yet.
+        // The pipe's waker is not registered until the first read, so queue one.
         if let Some(Some(connection)) = self.connections.get_mut(index.0 as usize) {
             enqueue(&mut self.ready, connection, index);
         }
@@ -387,7 +389,7 @@ impl Poller<'_> {
                     *slot = Some(Connection::new(handle));
                 }
             }
-            // Closed without a word, as Java does.
+            // Close without a response, as Apache ZooKeeper does.
             Err(reason) => {
                 self.shared.metrics.record_rejected_connection();
                 self.shared.log_disconnect(peer, SessionId(0), reason);
@@ -397,18 +399,18 @@ impl Poller<'_> {
         Ok(())
     }
 
-    /// A free index of the table.
+    /// Returns a free index in the connection table, growing the table if necessary.
     fn allocate_index(&mut self) -> PollerIndex {
         self.free_indices.pop().unwrap_or_else(|| {
             let number = u32::try_from(self.connections.len())
-                .expect("a process has fewer descriptors than 2^32");
+                .expect("a process has fewer than 2^32 file descriptors");
             self.connections.push(None);
             PollerIndex(number)
         })
     }
 }
 
-/// Waits while a fault hook has the server frozen.
+/// Blocks while an injected fault has the server paused.
 fn park_while_paused(shared: &Shared) {
     if shared.faults.is_paused() {
         shared.faults.on_poller_paused();

@@ -1,4 +1,4 @@
-//! Numbers about the engine, its connections, sessions and watches, for the four-letter words.
+//! Statistics on connections, sessions and watches, as reported by the four-letter words.
 
 use std::ops::Bound;
 
@@ -8,16 +8,16 @@ use super::prep::Prep;
 use super::{ConnId, Engine};
 use crate::time::Time;
 
-/// Latencies of requests, in milliseconds, as ZooKeeper's statistics have them.
+/// Request latency statistics in milliseconds, as ZooKeeper reports them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Latency {
-    /// Shortest; 0 before the first.
+    /// The minimum latency, or `u64::MAX` if there are no samples.
     pub min: u64,
-    /// Longest.
+    /// The maximum latency.
     pub max: u64,
-    /// Sum.
+    /// The sum of all latencies.
     pub total: u64,
-    /// How many.
+    /// The number of samples.
     pub count: u64,
 }
 
@@ -40,13 +40,13 @@ impl Latency {
         self.count += 1;
     }
 
-    /// The shortest, 0 if there was none.
+    /// Returns the minimum latency, or 0 if there are no samples.
     #[must_use]
     pub fn min_or_zero(&self) -> u64 {
         if self.count == 0 { 0 } else { self.min }
     }
 
-    /// The mean, 0 if there was none.
+    /// Returns the mean latency, or 0 if there are no samples.
     #[must_use]
     pub fn mean(&self) -> f64 {
         if self.count == 0 {
@@ -57,100 +57,103 @@ impl Latency {
     }
 }
 
-/// Sizes of replies and events in bytes, without the length before each, as ZooKeeper's statistics have them.
+/// Size statistics for replies and watch events.
+///
+/// As in ZooKeeper, sizes are in bytes and exclude the length prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ResponseSize {
-    /// The latest, the smallest and the largest; none before the first.
+    /// `None` until the first response is sent.
     last_min_max: Option<(u64, u64, u64)>,
 }
 
 impl ResponseSize {
-    /// `frame_len` is the size of a frame with its length.
+    /// Records a response. `frame_len` includes the length prefix.
     pub(crate) fn add(&mut self, frame_len: u64) {
         let size = frame_len.saturating_sub(4);
         let (_, min, max) = self.last_min_max.unwrap_or((size, size, size));
         self.last_min_max = Some((size, min.min(size), max.max(size)));
     }
 
-    /// The latest, the smallest and the largest, if anything was sent.
+    /// Returns the last, minimum and maximum response size, or `None` if nothing has been sent.
     #[must_use]
     pub fn last_min_max(&self) -> Option<(u64, u64, u64)> {
         self.last_min_max
     }
 }
 
-/// Totals since the start, or since they were reset.
+/// Server-wide counters since startup or the last reset.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Counters {
-    /// Frames received.
+    /// The number of frames received.
     pub received: u64,
-    /// Frames sent.
+    /// The number of frames sent.
     pub sent: u64,
-    /// Bytes of frames received.
+    /// The total size of the frames received.
     pub received_bytes: u64,
-    /// Bytes of frames sent.
+    /// The total size of the frames sent.
     pub sent_bytes: u64,
-    /// How large replies and events were.
+    /// Size statistics for replies and watch events.
     pub response_size: ResponseSize,
-    /// Watch events sent.
+    /// The number of watch events sent.
     pub events: u64,
-    /// Handshakes begun.
+    /// The number of connect requests received.
     pub connection_requests: u64,
-    /// Handshakes that attach to a session again.
+    /// The number of attempts to reattach to an existing session.
     pub revalidations: u64,
-    /// Sessions begun.
+    /// The number of sessions created.
     pub sessions_created: u64,
-    /// Sessions ended by the server.
+    /// The number of sessions that the server expired.
     pub expired_sessions: u64,
-    /// Identities refused.
+    /// The number of failed authentication attempts.
     pub auth_failed: u64,
-    /// Containers and TTL nodes deleted.
+    /// The number of container and TTL nodes that the server deleted.
     pub swept: u64,
-    /// Transactions after which the tree was not the leader's, and one for a mismatch at start-up.
+    /// The number of transactions after which the tree's digest differed from the leader's, plus
+    /// one for a mismatch during recovery.
     pub digest_mismatches: u64,
-    /// How long requests took.
+    /// Request latency statistics.
     pub latency: Latency,
 }
 
-/// One connection, as `cons` shows it.
+/// Statistics for one connection, as reported by `cons`.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionInfo {
-    /// Its number.
+    /// The connection id.
     pub conn: ConnId,
-    /// Its session, once there is one.
+    /// The session id, or `None` if no session has been assigned yet.
     pub session: Option<SessionId>,
-    /// The negotiated timeout in milliseconds.
+    /// The negotiated session timeout in milliseconds.
     pub timeout_ms: i32,
-    /// Requests unanswered.
+    /// The number of requests awaiting a reply.
     pub queued: usize,
-    /// Frames received.
+    /// The number of frames received.
     pub received: u64,
-    /// Frames sent.
+    /// The number of frames sent.
     pub sent: u64,
-    /// When it was accepted.
+    /// The time at which the connection was accepted.
     pub established: Time,
-    /// What it asked last.
+    /// The opcode of the last request.
     pub last_op: OpCode,
-    /// The xid answered last.
+    /// The xid of the last reply.
     pub last_cxid: Xid,
-    /// The zxid sent last.
+    /// The last zxid sent to the client.
     pub last_zxid: Zxid,
-    /// When it was answered last.
+    /// The time of the last reply.
     pub last_response: Time,
-    /// How long that took, in milliseconds.
+    /// The latency of the last request in milliseconds.
     pub last_latency: u64,
-    /// How long its requests took.
+    /// Latency statistics for this connection's requests.
     pub latency: Latency,
 }
 
 impl Engine {
-    /// Totals.
+    /// Returns the server-wide counters.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.replica.counters
     }
 
-    /// Sets the server's statistics back (`srst`).
+    /// Resets the server-wide counters (`srst`).
     pub fn reset_counters(&mut self) {
         self.replica.counters = Counters::default();
         if let Some(quorum) = &mut self.quorum {
@@ -158,14 +161,16 @@ impl Engine {
         }
     }
 
-    /// Returns the counts of elections and syncs; `None` on a standalone server.
+    /// Returns the election and sync counters, or `None` on a standalone server.
     #[must_use]
     pub fn quorum_counters(&self) -> Option<zk_zab::Counters> {
         Some(self.quorum.as_ref()?.zab.counters())
     }
 
-    /// Sets the statistics of connections back (`crst`): of `max` that come after `last`, or of the first. Returns the last one,
-    /// if there may be more.
+    /// Resets the statistics of up to `max` connections (`crst`).
+    ///
+    /// Starts after `last`, or at the first connection if `None`. Returns the cursor for the next
+    /// call, or `None` if no connections were left.
     pub fn reset_connection_stats(&mut self, last: Option<ConnId>, max: usize) -> Option<ConnId> {
         let mut last_reset = None;
         for (conn, state) in self.replica.conns.range_mut(range_after(last)).take(max) {
@@ -177,7 +182,7 @@ impl Engine {
         last_reset
     }
 
-    /// Connections in order of their numbers: those that come after `last`, or all.
+    /// Returns connection statistics ordered by id, starting after `last` if given.
     pub fn connections(&self, last: Option<ConnId>) -> impl Iterator<Item = ConnectionInfo> {
         let conns = self.replica.conns.range(range_after(last));
         conns.map(|(conn, state)| ConnectionInfo {
@@ -197,7 +202,7 @@ impl Engine {
         })
     }
 
-    /// The session of a connection; 0 without one.
+    /// Returns the session id of a connection, or 0 if it has no session.
     #[must_use]
     pub fn session_of(&self, conn: ConnId) -> SessionId {
         self.replica
@@ -207,14 +212,16 @@ impl Engine {
             .unwrap_or_default()
     }
 
-    /// Requests in process.
+    /// Returns the number of transactions that this server has prepared but not yet applied.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.prep.as_ref().map_or(0, Prep::outstanding_count)
     }
 
-    /// Returns the requests that wait for a commit: those of all members on a leader, and those
-    /// forwarded to the leader on a follower or observer.
+    /// Returns the number of requests awaiting a commit.
+    ///
+    /// A leader counts the requests of all members. A follower or observer counts the requests that
+    /// it has forwarded to the leader.
     #[must_use]
     pub fn pending_requests(&self) -> usize {
         match (&self.prep, &self.quorum) {
@@ -223,14 +230,15 @@ impl Engine {
         }
     }
 
-    /// Returns whether this server tracks when sessions expire. Followers and observers do not.
+    /// Returns whether this server tracks session expiry. Followers and observers do not.
     #[must_use]
     pub fn tracks_sessions(&self) -> bool {
         self.prep.is_some()
     }
 
-    /// Sessions in order of id, those that come after `last` or all, with the time at which each ends; `None` for one that is
-    /// ending now.
+    /// Returns sessions and their expiry times ordered by id, starting after `last` if given.
+    ///
+    /// The expiry time is `None` for a session that is already closing.
     pub fn session_deadlines(
         &self,
         last: Option<SessionId>,
@@ -239,20 +247,21 @@ impl Engine {
         prep.flat_map(move |prep| prep.tracker.deadlines(range_after(last)))
     }
 
-    /// How many sessions there are.
+    /// Returns the number of sessions.
     #[must_use]
     pub fn session_count(&self) -> usize {
         self.replica.sessions.len()
     }
 
-    /// Connections that watch, paths watched and registrations in the data table, as `wchs` counts.
+    /// Returns the number of watching connections, watched paths and data watches, as `wchs`
+    /// reports them.
     #[must_use]
     pub fn watch_summary(&self) -> (usize, usize, usize) {
         let counts = self.replica.watches.counts();
         (counts.conns, self.replica.watches.path_count(), counts.data)
     }
 
-    /// Watches of the data table, in order of connection, then of path: those that come after `last`, or all.
+    /// Returns data watches ordered by connection and then by path, starting after `last` if given.
     pub fn watches(
         &self,
         last: Option<(ConnId, &str)>,
@@ -267,7 +276,7 @@ impl Engine {
         })
     }
 
-    /// Registrations in both tables.
+    /// Returns the total number of data and child watches.
     #[must_use]
     pub fn watch_count(&self) -> usize {
         let counts = self.replica.watches.counts();
@@ -275,7 +284,7 @@ impl Engine {
     }
 }
 
-/// The range of all that come after one, or of all.
+/// Returns the range of keys greater than `last`, or the full range if `None`.
 pub(crate) fn range_after<T>(last: Option<T>) -> (Bound<T>, Bound<T>) {
     (
         last.map_or(Bound::Unbounded, Bound::Excluded),

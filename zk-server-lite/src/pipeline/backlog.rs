@@ -1,13 +1,14 @@
-//! Work that was begun and is not finished, and the order in which the engine continues it.
+//! Scheduling of the engine's deferred work.
 //!
-//! The log can store thousands of transactions at once, thousands of sessions can expire together, and every connection can
-//! watch the same node. Each call does only a part of that, limited by a [`Budget`]. The driver calls
-//! [`run_pending`](Engine::run_pending) while the engine [`has_pending`](Engine::has_pending), and lets other threads have the lock in
-//! between. Only a single transaction and the answer to a single request are never divided.
+//! Thousands of transactions can become durable at once, thousands of sessions can expire together,
+//! and every connection can watch the same node. Each call therefore handles only as much as its
+//! [`Budget`] allows. The driver calls [`run_pending`](Engine::run_pending) while
+//! [`has_pending`](Engine::has_pending) returns `true`, releasing the lock between calls. Only a
+//! single transaction or a single reply is never split.
 //!
-//! Requests that waited for a transaction are answered before the next transaction is applied. Then come transactions,
-//! because clients wait for them. All other work gets a fixed part of each call, so that it goes on while clients write all
-//! the time.
+//! Requests that were waiting for a transaction are served before the next transaction is applied.
+//! Transactions come next, because clients are waiting for them. All other work gets a fixed share
+//! of each call, so that a steady stream of writes cannot starve it.
 
 use std::collections::BTreeSet;
 
@@ -22,16 +23,18 @@ use super::{Budget, ConnId, Engine};
 use crate::session::tracker::Expiry;
 use crate::time::Time;
 
-/// No transaction is applied while more connections than this have to be told of earlier events.
+/// Applying transactions pauses while more than this many watch events await delivery.
 const MAX_UNDELIVERED_EVENTS: usize = 1 << 20;
-/// Bytes of such events.
+/// Applying transactions pauses while undelivered watch events exceed this size.
 const MAX_UNDELIVERED_EVENT_BYTES: usize = 16 << 20;
 
-/// Does the next step of one kind of work. False if there is none.
+/// Performs one step of a kind of work. Returns `false` if there was nothing to do.
 type StepFn = fn(&mut Engine, Time, i64) -> bool;
 
-/// What goes on beside transactions. Clients that never pause leave always one to be applied, so half of each piece is for
-/// these, in equal parts, as far as they need it.
+/// Work that runs alongside applying transactions.
+///
+/// Under sustained writes there is always another transaction to apply, so up to half of each
+/// budget goes to these steps, in equal shares.
 const BACKGROUND_STEPS: [StepFn; 8] = [
     |engine, now, _| engine.advance_expiry_scan(now),
     |engine, _, _| engine.resume_next_set_watches(),
@@ -44,7 +47,7 @@ const BACKGROUND_STEPS: [StepFn; 8] = [
 ];
 
 impl Engine {
-    /// Whether something was begun that can go on now.
+    /// Returns whether there is deferred work that can make progress now.
     #[must_use]
     pub fn has_pending(&self) -> bool {
         let replica = &self.replica;
@@ -63,7 +66,9 @@ impl Engine {
             })
     }
 
-    /// Goes on with what was begun, for a piece. `wall_ms` is the wall clock, for the records.
+    /// Runs deferred work up to the configured work limit.
+    ///
+    /// `wall_ms` is the wall-clock time in milliseconds, used for transaction timestamps.
     pub fn run_pending(&mut self, now: Time, wall_ms: i64) {
         let limit = self.config.work_limit;
         let budget = Budget::with_limit(limit, self.work());
@@ -82,12 +87,16 @@ impl Engine {
         self.run_pending_quorum(Timestamp { now, wall_ms });
     }
 
-    /// Does all that follows from transactions that are safe, however long that takes: nobody waits any more.
+    /// Applies all committed transactions and finishes the work that they cause, ignoring the work
+    /// limit.
+    ///
+    /// Intended for when no clients are waiting on the engine.
     pub fn drain_committed(&mut self, now: Time) {
         while self.advance_committed(now) {}
     }
 
-    /// Does the next step of what follows from transactions that are safe. False if there is none.
+    /// Performs one step of the work caused by committed transactions. Returns `false` if there is
+    /// none.
     pub(super) fn advance_committed(&mut self, now: Time) -> bool {
         self.serve_next_request(now)
             || self.apply_next_txn(now)
@@ -97,7 +106,7 @@ impl Engine {
             || self.remove_next_stale_watch()
     }
 
-    /// Serves the next request that waits for nothing any more.
+    /// Serves the next queued request that is no longer blocked by an earlier one.
     pub(super) fn serve_next_request(&mut self, now: Time) -> bool {
         let Some(conn) = self.replica.ready.front().copied() else {
             return false;
@@ -126,28 +135,28 @@ impl Engine {
         true
     }
 
-    /// The oldest transaction, if it may be applied.
+    /// Returns the oldest outstanding transaction if it is ready to be applied.
     fn next_durable_txn(&self) -> Option<&PendingTxn> {
-        // To a member the ensemble says what is safe.
+        // In an ensemble, ZAB decides when a transaction is committed.
         let standalone_prep = self.prep.as_ref().filter(|_| self.quorum.is_none());
         let next = standalone_prep?.peek_next()?;
         let can_apply = next.header.zxid <= self.last_durable_zxid && !self.is_event_backlog_full();
         can_apply.then_some(next)
     }
 
-    /// Whether so many events are on their way that no transaction may add others.
+    /// Returns whether undelivered watch events must drain before another transaction is applied.
     pub(super) fn is_event_backlog_full(&self) -> bool {
         let notifications = &self.replica.notifications;
         notifications.undelivered() > MAX_UNDELIVERED_EVENTS
             || notifications.bytes() > MAX_UNDELIVERED_EVENT_BYTES
     }
 
-    /// Applies the oldest transaction, if it is safe.
+    /// Applies the oldest outstanding transaction if it is durable.
     fn apply_next_txn(&mut self, now: Time) -> bool {
         let Some(next) = self.next_durable_txn() else {
             return false;
         };
-        // What a connection asked before its write is done before it, and sees nothing of it.
+        // Finish the connection's earlier setWatches first. It must not observe this write.
         if !self.replica.pending_set_watches.is_empty()
             && let ReplyTo::Request { conn, .. } = next.reply_to
             && self.replica.resume_set_watches(conn)
@@ -173,7 +182,7 @@ impl Engine {
         true
     }
 
-    /// Goes on with the next setWatches that was too long to be done at once.
+    /// Continues the next setWatches request that was too large to process in one step.
     pub(super) fn resume_next_set_watches(&mut self) -> bool {
         let Some(conn) = self.replica.pending_set_watches.front().copied() else {
             return false;
@@ -184,7 +193,7 @@ impl Engine {
         true
     }
 
-    /// Lets the next connection be read that was not because of the load.
+    /// Resumes reading from the next connection that was paused because of server overload.
     fn unpause_next_conn(&mut self, now: Time) -> bool {
         if !self.can_unpause() {
             return false;
@@ -201,14 +210,17 @@ impl Engine {
         !self.replica.paused_by_load.is_empty() && !self.is_overloaded()
     }
 
-    /// Forgets the next watch of a connection that is gone.
+    /// Removes one watch left behind by a closed connection.
     fn remove_next_stale_watch(&mut self) -> bool {
         let removed = self.replica.watches.remove_next_stale();
         self.replica.work.add(usize::from(removed), 0);
         removed
     }
 
-    /// Looks at the sessions' deadlines, after the sessions that cannot show that they live.
+    /// Performs one step of the session expiry scan.
+    ///
+    /// The scan extends the sessions of paused connections, whose pings are not being read, before
+    /// it checks any deadlines.
     fn advance_expiry_scan(&mut self, now: Time) -> bool {
         let Some((started_at, last_conn)) = self.expiry_scan else {
             return false;
@@ -235,7 +247,7 @@ impl Engine {
         true
     }
 
-    /// Moves the end of a session away whose requests the engine does not let be read: its pings wait in its socket.
+    /// Touches the session of a paused connection, whose pings may be waiting unread in its socket.
     fn keep_alive(&mut self, conn: ConnId, now: Time) {
         if let Some(state) = self.replica.conns.get(&conn)
             && let Some(session) = state.session()
@@ -245,7 +257,7 @@ impl Engine {
         }
     }
 
-    /// Ends the next session whose time is up.
+    /// Expires the next session whose deadline has passed.
     fn expire_next_session(&mut self, now: Time, wall_ms: i64) -> bool {
         let prep = self.prep.as_mut();
         let Some(prep) = prep.filter(|prep| prep.has_internal_capacity()) else {
@@ -261,7 +273,9 @@ impl Engine {
         true
     }
 
-    /// Ends a session whose client is silent, or that somebody wants to end. Its client just sees its connection closed.
+    /// Closes a session that timed out or was forced to expire.
+    ///
+    /// The client gets no notification other than its connection closing.
     pub(super) fn close_expired_session(&mut self, session: SessionId, at: Timestamp) {
         self.replica.counters.expired_sessions += 1;
         if let Some(conn) = self.connection_of(session) {
@@ -272,14 +286,14 @@ impl Engine {
         }
     }
 
-    /// Goes on with the next session that ends and has many nodes.
+    /// Continues closing the next session whose ephemeral nodes are being deleted in batches.
     fn advance_session_close(&mut self, now: Time, wall_ms: i64) -> bool {
         let at = Timestamp { now, wall_ms };
         let prep = self.prep.as_mut();
         prep.is_some_and(|prep| prep.advance_session_close(&self.replica.tree, at))
     }
 
-    /// Looks at the next container or TTL node.
+    /// Checks the next container or TTL node and deletes it if it has expired.
     fn sweep_next(&mut self, now: Time, wall_ms: i64) -> bool {
         let at = Timestamp { now, wall_ms };
         let Some(prep) = &mut self.prep else {

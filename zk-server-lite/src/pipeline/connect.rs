@@ -1,4 +1,4 @@
-//! The handshake: a new session, or one attached again.
+//! The client handshake, which creates a session or reattaches to an existing one.
 
 use bytes::Bytes;
 use zk_proto::jute::{Decode, Reader};
@@ -69,8 +69,10 @@ impl Engine {
         }
     }
 
-    /// The password is checked before anything else: ids can be guessed, and a wrong guess must not cut the rightful
-    /// client's connection, as it does in Java.
+    /// Attaches `conn` to an existing session.
+    ///
+    /// The password is checked first. Session ids are guessable, and a wrong password must not
+    /// disconnect the legitimate client, as it does in Apache ZooKeeper.
     fn reattach_session(
         &mut self,
         conn: ConnId,
@@ -92,7 +94,7 @@ impl Engine {
             self.replica.close(conn, CloseReason::SessionRejected);
             return;
         }
-        // The new owner is set first, so that closing the old connection does not take the session away from it.
+        // Set the new owner first, so that closing the old connection does not detach the session.
         let last_write = match self.replica.session_conns.insert(session, conn) {
             Some(old_conn) => {
                 let last_write = self
@@ -107,7 +109,7 @@ impl Engine {
         };
         if let Some(state) = self.replica.conns.get_mut(&conn) {
             state.set_session(session);
-            // A session reads what it has written, whichever connection it wrote on.
+            // Preserve read-your-writes across connections by waiting for the session's last write.
             if let Some(zxid) = last_write.filter(|zxid| *zxid > self.replica.tree.last_zxid()) {
                 state.last_write = zxid;
                 state.queue.push_back(QueueItem::Write(zxid), 0);

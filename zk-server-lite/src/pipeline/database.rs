@@ -1,7 +1,7 @@
-//! The state that a server starts from: the tree and the sessions, as they are read from the files.
+//! Recovery of the data tree and the session table.
 //!
-//! First comes a snapshot, and then the transactions of the log (disk-formats, 5 and 6.1). The snapshot can already contain
-//! some of these transactions; applying them again does no harm.
+//! Recovery loads a snapshot and then replays the transaction log (disk-formats, 5 and 6.1). A
+//! fuzzy snapshot may already contain some of those transactions, so replay is idempotent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,27 +10,28 @@ use zk_proto::{Acl, SessionId, Zxid};
 
 use crate::tree::{DataTree, RestoreError};
 
-/// The state a server starts from: what recovery loaded, or nothing.
+/// The data tree and sessions that a server starts with, either recovered or empty.
 #[derive(Debug)]
 pub struct Database {
-    /// The tree.
+    /// The data tree.
     pub tree: DataTree,
-    /// Sessions and their timeouts in milliseconds.
+    /// The timeout of each session, in milliseconds.
     pub sessions: BTreeMap<SessionId, i32>,
-    /// Sessions whose end was replayed: their ids are not given again.
+    /// Sessions that were closed during replay. Their ids must not be reused.
     pub(super) closed_sessions: BTreeSet<SessionId>,
     extended_types: bool,
-    /// Whether a snapshot has brought any node.
+    /// Whether any node has been restored from a snapshot.
     has_nodes: bool,
-    /// The zxid from which on digests can be compared: before it, the tree may be ahead of the replay.
+    /// The first zxid at which digests are comparable. Before it, the tree may be ahead of the
+    /// replay.
     verify_digests_from: Option<Zxid>,
-    /// The digest that the snapshot notes, and the later transaction after which the tree must have it.
+    /// The snapshot's digest and the later zxid at which the tree must match it.
     expected_digest: Option<(Zxid, u64)>,
     first_mismatch: Option<Zxid>,
 }
 
 impl Database {
-    /// An empty server's: only ZooKeeper's own nodes.
+    /// Creates the database of a new server, containing only ZooKeeper's system nodes.
     #[must_use]
     pub fn empty(extended_types: bool) -> Self {
         Self {
@@ -39,8 +40,10 @@ impl Database {
         }
     }
 
-    /// Nothing at all, to be filled: sessions, access lists, nodes, [`on_snapshot_loaded`](Self::on_snapshot_loaded), then
-    /// transactions.
+    /// Creates a database without any nodes, to be filled by recovery.
+    ///
+    /// Restore sessions, ACLs and nodes in that order, call
+    /// [`on_snapshot_loaded`](Self::on_snapshot_loaded), and then replay transactions.
     #[must_use]
     pub fn for_restore(extended_types: bool) -> Self {
         Self {
@@ -55,42 +58,48 @@ impl Database {
         }
     }
 
-    /// Forgets everything: a snapshot turned out to be damaged, and another one is tried.
+    /// Discards all restored state, so that recovery can try another snapshot after a corrupt one.
     pub fn reset(&mut self) {
         *self = Self::for_restore(self.extended_types);
     }
 
-    /// Takes a session of a snapshot.
+    /// Restores a session from a snapshot.
     pub fn restore_session(&mut self, id: SessionId, timeout_ms: i32) {
-        // 0 is who owns a node that is not ephemeral: its end would take nodes that are nobody's.
+        // Session 0 is the owner of all non-ephemeral nodes, so closing it could delete them.
         if id != SessionId(0) {
             self.sessions.insert(id, timeout_ms);
         }
     }
 
-    /// Takes an access list of a snapshot.
+    /// Restores an ACL from a snapshot.
     pub fn restore_acl(&mut self, id: i64, acl: &[Acl]) {
         self.tree.restore_acl(id, acl);
     }
 
-    /// Takes a node of a snapshot; parents come first, and the root's path is empty.
+    /// Restores a node from a snapshot.
+    ///
+    /// Parents must be restored before their children. The root has the empty path.
     ///
     /// # Errors
-    /// When the node's parent is not there, or the node is there already.
+    ///
+    /// Returns an error if the parent is missing or the node already exists.
     pub fn restore_node(&mut self, entry: &NodeEntry<'_>) -> Result<(), RestoreError> {
         self.has_nodes = true;
         self.tree.restore_node(entry)
     }
 
-    /// Says that the snapshot is complete and stands at `zxid`; `digest` is the tree's after the transaction it names.
-    /// Without any node before it this is the start of an empty server.
+    /// Finishes loading the snapshot taken at `zxid`.
+    ///
+    /// `digest` is the snapshot's tree digest and the zxid that it applies to. If no nodes were
+    /// restored, the tree is initialized as for a new server.
     pub fn on_snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>) {
         if !self.has_nodes {
             self.tree = DataTree::new(self.extended_types);
             self.verify_digests_from = Some(zxid);
         }
         self.tree.on_snapshot_loaded(zxid);
-        // A digest older than the snapshot's name is left over from somewhere else.
+        // Ignore a digest older than the snapshot's zxid. It is stale and does not describe this
+        // tree.
         if let Some((digest_zxid, digest)) = digest.filter(|(digest_zxid, _)| *digest_zxid >= zxid)
         {
             self.verify_digests_from = Some(digest_zxid);
@@ -102,7 +111,7 @@ impl Database {
         }
     }
 
-    /// Replays a transaction of the log.
+    /// Replays a transaction from the log.
     pub fn replay(&mut self, header: &TxnHeader, txn: &Txn<'_>, digest: Option<TxnDigest>) {
         let previous = self.tree.last_zxid();
         self.tree.apply(header, txn, None, &mut Vec::new());
@@ -128,8 +137,9 @@ impl Database {
                 .is_some_and(|from| header.zxid >= from)
         {
             let digest = digest.tree_digest.cast_unsigned();
-            // Apache ZooKeeper updates the digest block only after it has applied a transaction, so
-            // its snapshot can contain part of the next one. That transaction's digest decides.
+            // Apache ZooKeeper updates the digest block only after applying a transaction, so its
+            // snapshot can contain part of the next one. If that transaction's digest matches, the
+            // snapshot was fine.
             if self.verify_digests_from == Some(previous) && digest == self.tree.digest() {
                 self.first_mismatch = None;
             }
@@ -137,14 +147,18 @@ impl Database {
         }
     }
 
-    /// Ends recovery for a server that stands alone, which serves from what there is. Says whether the state is now another
-    /// one than snapshot and log lead to: it must then be in a snapshot before anything more is logged.
+    /// Finishes recovery on a standalone server.
     ///
-    /// * Ephemeral nodes whose session is not there go.
-    /// * History goes on above every zxid that a node shows. A snapshot taken under writes is ahead of its name, and the log
-    ///   that should follow may be lost (`forceSync=no`, files that were removed). A zxid given twice would break what
-    ///   clients build on: a lock's fencing token would go back. A member of an ensemble must not do this: what its nodes
-    ///   show beyond its log may never have been committed, and its leader will tell.
+    /// Returns `true` if the state now differs from what the snapshot and log produce. The caller
+    /// must then write a snapshot before logging any more transactions.
+    ///
+    /// * Ephemeral nodes whose session no longer exists are deleted.
+    /// * The last zxid advances to the highest zxid in any node. A fuzzy snapshot can be ahead of
+    ///   the zxid in its file name, and the log that covers the difference may be lost
+    ///   (`forceSync=no`, deleted files). Reusing a zxid would break client guarantees; for
+    ///   example, a lock's fencing token could go backward. Ensemble members must not do this,
+    ///   because changes beyond their log may never have been committed and only the leader can
+    ///   decide.
     pub fn finish_standalone_recovery(&mut self) -> bool {
         let was_ahead = self.tree.advance_to_max_restored_zxid();
         let changed = self
@@ -153,13 +167,15 @@ impl Database {
         was_ahead || changed
     }
 
-    /// Ends recovery for a member of an ensemble. Nothing is dropped and history does not go on here: the leader tells what was agreed
-    /// on, and ends sessions that nobody knows.
+    /// Finishes recovery on an ensemble member.
+    ///
+    /// Deletes no nodes and does not advance the zxid. The leader determines what was committed and
+    /// closes unknown sessions.
     pub fn finish_quorum_recovery(&mut self) {
         self.tree.finish_restore(|_| true);
     }
 
-    /// The first transaction after which the tree was not what whoever logged it had.
+    /// Returns the first zxid at which the tree's digest differed from the recorded one, if any.
     #[must_use]
     pub fn digest_mismatch(&self) -> Option<Zxid> {
         self.first_mismatch
@@ -180,7 +196,7 @@ mod tests {
 
     use super::*;
 
-    /// The root after the transaction `zxid` has set its data to the byte `zxid`.
+    /// Returns the root node after transaction `zxid` has set its data to the single byte `zxid`.
     fn root_after(zxid: u8) -> NodeEntry<'static> {
         NodeEntry {
             path: "".into(),

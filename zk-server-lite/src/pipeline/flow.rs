@@ -1,11 +1,13 @@
-//! Flow control: a request is taken only when there is room for its answer.
+//! Flow control for client connections.
 //!
-//! A short request can have a long answer. So each connection has a window of bytes for answers. Answers that the
-//! client has not read yet count, and so do those that requests in process may need. While the window is full, or the whole
-//! server has too many unanswered writes, the next requests of the connection wait, and nothing more is read from it. A
-//! single answer can exceed the window.
+//! A small request can produce a large reply, so a request is accepted only if there is room for
+//! its reply. Each connection has a window of reply bytes, which covers both unsent output and the
+//! estimated replies of requests in flight. While the window is full, or the server has too many
+//! outstanding writes, further requests wait and the connection is not read. A single reply may
+//! exceed the window.
 //!
-//! A client that is not read cannot show by its pings that it is alive. [`PauseReason`] says when its session is kept nevertheless.
+//! The server does not see the pings of a paused connection. [`PauseReason`] describes when the
+//! session is kept alive anyway.
 
 use zk_proto::jute::{Decode, Reader};
 use zk_proto::session::{PathWatchRequest, RequestHeader};
@@ -17,37 +19,41 @@ use super::replica::conn::Conn;
 use super::{ConnId, Engine};
 use crate::time::Time;
 
-/// Bytes that transactions in process take above which busy connections are not read.
+/// Total size of outstanding transactions above which busy connections are paused.
 const MAX_OUTSTANDING_BYTES: usize = 64 << 20;
-/// Bytes of waiting reads above which their connection is not read.
+/// Total size of a connection's queued reads above which it is paused.
 const MAX_QUEUED_BYTES: usize = 4 << 20;
-/// What a reply takes beside a path or data.
+/// Estimated size of a reply, excluding its path and data.
 const REPLY_OVERHEAD_BYTES: usize = 128;
 
-/// Why no request of a connection is taken. If the server is the reason, the session does not expire meanwhile. A session of
-/// a dead client still ends: its requests are answered at some time, and then nothing more arrives.
+/// The reason why a connection's requests are not being accepted.
+///
+/// A session does not expire while the server is the cause of the pause. A dead client's session
+/// still expires eventually, because its requests complete and no new ones arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PauseReason {
-    /// The server has too much in process, and owes it an answer.
+    /// The server has too many outstanding requests, and this connection is awaiting a reply.
     ServerOverloaded,
-    /// It has too much in process itself.
+    /// The connection has too many requests in flight.
     QueueFull,
-    /// The member has no leader. The next leader gives every session its full timeout.
+    /// The member has no leader. The next leader resets every session's timeout.
     NoLeader,
-    /// Its client has not read its answers. The session is kept as long as the client reads some of them, which is seen when
-    /// a full socket has room again.
+    /// The client is not reading its replies fast enough.
+    ///
+    /// The session stays alive as long as the client makes progress, which shows as the full socket
+    /// accepting more data.
     OutputFull,
 }
 
-/// What decides whether a connection's next request is taken, beside what the connection has coming.
+/// The server-wide inputs to the decision whether to accept a connection's next request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FlowLimits {
     window_bytes: usize,
-    /// Requests of one connection in process.
+    /// The maximum number of requests in flight per connection.
     max_requests: usize,
-    /// Whether there is so much in process that who waits for an answer waits with the next request too.
+    /// Whether the server is so busy that connections with a request in flight must wait.
     is_overloaded: bool,
-    /// False on a member without a leader.
+    /// `false` on a member that has no leader.
     is_serving: bool,
 }
 
@@ -64,14 +70,15 @@ impl FlowLimits {
         if queue.is_empty() {
             return None;
         }
-        // Whether these requests may be served is decided when the handshake completes.
+        // Pipelined requests wait until the handshake has decided whether they may be served.
         if state.is_pipelined && state.is_reattaching() {
             return Some(PauseReason::QueueFull);
         }
         if self.is_overloaded {
             return Some(PauseReason::ServerOverloaded);
         }
-        // What waits for its turn comes before the next transaction, so it must not grow meanwhile: nobody could write.
+        // Ready requests are served before the next transaction is applied. Accepting more while
+        // some are queued could starve writes.
         let full = queue.has_ready_request()
             || queue.len() > self.max_requests
             || queue.bytes() > MAX_QUEUED_BYTES
@@ -90,8 +97,10 @@ impl Engine {
         }
     }
 
-    /// Whether to read on. When not, the connection becomes dirty once it may be read again, if that depends on the engine;
-    /// it may also be after output was taken.
+    /// Returns whether the driver should keep reading from `conn`.
+    ///
+    /// After returning `false`, the engine marks the connection dirty when it lifts the pause.
+    /// Draining the output can also lift it, so the driver should check again after doing that.
     pub fn can_read(&mut self, conn: ConnId) -> bool {
         let limits = self.flow_limits();
         let Some(state) = self.replica.conns.get(&conn) else {
@@ -105,8 +114,10 @@ impl Engine {
         reason.is_none()
     }
 
-    /// The driver holds `bytes` of a connection's output that its peer's full socket did not take. It says so whenever it has
-    /// tried again. Less than the time before is a sign of life.
+    /// Reports how many bytes of output the driver is holding because the socket is full.
+    ///
+    /// The driver calls this after every write attempt. A decrease shows that the client is alive
+    /// and extends its session.
     pub fn set_unsent_bytes(&mut self, conn: ConnId, bytes: usize, now: Time) {
         let Some(state) = self.replica.conns.get_mut(&conn) else {
             return;
@@ -121,8 +132,10 @@ impl Engine {
         }
     }
 
-    /// Connections that are not read before their peers take output. Sockets tell of much room only, so a driver tries these
-    /// at every tick: what little a slow reader has taken is a sign of life too. Gives those that come after `last`, or all.
+    /// Returns the connections paused by unsent output, starting after `last` if given.
+    ///
+    /// Sockets only report writability once there is plenty of space, so the driver retries these
+    /// connections on every tick. Even a slow reader's small progress keeps its session alive.
     pub fn paused_by_output(&self, last: Option<ConnId>) -> impl Iterator<Item = ConnId> {
         self.replica
             .paused_by_output
@@ -130,7 +143,7 @@ impl Engine {
             .copied()
     }
 
-    /// Whether requests in process are so many that busy connections are not read.
+    /// Returns whether outstanding requests exceed the limits at which busy connections are paused.
     pub(super) fn is_overloaded(&self) -> bool {
         let exceeds_limit = |load: &Load| {
             load.count > self.config.global_outstanding_limit || load.bytes > MAX_OUTSTANDING_BYTES
@@ -142,10 +155,11 @@ impl Engine {
             || in_flight.is_some_and(|in_flight| exceeds_limit(&in_flight))
     }
 
-    /// How long the reply to a read may be that waits for the writes before it. Where that is not known it is the whole
-    /// window: what comes behind such a read waits until it is answered.
+    /// Estimates the maximum reply size of a read that is queued after earlier writes.
     ///
-    /// The node's data will be what it is now, or what one of the transactions on their way makes it.
+    /// A read with no known bound reserves the entire window, so later requests wait for its reply.
+    /// For getData, the bound is the largest of the node's current data and the data of its
+    /// outstanding transactions.
     pub(super) fn estimate_read_reply_len(
         &self,
         header: RequestHeader,
@@ -160,7 +174,7 @@ impl Engine {
             | OpCode::REMOVE_WATCHES => REPLY_OVERHEAD_BYTES,
             OpCode::SYNC => REPLY_OVERHEAD_BYTES + reader.remaining(),
             OpCode::GET_DATA => {
-                // While not even the longest replies fill the window, nobody has to know better.
+                // Skip the per-node lookup if even worst-case replies cannot fill the window.
                 let max_len = REPLY_OVERHEAD_BYTES
                     + self
                         .replica
@@ -180,14 +194,15 @@ impl Engine {
         }
     }
 
-    /// The length of the longest data that any node will have. Who does not lead does not know; what is read then is a little more than
-    /// was expected, once.
+    /// Returns the largest data length in any outstanding transaction.
+    ///
+    /// Learners do not know it and return 0, so a reply can occasionally exceed its estimate.
     fn max_pending_data_len(&self) -> usize {
         let prep = self.prep.as_ref();
         prep.map_or(0, |prep| prep.changes.max_data_len_overall())
     }
 
-    /// A client was heard from.
+    /// Extends a session after activity from its client.
     pub(super) fn touch_session(&mut self, session: SessionId, timeout_ms: i32, now: Time) {
         if let Some(prep) = &mut self.prep {
             prep.tracker.touch(session, timeout_ms, now);
@@ -196,7 +211,7 @@ impl Engine {
         }
     }
 
-    /// The length of the longest data that a node has, now or until all that is on its way is applied.
+    /// Returns the largest data length of `path`, now or after any outstanding transaction.
     fn max_data_len(&self, path: &str) -> usize {
         let path = normalize_root(path);
         let hash = self.replica.tree.hash(path);
@@ -214,11 +229,13 @@ impl Engine {
     }
 }
 
-/// How long the reply to a write may be: a multi's has up to some 80 bytes for an operation of 20.
+/// Estimates the maximum reply size of a write.
+///
+/// A multi can return about 80 bytes for a 20-byte operation.
 pub(super) fn estimate_write_reply_len(header: RequestHeader, frame_len: usize) -> usize {
     match header.op {
         OpCode::MULTI => REPLY_OVERHEAD_BYTES + 4 * frame_len,
-        // What a path takes has its bound in what may be outstanding.
+        // Paths in replies are already bounded by the limit on outstanding bytes.
         _ => REPLY_OVERHEAD_BYTES,
     }
 }

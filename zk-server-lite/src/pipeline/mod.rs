@@ -1,35 +1,38 @@
-//! The engine: everything that a standalone server decides, without I/O, clocks or threads.
+//! The engine, which implements request processing without I/O, clocks or threads.
 //!
-//! The driver tells the engine what has happened:
+//! The driver reports events to the engine:
 //!
-//! * [`attach`](Engine::attach) and [`detach`](Engine::detach): a connection was opened, or has ended;
-//! * [`handle_frame`](Engine::handle_frame): a client has sent a request;
-//! * [`on_persisted`](Engine::on_persisted): transactions are stored in the log;
-//! * [`tick`](Engine::tick): time has passed, at [`next_deadline`](Engine::next_deadline) at the latest. A member of an ensemble has
-//!   [`tick_quorum`](Engine::tick_quorum) besides.
+//! * [`attach`](Engine::attach) and [`detach`](Engine::detach) when a connection opens or closes.
+//! * [`handle_frame`](Engine::handle_frame) when a client sends a request.
+//! * [`on_persisted`](Engine::on_persisted) when transactions become durable.
+//! * [`tick`](Engine::tick) as time passes, no later than [`next_deadline`](Engine::next_deadline).
+//!   An ensemble member also needs [`tick_quorum`](Engine::tick_quorum).
 //!
-//! Then the driver does what the engine has decided:
+//! The driver then performs the resulting I/O:
 //!
-//! * it stores the transactions from [`take_appends`](Engine::take_appends);
-//! * for each connection from [`take_dirty`](Engine::take_dirty), it sends the [`output`](Engine::output), closes the
-//!   connection if [`close_reason`](Engine::close_reason) says so, and reads from it only while [`can_read`](Engine::can_read)
-//!   is true. It reports output that a client does not take with [`set_unsent_bytes`](Engine::set_unsent_bytes).
+//! * It logs the transactions from [`take_appends`](Engine::take_appends).
+//! * For each connection from [`take_dirty`](Engine::take_dirty), it sends the
+//!   [`output`](Engine::output), closes the connection if it has a
+//!   [`close_reason`](Engine::close_reason), and reads only while [`can_read`](Engine::can_read)
+//!   returns `true`. It reports output that it could not send with
+//!   [`set_unsent_bytes`](Engine::set_unsent_bytes).
 //!
-//! Each call does a small piece of work. While [`has_pending`](Engine::has_pending) is true, work is left, and the driver calls
-//! [`run_pending`](Engine::run_pending).
+//! Each call does a bounded amount of work. The driver must keep calling
+//! [`run_pending`](Engine::run_pending) while [`has_pending`](Engine::has_pending) returns `true`.
 //!
-//! The engine has two parts. The `Prep` makes transactions of writes: it checks them against the tree and against all
-//! writes before them, and gives them the next zxid. A write that is refused becomes a transaction too, as in Apache ZooKeeper.
-//! When the transaction is stored, the `Replica` applies it to the tree and answers it. The replica also answers reads: at
-//! once, unless their connection waits for the answers to earlier requests. Every member of an ensemble has a replica, and only
-//! its leader has a preparation. This module passes requests to the one or the other, and divides the time between all work.
+//! The engine has two stages. `Prep` turns writes into transactions by validating them against the
+//! tree and all earlier writes, and assigning the next zxid. As in Apache ZooKeeper, a rejected
+//! write also becomes a transaction. Once a transaction is committed, `Replica` applies it to the
+//! tree and sends the reply. The replica also serves reads, immediately unless earlier requests on
+//! the same connection are still pending. Every ensemble member has a `Replica`, but only the
+//! leader has a `Prep`. This module routes requests between the two and schedules their work.
 //!
 //! # Invariants
 //!
 //! * Transactions are applied in the order in which they were prepared.
-//! * The answers on a connection have the order of its requests.
-//! * A client gets the event of a change before any answer that shows the change.
-//! * No request can make a call fail.
+//! * Replies on a connection are sent in request order.
+//! * A client receives the watch event for a change before any reply that reflects the change.
+//! * No request can cause an engine call to fail.
 
 mod admin;
 mod backlog;
@@ -64,66 +67,77 @@ use prep::{Prep, Timestamp};
 use quorum::Quorum;
 use replica::Replica;
 
-/// The number of a connection. The driver chooses it and never uses it twice.
+/// A client connection id. The driver assigns ids and never reuses them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u64);
 
-/// A transaction for the log: exactly what a log entry holds.
+/// A transaction to append to the log, encoded exactly as the log entry stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append {
-    /// Its number.
+    /// The transaction's zxid.
     pub zxid: Zxid,
-    /// Header and body.
+    /// The encoded transaction header and body.
     pub payload: Bytes,
 }
 
-/// The settings of the engine, with the names of `zoo.cfg`.
+/// Engine settings.
+///
+/// Field descriptions give the corresponding `zoo.cfg` key where there is one.
 #[derive(Debug, Clone)]
 pub struct EngineConfig {
-    /// `tickTime`: sessions expire at multiples of it.
+    /// The granularity of session expiry (`tickTime`).
     pub tick: Duration,
-    /// `minSessionTimeout`, in milliseconds.
+    /// The minimum session timeout in milliseconds (`minSessionTimeout`).
     pub min_session_timeout: i32,
-    /// `maxSessionTimeout`, in milliseconds.
+    /// The maximum session timeout in milliseconds (`maxSessionTimeout`).
     pub max_session_timeout: i32,
-    /// The top byte of session ids.
+    /// The server id, used as the top byte of session ids.
     pub server_id: u8,
-    /// `leaderServes`: whether a member that leads its ensemble answers clients of its own.
+    /// Whether the leader also serves clients (`leaderServes`).
     pub leader_serves: bool,
-    /// `zkServerLite.leaderWait`: how long a member keeps its clients while nobody leads.
+    /// How long a member keeps client connections open while there is no leader
+    /// (`zkServerLite.leaderWait`).
     pub leader_wait: Duration,
-    /// The first session id, without the top byte. It must be a new random number at each start, or ids could be used twice.
+    /// The first session id, excluding the top byte.
+    ///
+    /// Must be chosen at random on every start, or session ids could be reused.
     pub session_id_seed: u64,
-    /// `extendedTypesEnabled`: TTL nodes.
+    /// Whether TTL nodes are enabled (`extendedTypesEnabled`).
     pub extended_types: bool,
-    /// `enforceQuota`.
+    /// Whether to reject writes that exceed a hard quota (`enforceQuota`).
     pub enforce_quota: bool,
-    /// `skipACL`.
+    /// Whether to skip ACL checks (`skipACL`).
     pub skip_acl: bool,
-    /// `DigestAuthenticationProvider.superDigest`: `user:hash`.
+    /// The superuser's digest, as `user:hash` (`DigestAuthenticationProvider.superDigest`).
     pub super_digest: Option<Secret>,
-    /// `DigestAuthenticationProvider.enabled`.
+    /// Whether digest authentication is enabled (`DigestAuthenticationProvider.enabled`).
     pub digest_auth: bool,
-    /// `globalOutstandingLimit`: requests in process above which busy connections are not read.
+    /// The number of outstanding requests above which the server stops reading from busy
+    /// connections (`globalOutstandingLimit`).
     pub global_outstanding_limit: usize,
-    /// How many bytes of events can wait for a client that does not read, before its connection is closed.
+    /// The number of bytes of watch events that may queue up for a slow client before it is
+    /// disconnected.
     pub max_unsent_bytes: usize,
-    /// The size of the largest transaction, in bytes. Apache ZooKeeper could not read a longer one from the log.
+    /// The maximum transaction size. Apache ZooKeeper could not read a larger one from the log.
     pub max_txn_bytes: usize,
-    /// `znode.container.checkIntervalMs`.
+    /// The interval between scans for expired container and TTL nodes
+    /// (`znode.container.checkIntervalMs`).
     pub container_check_interval: Duration,
-    /// `znode.container.maxPerMinute`.
+    /// The rate limit for deleting container and TTL nodes (`znode.container.maxPerMinute`).
     pub container_max_per_minute: u32,
-    /// `znode.container.maxNeverUsedIntervalMs`; zero means never.
+    /// The age at which a container that never had children is deleted
+    /// (`znode.container.maxNeverUsedIntervalMs`). Zero disables this.
     pub container_max_never_used: Duration,
-    /// The secret of the data directory, for session passwords. `None`: they are those of Apache ZooKeeper, which everybody can know.
+    /// The data directory's secret, from which session passwords are derived.
+    ///
+    /// With `None`, the server uses Apache ZooKeeper's passwords, which anyone can compute.
     pub secret: Option<Secret>,
-    /// How much work a call does before it leaves the rest to [`Engine::run_pending`].
+    /// The amount of work that a call does before deferring the rest to [`Engine::run_pending`].
     pub work_limit: Work,
 }
 
 impl Default for EngineConfig {
-    /// The defaults of Apache ZooKeeper. The secret is all zeros, so set another one.
+    /// Returns Apache ZooKeeper's defaults. The secret is all zeros and should be replaced.
     fn default() -> Self {
         Self {
             tick: Duration::from_millis(3000),
@@ -150,25 +164,27 @@ impl Default for EngineConfig {
     }
 }
 
-/// A standalone server without its I/O. See the [module page](self).
+/// The I/O-free core of a server. See the [module documentation](self).
 #[derive(Debug)]
 pub struct Engine {
     config: Arc<EngineConfig>,
     replica: Replica,
-    /// Only who leads has one. A server that stands alone always does.
+    /// Present on a leader or a standalone server.
     prep: Option<Prep>,
-    /// `None` for a server that stands alone.
+    /// `None` on a standalone server.
     quorum: Option<Box<Quorum>>,
-    /// The last transaction that is stored in the log.
+    /// The last zxid that is durable in the log.
     last_durable_zxid: Zxid,
-    /// Set while expired sessions are looked for: the time of the search, and the last connection that is not read whose session
-    /// was given more time.
+    /// The session expiry scan in progress, if any. Holds its start time and the last paused
+    /// connection whose session it extended.
     expiry_scan: Option<(Time, Option<ConnId>)>,
 }
 
 impl Engine {
-    /// Starts with the state that was loaded. Each session can be silent for its full timeout from now on. A server with a
-    /// log has to [settle](Database::finish_standalone_recovery) the database first.
+    /// Creates a standalone engine from a recovered database.
+    ///
+    /// Every session gets its full timeout, starting at `now`. A server with a transaction log must
+    /// call [`Database::finish_standalone_recovery`] first.
     #[must_use]
     pub fn new(config: EngineConfig, mut database: Database, now: Time) -> Self {
         database.finish_standalone_recovery();
@@ -199,7 +215,7 @@ impl Engine {
         }
     }
 
-    /// Ends the engine and returns its state, without transactions that are not applied.
+    /// Consumes the engine and returns its database, discarding unapplied transactions.
     #[must_use]
     pub fn into_database(self) -> Database {
         let mut database = Database::for_restore(self.config.extended_types);
@@ -208,12 +224,14 @@ impl Engine {
         database
     }
 
-    /// A connection was accepted.
+    /// Registers a newly accepted connection.
     pub fn attach(&mut self, conn: ConnId, peer: IpAddr, now: Time) {
         self.replica.attach(conn, peer, now);
     }
 
-    /// A connection has ended. Its session stays alive, unless its client has asked for its end, but its watches are removed.
+    /// Removes a closed connection and its watches.
+    ///
+    /// The session stays alive unless the client has already requested to close it.
     pub fn detach(&mut self, conn: ConnId) {
         let state = self.replica.conns.get(&conn);
         let pending_close = state.and_then(|state| state.queue.pending_close_session());
@@ -224,22 +242,26 @@ impl Engine {
         }
     }
 
-    /// All transactions up to `up_to` are stored. Applies some of them; while the engine [`is_behind`](Self::is_behind), the
-    /// others are left to [`run_pending`](Self::run_pending).
+    /// Marks all transactions through `up_to` as durable and starts applying them.
+    ///
+    /// Any that exceed the work limit are left for [`run_pending`](Self::run_pending); see
+    /// [`has_pending`](Self::has_pending).
     pub fn on_persisted(&mut self, up_to: Zxid, now: Time) {
         debug_assert!(
             (self.prep.as_ref()).is_none_or(|prep| up_to <= prep.last_zxid()),
-            "{up_to} was never given out"
+            "zxid {up_to} was reported as persisted but has not been assigned"
         );
         self.last_durable_zxid = self.last_durable_zxid.max(up_to);
         let budget = Budget::with_limit(self.config.work_limit, self.work());
         while !budget.is_spent(self.work()) && self.advance_committed(now) {}
     }
 
-    /// Time has passed: looks for expired sessions, and for containers and TTL nodes to delete. `wall_ms` is the wall clock
-    /// in milliseconds, for the transactions.
+    /// Checks for expired sessions, and for container and TTL nodes to delete.
+    ///
+    /// `wall_ms` is the wall-clock time in milliseconds, used for transaction timestamps.
     pub fn tick(&mut self, now: Time, wall_ms: i64) {
-        // Also who follows: the leader ends sessions that no member has heard of.
+        // Learners scan too. They must touch the sessions of paused connections, or the leader
+        // would expire them.
         if self.prep.is_some() || self.is_serving() {
             self.expiry_scan.get_or_insert((now, None));
         }
@@ -249,7 +271,7 @@ impl Engine {
         self.run_pending(now, wall_ms);
     }
 
-    /// When [`tick`](Self::tick) has something to do.
+    /// Returns the time at which [`tick`](Self::tick) next has work to do.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let prep = self.prep.as_ref()?;
@@ -260,7 +282,7 @@ impl Engine {
             .min()
     }
 
-    /// Ends a session as if it had expired. Returns false if there is no such session.
+    /// Forces a session to expire. Returns `false` if the session does not exist.
     pub fn expire_session(&mut self, session: SessionId, wall_ms: i64, now: Time) -> bool {
         if self.quorum.is_some() && self.prep.is_none() {
             let forwarded = self.forward_expiry(session);
@@ -277,9 +299,9 @@ impl Engine {
         marked
     }
 
-    /// Transactions to append to the log, in order, since the last call.
+    /// Moves the transactions prepared since the last call into `into`, in log order.
     pub fn take_appends(&mut self, into: &mut Vec<Append>) {
-        // A member's transactions go to the ensemble first.
+        // In an ensemble, transactions reach the log through ZAB instead.
         if self.quorum.is_none()
             && let Some(prep) = &mut self.prep
         {
@@ -287,17 +309,22 @@ impl Engine {
         }
     }
 
-    /// Connections that have new output, or are to be closed, or are to be read or not read any more, since the last call.
+    /// Collects the connections that have needed the driver's attention since the last call.
+    ///
+    /// A connection is dirty if it has new output, must be closed, or must pause or resume reading.
     pub fn take_dirty(&mut self, into: &mut Vec<ConnId>) {
         self.replica.take_dirty(into);
     }
 
-    /// The output of a connection. A driver that cannot send it leaves it here, where its size is limited.
+    /// Returns a connection's output buffer.
+    ///
+    /// The driver should leave output that it cannot send in this buffer, where its size is
+    /// bounded.
     pub fn output(&mut self, conn: ConnId) -> Option<&mut BytesMut> {
         self.replica.output(conn)
     }
 
-    /// Whether and why a connection is to be closed, once its output is sent.
+    /// Returns the reason to close a connection once its output is flushed, if there is one.
     #[must_use]
     pub fn close_reason(&self, conn: ConnId) -> Option<CloseReason> {
         self.replica
@@ -306,26 +333,27 @@ impl Engine {
             .and_then(|conn| conn.close_reason)
     }
 
-    /// How much work the engine has done so far. A loop that runs under the engine's lock uses it to limit itself with a
-    /// [`Budget`].
+    /// Returns the total work done so far.
+    ///
+    /// Loops that hold the engine lock use this with a [`Budget`] to bound how long they run.
     #[must_use]
     pub fn work(&self) -> Work {
         let prep = self.prep.as_ref();
         prep.map_or(self.replica.work, |prep| self.replica.work + prep.work)
     }
 
-    /// The tree.
+    /// Returns the data tree.
     #[must_use]
     pub fn tree(&self) -> &DataTree {
         &self.replica.tree
     }
 
-    /// Sessions and their timeouts in milliseconds, in order of id.
+    /// Returns all sessions and their timeouts in milliseconds, ordered by id.
     pub fn sessions(&self) -> impl Iterator<Item = (SessionId, i32)> {
         self.sessions_after(None)
     }
 
-    /// As [`sessions`](Self::sessions), those that come after `last`.
+    /// Returns the [`sessions`](Self::sessions) with an id greater than `last`, or all if `None`.
     pub fn sessions_after(
         &self,
         last: Option<SessionId>,
@@ -334,7 +362,7 @@ impl Engine {
         sessions.map(|(id, timeout_ms)| (*id, *timeout_ms))
     }
 
-    /// The connection a session is attached by.
+    /// Returns the connection that `session` is attached to, if any.
     #[must_use]
     pub fn connection_of(&self, session: SessionId) -> Option<ConnId> {
         self.replica.session_conns.get(&session).copied()

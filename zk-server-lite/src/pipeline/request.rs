@@ -1,4 +1,4 @@
-//! Takes a request: finds out its kind, and either answers it, prepares a write, or lets it wait.
+//! Request dispatch. Each request is served immediately, queued, or submitted as a write.
 
 use bytes::Bytes;
 use zk_proto::jute::{Decode, Reader};
@@ -13,18 +13,23 @@ use super::{ConnId, Engine};
 use crate::time::Time;
 
 impl Engine {
-    /// Takes one request of a connection. It is answered, or waits, or ends the connection, whatever its bytes are.
+    /// Handles one frame from a connection.
     ///
-    /// Returns false if the engine does not take it yet. The driver then has to pass it again, before any other request of
-    /// the connection, when [`may_read`](Self::may_read) is true.
-    #[must_use = "a frame that has to wait would be lost"]
+    /// Any input is safe to pass. The engine replies, queues the request or closes the connection.
+    ///
+    /// Returns `false` if the engine cannot accept the frame yet. The driver must then pass it
+    /// again, before any later frame from that connection, once [`can_read`](Self::can_read)
+    /// returns `true`.
+    #[must_use = "a frame that was not accepted must be passed again or it is lost"]
     pub fn handle_frame(&mut self, conn: ConnId, frame: &Bytes, now: Time, wall_ms: i64) -> bool {
         let accepted = self.try_handle_frame(conn, frame, now, wall_ms);
         self.run_pending_quorum(Timestamp { now, wall_ms });
         accepted
     }
 
-    /// Reports bytes after a connection's handshake that the driver has not passed as a frame yet.
+    /// Reports that the driver has received bytes after the handshake that it has not passed on
+    /// yet.
+    ///
     /// Has no effect once the handshake has completed.
     pub fn mark_pipelined(&mut self, conn: ConnId) {
         if let Some(state) = self.replica.conns.get_mut(&conn) {
@@ -61,7 +66,7 @@ impl Engine {
             return true;
         };
         let (timeout_ms, Some(session)) = (state.timeout_ms, state.session()) else {
-            // A session is being refused or made: only the latter goes on, and it has an id by then.
+            // The handshake was rejected. A session that is still being created already has an id.
             return true;
         };
         if let Some(prep) = &mut self.prep {
@@ -71,9 +76,10 @@ impl Engine {
         }
         let is_standalone = self.quorum.is_none();
         match header.op {
-            // Identities are added when they arrive, ahead of anything that waits: a write behind it needs them.
+            // Add credentials on arrival, ahead of queued requests, because subsequent writes need
+            // them.
             OpCode::AUTH => replica.handle_auth(conn, header.xid, &mut reader),
-            // No mechanism is configured: a null token.
+            // No SASL mechanism is configured, so reply with a null token.
             OpCode::SASL => replica.reply_in_order(
                 conn,
                 ImmediateReply {
@@ -84,8 +90,8 @@ impl Engine {
                     close: None,
                 },
             ),
-            // Never forwarded: an Apache ZooKeeper 3.9 leader would execute it without checking
-            // any ACL (CVE-2026-79993).
+            // Never forward this. An Apache ZooKeeper 3.9 leader would execute it without any ACL
+            // check (CVE-2026-79993).
             OpCode::DELETE_CONTAINER if !is_standalone => replica.reply_in_order(
                 conn,
                 ImmediateReply {
@@ -146,7 +152,7 @@ impl Engine {
             _ if !state.queue.is_empty() => {
                 let reserved = self.estimate_read_reply_len(header, &mut reader);
                 if let Some(state) = self.replica.conns.get_mut(&conn) {
-                    // A copy: the frame is a piece of a receive buffer that may be much larger.
+                    // Copy the frame, so that it does not pin a much larger receive buffer.
                     let frame = Bytes::copy_from_slice(frame);
                     state.queue.push_back(QueueItem::Read(frame, now), reserved);
                 }
@@ -156,12 +162,12 @@ impl Engine {
         true
     }
 
-    /// Answers a request that makes no transaction.
+    /// Serves a request that does not produce a transaction.
     pub(super) fn handle_read(&mut self, conn: ConnId, frame: &Bytes, received: Time, now: Time) {
         let state = self.replica.conns.get(&conn);
         if let Some(session) = state.and_then(|state| state.session()) {
             let prep = self.prep.as_ref();
-            // A member that does not lead hears of the end of a session by its transaction.
+            // A learner only finds out that a session has ended from its closeSession transaction.
             let is_session_alive = prep.is_none_or(|prep| prep.tracker.is_alive(session));
             self.replica
                 .handle_read(conn, frame, is_session_alive, received, now);

@@ -1,20 +1,25 @@
-//! Measures the engine's work, so that no thread holds its lock for long.
+//! Work accounting that bounds how long a thread holds the engine lock.
 //!
-//! All clients wait while the lock is held. A loop over requests, transactions, events or nodes therefore ends when its
-//! [`Budget`] is used up, and the rest is done later. Steps are counted, not time, so that the engine needs no clock and
-//! tests are exact. One large step, such as a list of a million children, can exceed the budget.
+//! All clients wait while the lock is held, so loops over requests, transactions, events or nodes
+//! stop when their [`Budget`] is spent and defer the rest. Work is measured in steps instead of
+//! time, which keeps the engine free of clocks and makes tests deterministic. A single large step,
+//! such as listing a million children, can exceed the budget.
 
-/// Work done since the engine began. Counted always: it costs two additions a step.
+/// An amount of work done by the engine.
+///
+/// Accounting is always enabled and costs two additions per step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Work {
-    /// Steps of a microsecond at most: a request, an operation of a transaction, a node it touches, an event sent.
+    /// The number of steps, each taking at most about a microsecond.
+    ///
+    /// A step is a request, an operation in a transaction, a touched node or a sent watch event.
     pub items: u64,
-    /// Bytes read from requests and written to replies and events.
+    /// The number of bytes read from requests and written to replies and watch events.
     pub bytes: u64,
 }
 
 impl Work {
-    /// What was done since `earlier`.
+    /// Returns the work done since `earlier`.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Self {
         Self {
@@ -23,7 +28,7 @@ impl Work {
         }
     }
 
-    /// One of `count` equal parts, in which something can be done.
+    /// Returns one of `count` equal shares, at least 1 in each dimension to guarantee progress.
     pub(crate) fn divided_by(self, count: u64) -> Self {
         Self {
             items: (self.items / count).max(1),
@@ -36,9 +41,10 @@ impl Work {
         self.bytes += bytes as u64;
     }
 
-    /// Counts a look for one of `ids` identities in an access list. Lists may have tens of thousands of entries.
+    /// Accounts for checking `ids` identities against an ACL, which can have tens of thousands of
+    /// entries.
     pub(crate) const fn add_acl_check(&mut self, entries: usize, ids: usize) {
-        // An entry with an address costs several others.
+        // The fixed per-entry cost covers `ip` entries, which are several times slower to check.
         self.items += (entries * (ids + 8) / 200) as u64;
     }
 }
@@ -54,24 +60,28 @@ impl std::ops::Add for Work {
     }
 }
 
-/// Items above which one request is refused. A multi of some bytes for each operation may have each look through a list that
-/// took a megabyte to write, and no request is cut in pieces.
+/// Work limit above which a single request is rejected.
+///
+/// Requests are never split, and each small operation in a multi can force a scan of a
+/// megabyte-sized ACL.
 pub(crate) const MAX_WORK_ITEMS_PER_REQUEST: u64 = 100_000;
 
-/// How much may be done in one piece: it is spent when the engine's [`Work`] has grown by so much, in items or in bytes.
+/// A limit on one batch of work.
+///
+/// The budget is spent once the engine's [`Work`] has grown by the limit in either items or bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct Budget {
     end: Work,
 }
 
 impl Budget {
-    /// What a piece may cost: about a millisecond.
+    /// The default limit per batch, which corresponds to about a millisecond.
     pub const DEFAULT_LIMIT: Work = Work {
         items: 1000,
         bytes: 1 << 20,
     };
 
-    /// Begins a piece when the engine has done `work`.
+    /// Creates a budget with the default limit, given the engine's current `work` total.
     #[must_use]
     pub const fn new(work: Work) -> Self {
         Self::with_limit(Self::DEFAULT_LIMIT, work)
@@ -86,7 +96,7 @@ impl Budget {
         }
     }
 
-    /// Whether a piece ends here, the engine having done `work`.
+    /// Returns whether the budget is spent, given the engine's current `work` total.
     #[must_use]
     pub const fn is_spent(self, work: Work) -> bool {
         work.items >= self.end.items || work.bytes >= self.end.bytes

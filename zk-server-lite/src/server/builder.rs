@@ -1,4 +1,4 @@
-//! The options of a server.
+//! The builder for [`ZkServer`].
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -13,10 +13,11 @@ use crate::ensemble::QuorumPeer;
 use crate::net::accept::BoundPort;
 use crate::storage::{Disk, RealDisk};
 
-/// Options of a [`ZkServer`], from [`ZkServer::builder`].
+/// A builder for a [`ZkServer`], created by [`ZkServer::builder`].
 ///
-/// The defaults suit a test: all data is in memory, the port is any free one of the loopback address, a tick takes 500 ms, one
-/// address may have any number of connections, and all four-letter words are answered. Everything else is as in Apache ZooKeeper.
+/// The defaults are suited to tests: data is kept in memory, the server listens on a free loopback
+/// port, the tick time is 500 ms, connections per address are unlimited, and all four-letter words
+/// are enabled. All other settings default to the same values as in Apache ZooKeeper.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -24,7 +25,7 @@ use crate::storage::{Disk, RealDisk};
 /// use zk_server_lite::ZkServer;
 ///
 /// let server = ZkServer::builder()
-///     .tick_time(Duration::from_millis(100)) // so that sessions can have a timeout of 200 ms
+///     .tick_time(Duration::from_millis(100)) // allows session timeouts down to 200 ms
 ///     .ttl_nodes(true)
 ///     .configure(|config| config.enforce_quota = true)
 ///     .start()
@@ -35,7 +36,7 @@ use crate::storage::{Disk, RealDisk};
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone)]
-#[must_use = "a builder starts nothing"]
+#[must_use = "a builder does nothing until `start` is called"]
 pub struct ZkServerBuilder {
     config: ServerConfig,
     disk: Arc<dyn Disk>,
@@ -55,45 +56,56 @@ impl Default for ZkServerBuilder {
 }
 
 impl ZkServerBuilder {
-    /// Keeps the data in this directory, in the formats of Apache ZooKeeper. It is created if it does not exist. Default: the data is
-    /// in memory.
+    /// Stores the data in `dir`, using Apache ZooKeeper's on-disk formats.
+    ///
+    /// The directory is created if it does not exist. By default, data is kept in memory only.
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.config.data_dir = Some(dir.into());
         self
     }
 
-    /// Keeps the transaction log in another directory than the snapshots.
+    /// Stores the transaction log in `dir`, separately from the snapshots.
     pub fn data_log_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.config.data_log_dir = Some(dir.into());
         self
     }
 
-    /// Whether a transaction is forced to the disk before it is answered (`forceSync`). Default: yes.
+    /// Sets whether each transaction is fsynced before its reply is sent (`forceSync`).
+    ///
+    /// Enabled by default.
     pub fn force_sync(mut self, enabled: bool) -> Self {
         self.config.force_sync = enabled;
         self
     }
 
-    /// The address at which clients connect. Port 0 stands for any free port.
+    /// Sets the address to listen on for client connections.
+    ///
+    /// Port 0 selects a free port.
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.config.client_address = Some(address);
         self
     }
 
-    /// Opens no port. Clients connect inside the process, with [`ZkServer::connector`].
+    /// Disables the client port.
+    ///
+    /// Clients must then connect in-process with [`ZkServer::connector`].
     pub fn no_port(mut self) -> Self {
         self.config.client_address = None;
         self
     }
 
-    /// The length of a tick (`tickTime`), in whole milliseconds. Sessions end at ticks only, and their timeouts are from 2 to 20 ticks
-    /// long unless [`session_timeouts`](Self::session_timeouts) says otherwise.
+    /// Sets the tick length (`tickTime`), rounded down to whole milliseconds.
+    ///
+    /// Sessions expire only on tick boundaries. Session timeouts range from 2 to 20 ticks unless
+    /// overridden with [`session_timeouts`](Self::session_timeouts).
     pub fn tick_time(mut self, tick: Duration) -> Self {
         self.config.tick_ms = u32::try_from(tick.as_millis()).unwrap_or(u32::MAX).max(1);
         self
     }
 
-    /// The shortest and the longest session timeout. A client that asks for another one gets the nearest of the two.
+    /// Sets the minimum and maximum session timeout.
+    ///
+    /// The timeout that a client requests is clamped to this range.
     pub fn session_timeouts(mut self, min: Duration, max: Duration) -> Self {
         let ms = |duration: Duration| i32::try_from(duration.as_millis()).unwrap_or(i32::MAX);
         self.config.min_session_timeout = Some(ms(min));
@@ -101,26 +113,33 @@ impl ZkServerBuilder {
         self
     }
 
-    /// Whether nodes can have a time to live (`extendedTypesEnabled`). Default: no, as in Apache ZooKeeper, so that a service that needs
-    /// them fails in its tests and not in production.
+    /// Sets whether TTL nodes are enabled (`extendedTypesEnabled`).
+    ///
+    /// Disabled by default, as in Apache ZooKeeper, so that a service that depends on them fails in
+    /// its tests rather than in production.
     pub fn ttl_nodes(mut self, enabled: bool) -> Self {
         self.config.extended_types = enabled;
         self
     }
 
-    /// The super user, as `user:base64(sha1(user:password))` (`DigestAuthenticationProvider.superDigest`).
+    /// Sets the superuser's digest (`DigestAuthenticationProvider.superDigest`).
+    ///
+    /// The format is `user:base64(sha1(user:password))`.
     pub fn super_digest(mut self, digest: impl Into<Secret>) -> Self {
         self.config.super_digest = Some(digest.into());
         self
     }
 
-    /// Changes any other setting, by its field in [`ServerConfig`].
+    /// Modifies the underlying [`ServerConfig`], for settings that have no builder method.
     pub fn configure(mut self, change: impl FnOnce(&mut ServerConfig)) -> Self {
         change(&mut self.config);
         self
     }
 
-    /// Options that are exactly this configuration, such as one from a [`zoo.cfg`](crate::zoo_cfg).
+    /// Creates a builder from a complete configuration, such as one parsed from a
+    /// [`zoo.cfg`](crate::zoo_cfg).
+    ///
+    /// The builder's test-oriented defaults are not applied.
     pub fn from_config(config: ServerConfig) -> Self {
         Self {
             config,
@@ -128,19 +147,22 @@ impl ZkServerBuilder {
         }
     }
 
-    /// Keeps the data directory on a simulated disk that can fail, for this crate's tests. Only the directory's lock is a real file.
+    /// Stores the data directory on a simulated disk, for this crate's fault injection tests.
+    ///
+    /// Only the directory lock is a real file.
     #[cfg(feature = "unstable-internals")]
     pub fn on_disk(mut self, disk: Arc<dyn Disk>) -> Self {
         self.disk = disk;
         self
     }
 
-    /// The length of a tick.
     pub(crate) fn tick(&self) -> Duration {
         Duration::from_millis(u64::from(self.config.tick_ms))
     }
 
-    /// The port of a server with these options, for whoever has to know it before the server starts; `None` if it has none.
+    /// Binds the client port early, for callers that need its number before the server starts.
+    ///
+    /// Returns `None` if the server has no port.
     pub(crate) fn bind_port(&self) -> Result<Option<BoundPort>, StartError> {
         let Some(address) = self.config.client_address else {
             return Ok(None);
@@ -150,7 +172,7 @@ impl ZkServerBuilder {
             .map_err(|reason| StartError::Listen { address, reason })
     }
 
-    /// Starts a member of an ensemble, with its files on that disk.
+    /// Starts an ensemble member that stores its files on `disk`.
     pub(crate) async fn start_member(
         self,
         peer: QuorumPeer,
@@ -161,26 +183,31 @@ impl ZkServerBuilder {
         launch::launch(self.config, port, disk, None, Some(Box::new(peer)), current).await
     }
 
-    /// Starts the server. When this returns, clients can connect.
+    /// Starts the server and waits until it accepts connections.
     ///
     /// # Errors
-    /// When the address cannot be had or the data directory cannot be used.
+    ///
+    /// Fails if the address cannot be bound or the data directory cannot be used.
     ///
     /// # Cancellation
-    /// Safe: if the future is dropped, the server stops as soon as it has started.
+    ///
+    /// Cancel safe. If the future is dropped, the server stops as soon as it has finished starting.
     pub async fn start(self) -> Result<ZkServer, StartError> {
         let min_timeout_ms = i64::from(self.config.min_timeout_ms());
         if self.config.ensemble.is_some() && min_timeout_ms < 2 * i64::from(self.config.tick_ms) {
             tracing::warn!(
-                "minSessionTimeout is less than two ticks: with such a short session, a lock holder \
-                 in a partition may overlap with the next holder"
+                min_session_timeout_ms = min_timeout_ms,
+                tick_ms = self.config.tick_ms,
+                "minSessionTimeout is less than two ticks; with sessions this short, a partitioned \
+                 lock holder may overlap with the next holder"
             );
         }
         let peer = match &self.config.ensemble {
             Some(_) if self.config.data_dir.is_none() => {
-                let reason = "a member needs a data directory: its numbers must not be forgotten";
+                let reason = "an ensemble member needs a data directory to persist its epochs and \
+                    zxids; set dataDir";
                 let reason = std::io::Error::new(std::io::ErrorKind::InvalidInput, reason);
-                return Err(StartError::system("be a member of an ensemble")(reason));
+                return Err(StartError::system("join the ensemble")(reason));
             }
             Some(ensemble) => Some(Box::new(QuorumPeer::from_config(
                 ensemble,

@@ -1,4 +1,4 @@
-//! Connections inside the process. They need no port, and work while tokio's time is paused.
+//! In-process connections, which need no port and work while tokio's time is paused.
 
 use std::io;
 use std::pin::Pin;
@@ -9,20 +9,21 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use crate::driver::shared::Shared;
 
-/// Bytes a connection holds in each direction.
+/// The buffer size for each direction of a connection.
 const DUPLEX_BUFFER_BYTES: usize = 64 << 10;
 
-/// The client's end of a connection inside the process. From
-/// [`ZkServer::connect_duplex`](crate::ZkServer::connect_duplex).
+/// The client's end of an in-process connection.
 ///
-/// It also works while tokio's time is paused. A write then returns only after the server has answered, so that no timeout
-/// ends before the answer arrives.
+/// Returned by [`ZkServer::connect_duplex`](crate::ZkServer::connect_duplex).
+///
+/// The stream also works while tokio's time is paused. A write then returns only after the server
+/// has replied, so that no timeout fires before the reply arrives.
 pub struct InProcessStream {
     stream: DuplexStream,
     server: Weak<Shared>,
 }
 
-/// Omits the bytes in transit, which can be credentials.
+/// Omits the buffered bytes, which may contain credentials.
 impl std::fmt::Debug for InProcessStream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("InProcessStream").finish_non_exhaustive()
@@ -30,7 +31,7 @@ impl std::fmt::Debug for InProcessStream {
 }
 
 impl InProcessStream {
-    /// Connects to a server. One that is gone, or refuses, is a stream at its end.
+    /// Connects to a server. If the server has stopped or refuses the connection, reads return EOF.
     pub(super) fn open(server: &Weak<Shared>) -> Self {
         let (stream, server_end) = tokio::io::duplex(DUPLEX_BUFFER_BYTES);
         if let Some(shared) = server.upgrade()
@@ -89,20 +90,21 @@ impl AsyncWrite for InProcessStream {
     }
 }
 
-/// The server that new connections go to. It changes when the server is stopped and started again.
+/// A handle to the server that accepts new in-process connections. It is updated on restart.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CurrentServer(Arc<Mutex<Weak<Shared>>>);
 
 impl CurrentServer {
-    /// Leads to this server from now on.
+    /// Directs new connections to `server`.
     pub(super) fn set(&self, server: &Arc<Shared>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(server);
     }
 
-    /// A connection to the server that runs now.
+    /// Connects to the currently running server.
     ///
     /// # Errors
-    /// When none does.
+    ///
+    /// Returns `ConnectionRefused` if no server is running.
     pub(crate) fn connect(&self) -> io::Result<InProcessStream> {
         let server = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if server.strong_count() == 0 {

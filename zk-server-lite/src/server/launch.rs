@@ -1,4 +1,4 @@
-//! The server's thread, from its start to its end.
+//! Startup and shutdown of the server's main thread.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use crate::four_letter;
 use crate::net::accept::BoundPort;
 use crate::storage::Disk;
 
-/// Starts the thread and waits until it serves.
+/// Spawns the server thread and waits until the server is ready.
 pub(super) async fn launch(
     config: ServerConfig,
     port: Option<BoundPort>,
@@ -44,7 +44,7 @@ pub(super) async fn launch(
                 ready_tx,
             )
         })
-        .map_err(StartError::system("start the server's thread"))?;
+        .map_err(StartError::system("spawn the server thread"))?;
     match inhibit_auto_advance(ready_rx).await {
         Ok(Ok(started)) => {
             current.set(&started.shared);
@@ -59,22 +59,23 @@ pub(super) async fn launch(
             })
         }
         Ok(Err(error)) => Err(error),
-        // The thread always answers, unless it panicked before it could.
+        // The thread always reports a result unless it panics first.
         Err(_) => {
-            let panicked = io::Error::other("it panicked");
-            Err(StartError::system("start the server's thread")(panicked))
+            let panicked = io::Error::other("the server thread panicked");
+            Err(StartError::system("start the server")(panicked))
         }
     }
 }
 
-/// What the thread hands out once it serves. Dropped unseen, it stops the server.
+/// The handles that the server thread returns once it is ready. If the caller is no longer waiting
+/// for them, the server stops.
 #[derive(Debug)]
 struct Started {
     shared: Arc<Shared>,
     address: Option<SocketAddr>,
 }
 
-/// The server's thread, from start to end.
+/// Runs the server until shutdown. Returns the state of an in-memory server, for a later restart.
 fn run(
     config: ServerConfig,
     port: Option<BoundPort>,
@@ -86,7 +87,7 @@ fn run(
     let prepared = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
-        .map_err(StartError::system("make a runtime"))
+        .map_err(StartError::system("create the tokio runtime"))
         .and_then(|runtime| {
             Ok((
                 prepare(config, port, disk, memory_state, peer.as_deref(), &runtime)?,
@@ -131,7 +132,7 @@ fn run(
                 store.stop(&shared);
             }
             leave_ensemble(&shared, member_threads);
-            let action = "start the thread of the connections";
+            let action = "spawn the network thread";
             let _ = ready_tx.send(Err(StartError::system(action)(reason)));
             return None;
         }
@@ -158,10 +159,11 @@ fn run(
         }
         shutdown_token.cancelled().await;
     });
-    // Nothing is read any more. A panic has ended the server by itself.
+    // Stop reading requests. The join result can be ignored, because a panic in the poller has
+    // already shut the server down.
     shared.poll_waker.wake();
     let _ = poller_thread.join();
-    // What was submitted is made safe and answered while the sockets are still there.
+    // Persist the submitted writes and reply to them while the sockets are still open.
     if let Some(store) = &mut store {
         store.stop(&shared);
     }
@@ -177,7 +179,7 @@ fn run(
     })
 }
 
-/// Ends a member's part in its ensemble.
+/// Leaves the ensemble, if any, and joins the member's threads.
 fn leave_ensemble(shared: &Shared, member_threads: Option<MemberThreads>) {
     if let Some(peers) = &shared.quorum {
         peers.leave();

@@ -1,5 +1,6 @@
-//! A server inside a program: how it is started, asked about, made to fail, and stopped. It has its own threads, so it works
-//! in every runtime.
+//! The embedded server: startup, inspection, fault injection and shutdown.
+//!
+//! The server runs on dedicated threads, so it works with any async runtime.
 
 mod builder;
 mod in_process;
@@ -38,7 +39,9 @@ use crate::storage::Disk;
 pub(crate) use in_process::CurrentServer;
 use stopped::MemoryState;
 
-/// A running server. Dropping it stops it, and waits until it has stopped.
+/// A running ZooKeeper server.
+///
+/// Dropping it stops the server and blocks until shutdown is complete.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -58,12 +61,12 @@ pub struct ZkServer {
     disk: Arc<dyn Disk>,
     thread: Option<JoinHandle<Option<MemoryState>>>,
     exit_rx: Option<oneshot::Receiver<()>>,
-    /// Its place in an ensemble.
+    /// The ensemble membership, or `None` for a standalone server.
     peer: Option<Box<QuorumPeer>>,
     current: CurrentServer,
 }
 
-/// Omits the data and the connections' buffers, which hold credentials and session passwords.
+/// Omits the data tree and connection buffers, which contain credentials and session passwords.
 impl fmt::Debug for ZkServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ZkServer")
@@ -73,29 +76,32 @@ impl fmt::Debug for ZkServer {
 }
 
 impl ZkServer {
-    /// Options, for a server with other settings than [`start`](Self::start) uses.
+    /// Returns a builder for configuring a server.
     pub fn builder() -> ZkServerBuilder {
         ZkServerBuilder::default()
     }
 
-    /// Starts a server that keeps its data in memory and listens on any free port of the loopback address.
+    /// Starts an in-memory server that listens on a free loopback port.
     ///
     /// # Errors
-    /// When the operating system refuses a port, a thread or random numbers.
+    ///
+    /// Fails if the operating system cannot provide a port, a thread or random numbers.
     ///
     /// # Cancellation
-    /// As [`ZkServerBuilder::start`].
+    ///
+    /// Cancel safe. See [`ZkServerBuilder::start`].
     pub async fn start() -> Result<Self, StartError> {
         Self::builder().start().await
     }
 
-    /// The address at which it listens; `None` if it has no port.
+    /// Returns the address that the server listens on, or `None` if it has no port.
     #[must_use]
     pub fn addr(&self) -> Option<SocketAddr> {
         self.address
     }
 
-    /// `host:port`, as clients take it. Empty if it has no port.
+    /// Returns the `host:port` connect string for clients, or an empty string if the server has no
+    /// port.
     #[must_use]
     #[doc(alias = "getConnectString")]
     pub fn connect_string(&self) -> String {
@@ -104,20 +110,28 @@ impl ZkServer {
             .unwrap_or_default()
     }
 
-    /// A new connection inside the process, as a byte stream for a client. To the server it is a connection from the loopback address.
-    /// If the server refuses it, reading gives the end of the stream.
+    /// Opens an in-process connection and returns the client's end.
+    ///
+    /// The server treats it as a connection from the loopback address. If the server refuses the
+    /// connection, reads return EOF.
     #[must_use]
     pub fn connect_duplex(&self) -> InProcessStream {
         InProcessStream::open(&Arc::downgrade(self.shared()))
     }
 
-    /// Connects clients inside the process, without a port. This is the only way to connect while tokio's time is paused. It stays valid
-    /// when the server is stopped and [restarted](StoppedServer::restart).
+    /// Returns a connector that opens in-process connections to this server.
     ///
-    /// It is what `ClientBuilder::connector` of `zk-client` takes:
+    /// In-process connections need no port and are the only way to connect while tokio's time is
+    /// paused. The connector stays valid when the server is stopped and
+    /// [restarted](StoppedServer::restart).
+    ///
+    /// Pass it to `ClientBuilder::connector` in `zk-client`:
     ///
     /// ```ignore
-    /// let client = Client::builder(server.connect_string())?.connector(server.connector()).connect().await?;
+    /// let client = Client::builder(server.connect_string())?
+    ///     .connector(server.connector())
+    ///     .connect()
+    ///     .await?;
     /// ```
     pub fn connector<H: 'static>(
         &self,
@@ -126,14 +140,16 @@ impl ZkServer {
         move |_host| ready(current.connect())
     }
 
-    /// A network of its own between one client, or several, and this server, which a test can break for as long as it likes. The client
-    /// connects with [`Network::connector`].
+    /// Creates a simulated network that a test can use to partition clients from this server.
+    ///
+    /// Each call returns an independent network. Clients connect through it with
+    /// [`Network::connector`].
     #[must_use]
     pub fn network(&self) -> Network {
         Network::new(self.current.clone())
     }
 
-    /// The ids of all sessions that are alive, in ascending order.
+    /// Returns the ids of all live sessions in ascending order.
     #[must_use]
     pub fn sessions(&self) -> Vec<SessionId> {
         let shared = self.shared();
@@ -143,8 +159,10 @@ impl ZkServer {
         ids.collect()
     }
 
-    /// The last transaction that this server has carried out. In an ensemble, [`Stat::mzxid`](zk_proto::Stat::mzxid) of a node that a
-    /// client has written says whether a member has it already.
+    /// Returns the zxid of the last transaction that this server has applied.
+    ///
+    /// In an ensemble, compare it with a node's [`Stat::mzxid`](zk_proto::Stat::mzxid) to check
+    /// whether this member has applied a given write.
     #[must_use]
     pub fn last_zxid(&self) -> Zxid {
         let locked = self.shared().lock();
@@ -152,11 +170,14 @@ impl ZkServer {
         last.unwrap_or_default()
     }
 
-    /// Ends a session as if the server had not heard from its client for too long: its ephemeral nodes are deleted and its connection
-    /// is closed. Returns false if there is no such session.
+    /// Expires a session as if it had timed out.
     ///
-    /// The client learns of it a moment after other clients can have its locks. To test that two clients never work at the same time,
-    /// let the session time out instead, with [`pause_session`](Self::pause_session).
+    /// The session's ephemeral nodes are deleted and its connection is closed. Returns `false` if
+    /// there is no such session.
+    ///
+    /// Other clients can acquire the session's locks shortly before its client learns of the
+    /// expiry. To test mutual exclusion, use [`pause_session`](Self::pause_session) and let the
+    /// session time out instead.
     pub fn expire_session(&self, session: SessionId) -> bool {
         let expired =
             self.with_engine(|engine, now| engine.expire_session(session, wall_ms(), now));
@@ -164,8 +185,10 @@ impl ZkServer {
         expired.unwrap_or(false)
     }
 
-    /// Closes the connection of a session. The session stays alive, and its client can connect again. Returns false if the session has
-    /// no connection.
+    /// Closes a session's connection.
+    ///
+    /// The session stays alive, and its client can reconnect. Returns `false` if the session has no
+    /// connection.
     pub fn drop_connection(&self, session: SessionId) -> bool {
         let shared = self.shared();
         let dropped = shared.lock().ok().and_then(|locked| {
@@ -177,17 +200,19 @@ impl ZkServer {
         dropped.is_some()
     }
 
-    /// The next request of this kind is carried out, and its reply is not sent. Replies to earlier requests are. [`AfterDrop`] says
-    /// what happens to the connection then.
+    /// Drops the reply to the next request that matches `filter`.
+    ///
+    /// The request is still executed, and replies to earlier requests are still sent. [`AfterDrop`]
+    /// determines what then happens to the connection.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
     /// # use zk_server_lite::{AfterDrop, Operation, ZkServer};
     /// # let server = ZkServer::start().await?;
     /// let orders = Operation::Create.under("/orders").succeeded();
-    /// let lost = server.drop_next_reply(orders, AfterDrop::Close);
-    /// // … the service creates an order …
-    /// assert!(!lost.triggered()); // here it did not
+    /// let fault = server.drop_next_reply(orders, AfterDrop::Close);
+    /// // The fault triggers once the code under test creates an order.
+    /// assert!(!fault.triggered());
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// # })?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -196,78 +221,99 @@ impl ZkServer {
         self.shared().drop_next_reply(filter.into(), after)
     }
 
-    /// Sends the replies to such requests later, by this time, until the fault is [ended](Fault::clear). Whatever else the connection is
-    /// to receive after such a reply waits too.
+    /// Delays replies to requests that match `filter` until the fault is [cleared](Fault::clear).
+    ///
+    /// Anything sent on the same connection after a delayed reply waits for that reply.
     pub fn delay_replies(&self, filter: impl Into<RequestFilter>, delay: Duration) -> Fault {
         self.shared().delay_replies(filter.into(), delay)
     }
 
-    /// Closes every new connection at once, until the fault is [ended](Fault::clear). Open connections stay open.
+    /// Closes every new connection immediately until the fault is [cleared](Fault::clear).
+    ///
+    /// Existing connections stay open.
     pub fn refuse_connections(&self) -> Fault {
         self.shared().refuse_connections(None)
     }
 
-    /// Closes every new connection of this session's client, until the fault is [ended](Fault::clear). The connection that it has now
-    /// stays open; [`drop_connection`](Self::drop_connection) closes it.
+    /// Closes every new connection for `session` until the fault is [cleared](Fault::clear).
+    ///
+    /// The session's current connection stays open; use [`drop_connection`](Self::drop_connection)
+    /// to close it.
     pub fn refuse_session(&self, session: SessionId) -> Fault {
         self.shared().refuse_connections(Some(session))
     }
 
-    /// Pauses the whole server until [`resume`](Self::resume), as the signal SIGSTOP does. Connections stay open, but no request is read or
-    /// answered, and no session expires. Requests that are being handled are finished first; then [`Fault::triggered`] is true.
+    /// Pauses the whole server until [`resume`](Self::resume), like SIGSTOP.
+    ///
+    /// Connections stay open, but the server reads no requests, sends no replies and expires no
+    /// sessions. Requests already in progress finish first, after which [`Fault::triggered`]
+    /// returns `true`.
     pub fn pause(&self) -> Fault {
         self.shared().pause(None)
     }
 
-    /// Cuts one session off until [`resume`](Self::resume), as a broken network does: the server reads nothing from this session and sends
-    /// nothing to it, on new connections too. All other clients are served. The session expires at the first tick of the server after its
-    /// timeout, so up to [a tick](ZkServerBuilder::tick_time) later.
+    /// Partitions one session from the server until [`resume`](Self::resume).
     ///
-    /// The fault ends with that session: its client comes back with a new one, which is served. [`network`](Self::network) keeps a client
-    /// away for longer.
+    /// The server neither reads from nor writes to the session's connections, including new ones.
+    /// Other clients are unaffected. The session expires at the first server tick after its
+    /// timeout, so up to [one tick](ZkServerBuilder::tick_time) late.
+    ///
+    /// The fault ends with the session: if the client reconnects with a new session, it is served
+    /// normally. Use [`network`](Self::network) to partition a client for longer.
     pub fn pause_session(&self, session: SessionId) -> Fault {
         self.shared().pause(Some(session))
     }
 
-    /// Ends [`pause`](Self::pause) and [`pause_session`](Self::pause_session). After `pause`, no session expires for one more tick,
-    /// so that waiting pings can be read first.
+    /// Undoes [`pause`](Self::pause) and [`pause_session`](Self::pause_session).
+    ///
+    /// After `pause`, no session expires for one more tick, so that the server can read queued
+    /// pings first.
     pub fn resume(&self) {
         self.shared().resume();
     }
 
-    /// Ends all faults, those that have not happened yet too.
+    /// Clears all faults, including those that have not triggered yet.
     pub fn clear_faults(&self) {
         self.shared().clear_all_faults();
     }
 
-    /// Waits until the server ends by itself, and says why. It does not return while the server runs.
+    /// Waits until the server stops because of a failure, and returns the cause.
+    ///
+    /// Never completes while the server is running.
     ///
     /// # Cancellation
-    /// Safe: nothing is lost by dropping the future.
+    ///
+    /// Cancel safe. Dropping the future has no effect on the server.
     pub async fn failed(&self) -> Option<Failure> {
         let shared = self.shared.as_ref()?;
         shared.shutdown.token().cancelled().await;
         shared.shutdown.failure()
     }
 
-    /// Stops the server. Requests that it has accepted are finished and stored, connections are closed, and
-    /// nobody listens at the port.
+    /// Stops the server gracefully.
+    ///
+    /// The server finishes and persists the requests it has accepted, closes all connections, and
+    /// stops listening.
     ///
     /// # Cancellation
-    /// Once called, the server stops, even if the future is dropped.
+    ///
+    /// The server stops even if the future is dropped.
     pub async fn stop(mut self) -> StoppedServer {
         self.shut_down(false).await
     }
 
-    /// Ends the server as the signal SIGKILL does: nothing more is stored or sent. A server without a data directory loses its data.
+    /// Stops the server abruptly, like SIGKILL.
+    ///
+    /// Nothing more is persisted or sent. A server without a data directory loses its data.
     ///
     /// # Cancellation
-    /// Once called, the server ends, even if the future is dropped.
+    ///
+    /// The server stops even if the future is dropped.
     pub async fn crash(mut self) -> StoppedServer {
         self.shut_down(true).await
     }
 
-    /// What leads to this server, and to the one that is started after it.
+    /// Returns a handle that refers to this server and follows it across restarts.
     pub(crate) fn current(&self) -> CurrentServer {
         self.current.clone()
     }
@@ -283,12 +329,12 @@ impl ZkServer {
             }
             failure = shared.shutdown.failure();
             let shutdown_token = shared.shutdown.token().clone();
-            // The thread takes the engine out once nobody shares it any more.
+            // The server thread can only take the engine out once it holds the last reference.
             drop(shared);
             shutdown_token.cancel();
         }
         if let Some(exit_rx) = self.exit_rx.take() {
-            // The other end is dropped when the thread is done, however it ends.
+            // The sender is dropped when the thread exits, even on a panic.
             let _ = inhibit_auto_advance(exit_rx).await;
         }
         let memory_state = self
@@ -309,11 +355,10 @@ impl ZkServer {
         }
     }
 
-    /// There until [`stop`](Self::stop) or [`crash`](Self::crash) takes it, and with it this value.
     fn shared(&self) -> &Arc<Shared> {
         self.shared
             .as_ref()
-            .expect("a server that was stopped is no value any more")
+            .expect("`shared` is only taken by methods that consume the server")
     }
 
     fn with_engine<T>(&self, f: impl FnOnce(&mut Engine, crate::time::Time) -> T) -> Option<T> {
@@ -322,7 +367,7 @@ impl ZkServer {
 }
 
 impl Drop for ZkServer {
-    /// Stops the server and waits for it: the port and the directory are free afterwards.
+    /// Stops the server and blocks until it has released its port and data directory.
     fn drop(&mut self) {
         if let Some(shared) = self.shared.take() {
             shared.shutdown.trigger();

@@ -1,4 +1,4 @@
-//! A network between clients and the server that a test can break for as long as it likes.
+//! A simulated network for partitioning clients from the server in tests.
 
 use std::io;
 use std::pin::Pin;
@@ -9,11 +9,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::in_process::{CurrentServer, InProcessStream};
 
-/// A network of its own for one client, or for several, to the server. A test can break it and repair it. From
-/// [`ZkServer::network`](crate::ZkServer::network).
+/// A simulated network between one or more clients and the server, which a test can partition and
+/// heal.
 ///
-/// Unlike [`pause_session`](crate::ZkServer::pause_session), which concerns one session only, this keeps the client away with
-/// whatever session it comes back.
+/// Created by [`ZkServer::network`](crate::ZkServer::network).
+///
+/// Unlike [`pause_session`](crate::ZkServer::pause_session), which affects a single session, a
+/// partition also blocks a client that reconnects with a new session.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -21,7 +23,7 @@ use super::in_process::{CurrentServer, InProcessStream};
 /// # use tokio::time::timeout;
 /// let server = zk_server_lite::ZkServer::start().await?;
 /// let network = server.network();
-/// let connect = network.connector(); // for `ClientBuilder::connector` of zk-client
+/// let connect = network.connector(); // pass this to zk-client's `ClientBuilder::connector`
 ///
 /// network.disconnect();
 /// assert!(timeout(Duration::from_millis(10), connect(())).await.is_err());
@@ -42,7 +44,7 @@ pub struct Network {
 #[derive(Debug, Default)]
 struct NetworkState {
     is_disconnected: bool,
-    /// Who waits for the repair.
+    /// The tasks waiting for the partition to heal.
     wakers: Vec<Waker>,
 }
 
@@ -54,21 +56,27 @@ impl Network {
         }
     }
 
-    /// Connects clients inside the process over this network, as [`ZkServer::connector`](crate::ZkServer::connector) does without one. It
-    /// also works while tokio's time is paused, and stays valid when the server is stopped and restarted.
+    /// Returns a connector that opens in-process connections over this network.
+    ///
+    /// Like [`ZkServer::connector`](crate::ZkServer::connector), it works while tokio's time is
+    /// paused and stays valid across server restarts.
     pub fn connector<H: 'static>(&self) -> impl Fn(H) -> Connecting + Clone + Send + Sync + use<H> {
         let network = self.clone();
         move |_host| Connecting(network.clone())
     }
 
-    /// Breaks the network: nothing gets through in either direction, and no new connection is made, until
-    /// [`reconnect`](Self::reconnect). No connection is closed, so neither side is told. The server ends the client's session when its
-    /// timeout is over.
+    /// Partitions the network until [`reconnect`](Self::reconnect) is called.
+    ///
+    /// Traffic stalls in both directions, and new connection attempts hang. Existing connections
+    /// are not closed, so neither side is notified. The server expires a client's session once its
+    /// timeout elapses.
     pub fn disconnect(&self) {
         self.lock().is_disconnected = true;
     }
 
-    /// Repairs the network. What was sent meanwhile arrives now, on connections that both sides have kept.
+    /// Heals the partition.
+    ///
+    /// Data sent in the meantime is delivered on the connections that both sides have kept open.
     pub fn reconnect(&self) {
         let mut state = self.lock();
         state.is_disconnected = false;
@@ -77,7 +85,8 @@ impl Network {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Ready while the network is whole. Wakes the caller otherwise, once it is again.
+    /// Returns `Ready` if the network is connected, and otherwise registers the task to be woken
+    /// when it heals.
     fn poll_connected(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.lock();
         if !state.is_disconnected {
@@ -90,13 +99,15 @@ impl Network {
         Poll::Pending
     }
 
-    /// The lock guards two fields that no panic leaves half changed.
+    /// Locks the state, ignoring poisoning because a panic cannot leave it inconsistent.
     fn lock(&self) -> MutexGuard<'_, NetworkState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A connection that is being made over a [`Network`]. It waits while that is broken.
+/// A future that opens a connection over a [`Network`].
+///
+/// It stays pending while the network is partitioned.
 #[derive(Debug)]
 pub struct Connecting(Network);
 

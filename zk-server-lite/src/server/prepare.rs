@@ -1,4 +1,4 @@
-//! Gets everything that a server needs before it can serve: the port, the data and the engine. Says why a start failed.
+//! Server initialization: binds the port, loads the data and creates the engine.
 
 use std::fmt;
 use std::io;
@@ -21,32 +21,37 @@ use crate::net::poller;
 use crate::pipeline::{Database, Engine, EngineConfig};
 use crate::storage::{Disk, random_session_secret};
 
-/// Why a server did not start. The text contains the reason of the operating system.
+/// An error that prevented the server from starting.
+///
+/// The message includes the underlying cause.
 #[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// Another process uses the address, or this machine does not have it, or it is not allowed.
+    /// The client address could not be bound.
+    ///
+    /// It is already in use, does not belong to this machine, or requires privileges.
     #[error("cannot listen on {address}: {reason}")]
     Listen {
-        /// The address.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// The operating system's reason.
+        /// The underlying I/O error.
         reason: Arc<io::Error>,
     },
-    /// The data directory cannot be used: another server uses it, or it is damaged, or it cannot be read or written.
+    /// The data directory is locked by another server, is corrupt, or cannot be read or written.
     #[error("cannot use the data directory: {}", crate::driver::disk::error_chain(.0))]
     Storage(crate::storage::StorageError),
-    /// The operating system refused a thread or random numbers.
+    /// Another startup step failed, such as spawning a thread or getting random numbers.
     #[error("cannot {action}: {reason}")]
     System {
-        /// What was attempted.
+        /// The step that failed, as a verb phrase.
         action: &'static str,
-        /// The operating system's reason.
+        /// The underlying error.
         reason: Arc<io::Error>,
     },
 }
 
-/// The same text as with `{}`: it is what `unwrap`, and a `main` that returns the error, print.
+/// Delegates to `Display`, because `unwrap` and an error returned from `main` print the `Debug`
+/// form.
 impl fmt::Debug for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -54,7 +59,9 @@ impl fmt::Debug for StartError {
 }
 
 impl StartError {
-    /// The operating system refused something that a start needs.
+    /// Returns a closure for `map_err` that wraps an error in [`StartError::System`].
+    ///
+    /// `action` must complete the sentence "cannot ...".
     pub(crate) fn system<E: Into<io::Error>>(action: &'static str) -> impl FnOnce(E) -> Self {
         move |reason| Self::System {
             action,
@@ -63,15 +70,15 @@ impl StartError {
     }
 }
 
-/// Everything a server needs before it serves.
+/// A server that has been initialized but is not serving yet.
 pub(super) struct PreparedServer {
     pub(super) shared: Arc<Shared>,
     pub(super) address: Option<SocketAddr>,
     pub(super) poller: poller::PreparedPoller,
-    /// The session secret of a server that has no directory to keep it in.
+    /// The session secret of an in-memory server, which has no data directory to store it in.
     pub(super) secret: Option<Secret>,
     pub(super) store: Option<StandaloneStore>,
-    /// The threads of a member of an ensemble.
+    /// The background threads of an ensemble member.
     pub(super) member_threads: Option<MemberThreads>,
 }
 
@@ -83,7 +90,8 @@ pub(super) fn prepare(
     peer: Option<&QuorumPeer>,
     runtime: &tokio::runtime::Runtime,
 ) -> Result<PreparedServer, StartError> {
-    // The port first: a second server on the same port must not touch the directory.
+    // Bind the port first, so that a second server on the same port fails before it touches the
+    // data directory.
     let listener = config
         .client_address
         .map(|address| {
@@ -96,11 +104,13 @@ pub(super) fn prepare(
     let address = listener
         .as_ref()
         .and_then(|listener| listener.local_addr().ok());
-    let (poller, poll_waker) =
-        poller::PreparedPoller::new(listener).map_err(StartError::system("watch sockets"))?;
+    let (poller, poll_waker) = poller::PreparedPoller::new(listener)
+        .map_err(StartError::system("create the socket poller"))?;
     let clock = Clock::new();
-    // Not from a clock, which may show the same time again: a machine without one, a restored image.
-    let session_id_seed = getrandom::u64().map_err(StartError::system("get randomness"))?;
+    // Do not seed from the clock, which can repeat on a machine without a real-time clock or after
+    // a VM is restored.
+    let session_id_seed =
+        getrandom::u64().map_err(StartError::system("generate a random session id seed"))?;
     if let (Some(peer), Some(dir)) = (peer, config.data_dir.clone()) {
         let start = Instant::now();
         let (store, database, zab) = peer
@@ -117,11 +127,11 @@ pub(super) fn prepare(
         shared.metrics.recovery.add(elapsed);
         let quorum = peer.join(Arc::clone(&disk));
         shared.quorum =
-            Some(quorum.map_err(StartError::system("open the ports for other members"))?);
+            Some(quorum.map_err(StartError::system("open the quorum and election ports"))?);
         let shared = Arc::new(shared);
         shared.faults.attach_runtime(runtime.handle().clone());
         let member_threads = QuorumIo::start(&shared, store, disk)
-            .map_err(StartError::system("start the threads of a member"))?;
+            .map_err(StartError::system("spawn the ensemble member's threads"))?;
         return Ok(PreparedServer {
             shared,
             address,
@@ -147,7 +157,8 @@ pub(super) fn prepare(
         shared
     };
     if let Some(dir) = config.data_dir.clone() {
-        // Before it is opened: whoever misses data, or is refused, sees where the server looks.
+        // Log before opening, so that an operator who finds data missing or gets an error can see
+        // which paths were used.
         let log_dir = config.data_log_dir.as_ref().unwrap_or(&dir);
         tracing::info!(
             data_dir = %absolute(&dir).display(),
@@ -161,7 +172,7 @@ pub(super) fn prepare(
         shared.metrics.recovery.add(elapsed);
         store
             .start(&shared, log)
-            .map_err(StartError::system("start the log thread"))?;
+            .map_err(StartError::system("spawn the log thread"))?;
         return Ok(PreparedServer {
             shared,
             address,
@@ -174,7 +185,8 @@ pub(super) fn prepare(
     let (database, secret) = match memory_state {
         Some(memory_state) => (memory_state.database, memory_state.secret),
         None => {
-            let secret = random_session_secret().map_err(StartError::system("get randomness"))?;
+            let secret = random_session_secret()
+                .map_err(StartError::system("generate a random session secret"))?;
             (Database::empty(config.extended_types), secret)
         }
     };

@@ -1,4 +1,4 @@
-//! A server that was stopped, with everything that it needs to start again.
+//! A stopped server and the state needed to restart it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +13,9 @@ use crate::net::accept::BoundPort;
 use crate::pipeline::Database;
 use crate::storage::Disk;
 
-/// A server that was stopped. It can be started again, with its data and on the same port, which belongs to it until this value is dropped.
+/// A stopped server that can be restarted with the same data and port.
+///
+/// The port stays reserved until this value is dropped.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -22,7 +24,7 @@ use crate::storage::Disk;
 /// let server = ZkServer::start().await?;
 /// let address = server.addr();
 /// let stopped = server.stop().await;
-/// // … what does your service do meanwhile? …
+/// // Check here how your service behaves during the outage.
 /// let server = stopped.restart().await?;
 /// assert_eq!(server.addr(), address);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -31,17 +33,18 @@ use crate::storage::Disk;
 /// ```
 pub struct StoppedServer {
     pub(super) config: ServerConfig,
-    /// `None` if it had none, or somebody was quicker; a restart tries again.
+    /// The reserved port. `None` if the server had no port or it was taken before it could be
+    /// reserved, in which case a restart tries to bind it again.
     pub(super) port: Option<BoundPort>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) memory_state: Option<MemoryState>,
     pub(super) failure: Option<Failure>,
     pub(super) peer: Option<Box<QuorumPeer>>,
-    /// Clients that were connected through it come back to the next server.
+    /// Lets existing connectors reach the restarted server.
     pub(super) current: CurrentServer,
 }
 
-/// Omits the data, which includes ACLs and whatever clients have stored.
+/// Omits the data tree, which contains ACLs and client data.
 impl fmt::Debug for StoppedServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StoppedServer")
@@ -52,25 +55,30 @@ impl fmt::Debug for StoppedServer {
 }
 
 impl StoppedServer {
-    /// Why the server had ended by itself before it was stopped; `None` if it had not.
+    /// Returns the failure that brought the server down before it was stopped, if any.
     #[must_use]
     pub fn failure(&self) -> Option<&Failure> {
         self.failure.as_ref()
     }
 
-    /// The next start finds what is on this disk.
+    /// Replaces the disk that the next restart loads its data from.
     pub(crate) fn replace_disk(&mut self, disk: Arc<dyn Disk>) {
         self.disk = disk;
     }
 
-    /// Starts the server again on the same port, with the same data. The sessions of its clients go on, and each can be silent for its
-    /// full timeout from now on.
+    /// Restarts the server on the same port with the same data.
+    ///
+    /// Existing sessions survive, and their timeouts start over.
     ///
     /// # Errors
-    /// As [`ZkServerBuilder::start`](super::ZkServerBuilder::start); also when somebody took the port.
+    ///
+    /// Fails for the same reasons as [`ZkServerBuilder::start`](super::ZkServerBuilder::start), or
+    /// if another socket has taken the port.
     ///
     /// # Cancellation
-    /// As [`ZkServerBuilder::start`](super::ZkServerBuilder::start).
+    ///
+    /// Same as for [`ZkServerBuilder::start`](super::ZkServerBuilder::start): if the future is
+    /// dropped, the server stops as soon as it has finished starting.
     pub async fn restart(self) -> Result<ZkServer, StartError> {
         launch::launch(
             self.config,
@@ -84,7 +92,7 @@ impl StoppedServer {
     }
 }
 
-/// The state of a server without a data directory, for the next start.
+/// The state of an in-memory server, carried over to its next start.
 #[derive(Debug)]
 pub(super) struct MemoryState {
     pub(super) database: Database,

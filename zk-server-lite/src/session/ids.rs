@@ -1,27 +1,29 @@
-//! Chooses the ids of new sessions, so that no id is ever used twice.
+//! Generation of unique session ids.
 //!
-//! If an id were used twice, the end of one session would delete the ephemeral nodes of the other, and the former client
-//! could take the session over, because its password belongs to the id. Each start of a server begins at a random id among
-//! 2^55, so two starts do not meet. As in Apache ZooKeeper, the top byte is the number of the server, so the members of an
-//! ensemble do not meet either.
+//! If an id were reused, closing one session would delete the other's ephemeral nodes. The earlier
+//! client could also hijack the new session, because the password is derived from the id. To avoid
+//! collisions across restarts, each run starts at a random id out of 2^55. As in Apache ZooKeeper,
+//! the top byte is the server id, so ensemble members do not collide either.
 
 use std::collections::BTreeSet;
 
 use zk_proto::{EphemeralOwner, SessionId};
 
-/// The bits that are drawn. One more is left to count into without reaching the top byte.
+/// The random bits of the first id. One spare bit keeps the counter from overflowing into the
+/// server id.
 const SEED_MASK: u64 = (1 << 55) - 1;
-/// More sessions than a server begins between two starts.
+/// An upper bound on the number of sessions that a server creates in one run.
 const MAX_IDS_PER_RUN: i64 = 1 << 40;
 
-/// The ids that one start of a server gives, in order.
+/// A generator of sequential session ids for one run of a server.
 #[derive(Debug)]
 pub(crate) struct SessionIdGenerator {
     next: i64,
 }
 
 impl SessionIdGenerator {
-    /// Begins at a place drawn at random, far from all ids that are known to have been given.
+    /// Starts at the id selected by the random `seed`, skipping ahead if it could run into a
+    /// `known` id.
     pub(crate) fn new(server_id: u8, seed: u64, known: &BTreeSet<SessionId>) -> Self {
         let mut next = ((u64::from(server_id) << 56) | (seed & SEED_MASK)) as i64;
         let last_conflict = |from: i64| {
@@ -34,12 +36,13 @@ impl SessionIdGenerator {
         Self { next }
     }
 
-    /// The id of a new session.
+    /// Returns the id for a new session.
     pub(crate) fn next_id(&mut self) -> SessionId {
         loop {
             let id = self.next;
             self.next = id.wrapping_add(1);
-            // 0 and the mark of containers are nobody's: a node with such an owner would not be ephemeral.
+            // Skip 0 and the container marker: a node with either as its owner would not be
+            // ephemeral.
             if let EphemeralOwner::Session(session) = EphemeralOwner::from_stored(id, false) {
                 return session;
             }
@@ -73,7 +76,7 @@ mod tests {
                 assert!(known.insert(ids.next_id()));
             }
         }
-        // Ids at the end of the range, which only another server can have given, do no harm.
+        // Ids at the ends of the range, which only another server can have issued, are harmless.
         known.extend([i64::MAX, i64::MAX - 1, 0, i64::MIN].map(SessionId));
         let id = SessionIdGenerator::new(0x7f, u64::MAX, &known).next_id();
         assert!(!known.contains(&id));

@@ -1,4 +1,4 @@
-//! Sessions: which ones are alive and until when, their ids, and their passwords.
+//! Session ids, passwords and expiry tracking.
 
 pub(crate) mod ids;
 pub mod password;

@@ -1,8 +1,9 @@
-//! The password of a session: what a client must show to attach to it again.
+//! Session passwords, which a client must present to resume its session.
 //!
-//! Java derives it from the session id alone, so whoever knows an id has the session. Ours is keyed with a secret that only
-//! the data directory holds, or the members of an ensemble in one process. In an ensemble of several processes a member of Apache ZooKeeper may take
-//! part, so there is no secret, and the password is Java's.
+//! Apache ZooKeeper derives the password from the session id alone, so anyone who knows the id can
+//! take over the session. This server keys the password with a secret that is stored in the data
+//! directory or shared by the members of an in-process ensemble. A multi-process ensemble may
+//! include Apache ZooKeeper members, so it uses no secret and falls back to Apache's derivation.
 
 use ctutils::CtEq as _;
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -11,10 +12,13 @@ use zk_proto::SessionId;
 
 use crate::Secret;
 
-/// Bytes of a password.
+/// The length of a session password in bytes.
 pub const LENGTH: usize = 16;
 
-/// The password of a session: HMAC-SHA-1 of its id under the secret, cut to 16 bytes; without a secret, that of Apache ZooKeeper.
+/// Derives a session's password.
+///
+/// With a secret, this is the HMAC-SHA-1 of the session id, truncated to 16 bytes. Without one, it
+/// is the password that Apache ZooKeeper would generate.
 #[must_use]
 pub fn derive(secret: Option<&Secret>, session: SessionId) -> [u8; LENGTH] {
     let Some(secret) = secret else {
@@ -28,7 +32,8 @@ pub fn derive(secret: Option<&Secret>, session: SessionId) -> [u8; LENGTH] {
     password
 }
 
-/// What `java.util.Random` gives for the id and a number that is in Java's source.
+/// Derives the password as Apache ZooKeeper does, from a `java.util.Random` seeded with the session
+/// id and a hardcoded constant.
 fn derive_java_compatible(session: SessionId) -> [u8; LENGTH] {
     const MULTIPLIER: u64 = 0x5_DEEC_E66D;
     const MASK: u64 = (1 << 48) - 1;
@@ -36,13 +41,13 @@ fn derive_java_compatible(session: SessionId) -> [u8; LENGTH] {
     let mut password = [0; LENGTH];
     for chunk in password.chunks_exact_mut(4) {
         state = state.wrapping_mul(MULTIPLIER).wrapping_add(0xB) & MASK;
-        // The upper 32 bits, the last byte first.
+        // Take the upper 32 bits of the 48-bit state, least significant byte first.
         chunk.copy_from_slice(&(state >> 16).to_le_bytes()[..4]);
     }
     password
 }
 
-/// Whether `candidate` is the session's password, in a time that does not depend on where it differs.
+/// Checks in constant time whether `candidate` is the session's password.
 #[must_use]
 pub fn verify(secret: Option<&Secret>, session: SessionId, candidate: &[u8]) -> bool {
     derive(secret, session)[..].ct_eq(candidate).to_bool()
@@ -68,7 +73,8 @@ mod tests {
         assert!(!verify(Some(&secret), SessionId(7), &[]));
     }
 
-    /// As `new java.util.Random(session ^ 0xB3415C00L).nextBytes(new byte[16])` gives them.
+    /// The expected bytes come from `new java.util.Random(session ^ 0xB3415C00L).nextBytes(new
+    /// byte[16])`.
     #[test]
     fn password_without_secret_matches_apache_zookeeper() {
         let password = derive(None, SessionId(0x1000_0000_0000_0000));
@@ -80,7 +86,8 @@ mod tests {
         ));
     }
 
-    /// Sessions survive an upgrade only while this holds. The value is from Python's `hmac`.
+    /// Changing the derivation would invalidate existing sessions on upgrade. The expected value
+    /// comes from Python's `hmac`.
     #[test]
     fn password_is_truncated_hmac_sha1_of_session_id() {
         let password = derive(Some(&[1; 32].into()), SessionId(7));

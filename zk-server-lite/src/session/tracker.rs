@@ -1,10 +1,12 @@
-//! Knows which sessions are alive, and when each one expires. Time is an argument.
+//! Tracks live sessions and their expiry deadlines.
 //!
-//! Sessions expire at ticks only: at the first tick after their timeout is over (client-protocol, 9.1). So sessions that
-//! expire at the same tick are kept together, in a *bucket*.
+//! The tracker never reads a clock; callers pass in the time. A session expires at the first tick
+//! after its timeout elapses (client-protocol, 9.1), so sessions that expire on the same tick are
+//! grouped into a *bucket*.
 //!
-//! [`SessionTracker::scan`] decides which sessions have expired, all at once. From then on, nothing saves them.
-//! [`SessionTracker::expire_next`] then returns them one by one, because ending a session takes time.
+//! [`SessionTracker::scan`] decides in one step which sessions have expired, and that decision is
+//! final. [`SessionTracker::expire_next`] then returns them one at a time, because closing a
+//! session takes time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -19,55 +21,56 @@ use crate::time::Time;
 #[derive(Debug, Clone, Copy)]
 struct Session {
     timeout_ms: i32,
-    /// The tick at which it expires, which is also its bucket.
+    /// The tick at which the session expires, which is also its bucket key.
     deadline: Time,
-    /// Whether it is being ended. Nothing saves it any more.
+    /// Whether the session is being closed. This cannot be undone.
     closing: bool,
-    /// Whether it got one more tick because the server was late, and its client has not been heard since.
+    /// Whether the session has been granted a grace tick after a server stall and has not been
+    /// touched since.
     grace_granted: bool,
 }
 
 impl Session {
-    /// Whether it has expired or is being ended. `last_scan` is the time of the last look.
+    /// Returns whether the session is being closed or had expired as of `last_scan`.
     fn is_closing_or_expired(&self, last_scan: Time, tick: Duration) -> bool {
         let is_overdue = self.deadline <= last_scan;
         self.closing || is_overdue && (self.grace_granted || last_scan.since(self.deadline) <= tick)
     }
 }
 
-/// All live sessions.
+/// The set of live sessions and their expiry deadlines.
 #[derive(Debug)]
 pub struct SessionTracker {
     tick: Duration,
     sessions: BTreeMap<SessionId, Session>,
-    /// The buckets: sessions by the tick at which they expire. Sessions that are being ended are in none.
+    /// Sessions grouped by the tick at which they expire. Closing sessions are not in any bucket.
     buckets: BTreeMap<Time, BTreeSet<SessionId>>,
-    /// The time of the last look. Sessions with a deadline up to then have expired.
+    /// The time of the last scan. Sessions with a deadline at or before it are due for expiry.
     last_scan: Time,
 }
 
-/// What becomes of a session whose deadline is over.
+/// The outcome for a session whose deadline has passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expiry {
-    /// It ends, and is marked so.
+    /// The session has expired and is now marked as closing.
     Expired(SessionId),
-    /// It got one more tick, since it was the server that was late.
+    /// The session was granted one more tick because the server had stalled.
     Extended(SessionId),
 }
 
-/// The answer to a sign of life.
+/// The result of [`SessionTracker::touch`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TouchOutcome {
-    /// The session lives on.
+    /// The session is alive, and its deadline was renewed.
     Alive,
-    /// The session is being closed.
+    /// The session has expired or is being closed.
     Closing,
     /// There is no such session.
     Unknown,
 }
 
 impl SessionTracker {
-    /// No sessions; deadlines are multiples of `tick`.
+    /// Creates an empty tracker whose deadlines are multiples of `tick`.
     #[must_use]
     pub fn new(tick: Duration) -> Self {
         Self {
@@ -84,7 +87,7 @@ impl SessionTracker {
         Time::from_millis(end / tick * tick + tick)
     }
 
-    /// Adds a session. If it is known, it gets the new timeout, from now on.
+    /// Adds a session, or restarts an existing one with the new timeout.
     pub fn add(&mut self, id: SessionId, timeout_ms: i32, now: Time) {
         let deadline = self.deadline_for(now, timeout_ms);
         let session = Session {
@@ -99,7 +102,7 @@ impl SessionTracker {
         self.buckets.entry(deadline).or_default().insert(id);
     }
 
-    /// A client was heard: its session expires one timeout from now.
+    /// Records client activity, restarting the session's timeout from `now`.
     pub fn touch(&mut self, id: SessionId, timeout_ms: i32, now: Time) -> TouchOutcome {
         let deadline = self.deadline_for(now, timeout_ms);
         let (last_scan, tick) = (self.last_scan, self.tick);
@@ -120,14 +123,14 @@ impl SessionTracker {
         TouchOutcome::Alive
     }
 
-    /// Like [`touch`](Self::touch), with the session's current timeout.
+    /// Like [`touch`](Self::touch), but keeps the session's current timeout.
     pub fn renew(&mut self, id: SessionId, now: Time) {
         if let Some(session) = self.sessions.get(&id) {
             self.touch(id, session.timeout_ms, now);
         }
     }
 
-    /// Marks a session as being ended. Returns false if it is unknown or already marked.
+    /// Marks a session as closing. Returns `false` if it is unknown or already marked.
     pub fn mark_closing(&mut self, id: SessionId) -> bool {
         let Some(session) = self
             .sessions
@@ -142,31 +145,33 @@ impl SessionTracker {
         true
     }
 
-    /// Forgets a session whose end was applied.
+    /// Removes a session after its closeSession transaction has been applied.
     pub fn remove(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.remove(&id) {
             self.remove_from_bucket(id, session);
         }
     }
 
-    /// Decides which sessions have expired at `now`. Does nothing while sessions of the last look are left.
+    /// Determines which sessions have expired at `now`.
     ///
-    /// If a session has been overdue for more than a tick, the server was late, and a ping may wait in a socket. Such a
-    /// session gets one more tick, once.
+    /// Does nothing while sessions from the previous scan remain to be processed.
+    ///
+    /// If a session is overdue by more than a tick, the server must have stalled, and a ping may be
+    /// waiting in a socket buffer. Such a session is granted one more tick, but only once.
     pub fn scan(&mut self, now: Time) {
         if !self.has_expired() {
             self.last_scan = now;
         }
     }
 
-    /// Whether there are sessions left that the last look found to be over.
+    /// Returns whether overdue sessions from the last scan remain to be processed.
     #[must_use]
     pub fn has_expired(&self) -> bool {
         let first = self.buckets.keys().next();
         first.is_some_and(|deadline| *deadline <= self.last_scan)
     }
 
-    /// Takes out the next session that the last look found to be over.
+    /// Expires or extends the next session that the last scan found overdue.
     pub fn expire_next(&mut self, now: Time) -> Option<Expiry> {
         let (last_scan, tick) = (self.last_scan, self.tick);
         let grace_deadline = self.deadline_for(now, 0);
@@ -178,7 +183,7 @@ impl SessionTracker {
         if bucket.get().is_empty() {
             bucket.remove();
         }
-        // Whoever is in a bucket is known.
+        // Every session in a bucket is also in `sessions`.
         let session = self.sessions.get_mut(&id)?;
         if session.is_closing_or_expired(last_scan, tick) {
             session.closing = true;
@@ -190,14 +195,14 @@ impl SessionTracker {
         Some(Expiry::Extended(id))
     }
 
-    /// When to look again.
+    /// Returns when the next scan is due.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let upcoming = (Excluded(self.last_scan), Unbounded);
         self.buckets.range(upcoming).next().map(|(time, _)| *time)
     }
 
-    /// Whether a session is known and not ending.
+    /// Returns whether a session exists and is neither expired nor closing.
     #[must_use]
     pub fn is_alive(&self, id: SessionId) -> bool {
         self.sessions
@@ -205,13 +210,13 @@ impl SessionTracker {
             .is_some_and(|session| !session.is_closing_or_expired(self.last_scan, self.tick))
     }
 
-    /// Whether a session is known, ending or not.
+    /// Returns whether a session exists, even if it is closing.
     #[must_use]
     pub fn contains(&self, id: SessionId) -> bool {
         self.sessions.contains_key(&id)
     }
 
-    /// Sessions of a range of ids, with their timeouts in milliseconds.
+    /// Returns the sessions in an id range with their timeouts in milliseconds.
     pub fn timeouts(
         &self,
         range: impl RangeBounds<SessionId>,
@@ -221,7 +226,9 @@ impl SessionTracker {
             .map(|(id, session)| (*id, session.timeout_ms))
     }
 
-    /// Sessions of a range of ids, with the time at which each ends; `None` for one that is ending now.
+    /// Returns the sessions in an id range with their deadlines.
+    ///
+    /// The deadline is `None` for a session that is closing.
     pub fn deadlines(
         &self,
         range: impl RangeBounds<SessionId>,
@@ -231,19 +238,19 @@ impl SessionTracker {
             .map(|(id, session)| (*id, (!session.closing).then_some(session.deadline)))
     }
 
-    /// How many sessions there are.
+    /// Returns the number of sessions, including those that are closing.
     #[must_use]
     pub fn len(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no sessions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.sessions.is_empty()
     }
 
-    /// Takes a session out of its bucket. Each session is in one, except those that are being ended.
+    /// Removes a session from its bucket. Every session is in a bucket unless it is closing.
     fn remove_from_bucket(&mut self, id: SessionId, session: Session) {
         let mut removed = false;
         if let Some(bucket) = self.buckets.get_mut(&session.deadline) {
@@ -252,7 +259,10 @@ impl SessionTracker {
                 self.buckets.remove(&session.deadline);
             }
         }
-        debug_assert_eq!(removed, !session.closing, "session {id}");
+        debug_assert_eq!(
+            removed, !session.closing,
+            "session {id} must be in a bucket if and only if it is not closing"
+        );
     }
 }
 
@@ -260,7 +270,7 @@ impl SessionTracker {
 mod tests {
     use super::*;
 
-    /// All that are over at `now`.
+    /// Scans at `now` and returns the sessions that expired.
     fn expired(tracker: &mut SessionTracker, now: Time) -> Vec<SessionId> {
         tracker.scan(now);
         let expiries = std::iter::from_fn(|| tracker.expire_next(now));
@@ -316,7 +326,8 @@ mod tests {
         let late = Time::from_millis(60_000);
         assert_eq!(expired(&mut tracker, late), []);
         assert_eq!(tracker.touch(SessionId(2), 1000, late), TouchOutcome::Alive);
-        // Once only: a server that is always late still ends sessions.
+        // The grace tick is granted only once, so a server that keeps stalling still expires
+        // sessions.
         assert_eq!(
             expired(&mut tracker, Time::from_millis(60_700)),
             [SessionId(1)]
@@ -342,9 +353,9 @@ mod tests {
             TouchOutcome::Closing
         );
         assert!(!tracker.is_alive(SessionId(3)) && tracker.next_deadline().is_none());
-        // It may still close itself, and is not taken out twice then.
+        // The client can still close the session, which must then not be expired a second time.
         assert!(tracker.mark_closing(SessionId(2)));
-        // However long that takes, it is no later look that finds the server late.
+        // A later scan must not mistake slow processing for a stall and grant a grace tick.
         let much_later = Time::from_millis(60_000);
         tracker.scan(much_later);
         let last = tracker.expire_next(much_later);

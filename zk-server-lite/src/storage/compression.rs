@@ -1,8 +1,8 @@
-//! The three forms of snapshots: plain, gzip, and snappy with the framing of snappy-java (disk-formats, 5).
+//! Snapshot compression: none, gzip, or snappy with snappy-java framing (disk-formats, 5).
 //!
-//! The checksums of a snapshot are computed from its unpacked bytes, so they are not checked here. A damaged file causes an
-//! error of kind `InvalidData` or `UnexpectedEof`. Memory is used for bytes that were unpacked, not for a length that the
-//! file announces.
+//! Snapshot checksums cover the uncompressed bytes, so they are not verified here. A corrupt stream
+//! yields an `InvalidData` or `UnexpectedEof` error. Memory use depends on the data actually
+//! decompressed, not on lengths declared in the file.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
@@ -12,21 +12,24 @@ use flate2::write::GzEncoder;
 
 use super::disk::DiskFile;
 
-/// `snapshot.compression.method`. Chosen by the setting for writing, by the file's extension for reading.
+/// The compression method of a snapshot file.
+///
+/// The `snapshot.compression.method` setting selects the method for writing. The file extension
+/// selects it for reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Compression {
-    /// As they are: the default, and the fastest to recover.
+    /// No compression. This is the default and the fastest to recover from.
     #[default]
     None,
-    /// `gz`.
+    /// Gzip compression (`gz`).
     Gzip,
-    /// `snappy`.
+    /// Snappy compression with snappy-java framing (`snappy`).
     Snappy,
 }
 
 impl Compression {
-    /// Parses the value of `snapshot.compression.method`; `None` for a word that is none of its.
+    /// Parses a `snapshot.compression.method` value, returning `None` if it is not recognized.
     #[must_use]
     pub fn from_method(method: &str) -> Option<Self> {
         match method {
@@ -55,7 +58,7 @@ impl Compression {
     }
 }
 
-/// A file read from its start.
+/// A sequential reader over a [`DiskFile`].
 #[derive(Debug)]
 pub(crate) struct FileReader {
     file: Arc<dyn DiskFile>,
@@ -70,8 +73,10 @@ impl Read for FileReader {
     }
 }
 
-/// A file written from its start. It is forced on the way: a whole snapshot forced at once would keep the disk busy, and the
-/// log's own forced writes would queue behind it.
+/// A sequential writer over a [`DiskFile`] that fsyncs periodically.
+///
+/// A single fsync of an entire snapshot would saturate the disk and delay the transaction log's
+/// fsyncs.
 #[derive(Debug)]
 pub(crate) struct FileWriter {
     file: Arc<dyn DiskFile>,
@@ -95,15 +100,15 @@ impl Write for FileWriter {
     }
 }
 
-/// Bytes gathered before they are written.
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
-/// So many bytes are forced as soon as they are written. A buffer is written when the next piece does not fit, so most are not
-/// quite full.
+/// The number of unsynced bytes that triggers an fsync.
+///
+/// This is below the buffer size because the buffer is flushed when the next write does not fit, so
+/// most flushes are not quite full.
 const FSYNC_INTERVAL_BYTES: u64 = WRITE_BUFFER_BYTES as u64 / 2;
-/// Bytes read of a packed file at a time.
 const READ_BUFFER_BYTES: usize = 256 << 10;
 
-/// The unpacked bytes of a file.
+/// Returns a reader that yields the decompressed contents of `file`.
 pub(crate) fn decompressing_reader(
     file: Arc<dyn DiskFile>,
     compression: Compression,
@@ -122,7 +127,7 @@ pub(crate) fn decompressing_reader(
     }
 }
 
-/// A file that packs what is written to it.
+/// A buffered file writer that compresses its input.
 #[derive(Debug)]
 pub(crate) enum CompressingWriter {
     Plain(BufWriter<FileWriter>),
@@ -156,7 +161,7 @@ impl CompressingWriter {
         }
     }
 
-    /// Hands everything to the file, end of stream included.
+    /// Ends the compressed stream and flushes all buffered data to the file.
     pub(crate) fn finish(self) -> io::Result<()> {
         match self {
             Self::Plain(mut writer) => writer.flush(),
@@ -166,14 +171,14 @@ impl CompressingWriter {
     }
 }
 
-/// Magic, version 1, compatible with version 1.
+/// The snappy-java stream header: magic, version 1, minimum compatible version 1.
 const SNAPPY_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
-/// Unpacked bytes per chunk, as snappy-java writes them.
+/// The uncompressed chunk size used for writing, matching snappy-java's default.
 const SNAPPY_CHUNK_BYTES: usize = 32 << 10;
-/// Unpacked bytes per chunk that we accept: snappy-java's block size can be configured.
+/// The largest uncompressed chunk accepted for reading. snappy-java's block size is configurable.
 const MAX_SNAPPY_CHUNK_BYTES: usize = 8 << 20;
 
-/// Reads snappy-java's stream.
+/// A decoder for the snappy-java stream format.
 struct SnappyReader<R> {
     inner: R,
     started: bool,
@@ -193,7 +198,7 @@ impl<R: Read> SnappyReader<R> {
         }
     }
 
-    /// Unpacks the next chunk; false at the end of the stream.
+    /// Decompresses the next chunk. Returns `false` at the end of the stream.
     fn read_chunk(&mut self) -> io::Result<bool> {
         if !self.started {
             let mut header = [0; SNAPPY_HEADER.len()];
@@ -210,10 +215,12 @@ impl<R: Read> SnappyReader<R> {
         }
         let length = u64::from(u32::from_be_bytes(length));
         if length > snap::raw::max_compress_len(MAX_SNAPPY_CHUNK_BYTES) as u64 {
-            return Err(invalid_data("a chunk is too long"));
+            return Err(invalid_data(
+                "snappy chunk exceeds the maximum compressed size",
+            ));
         }
         self.compressed.clear();
-        // Grows as bytes come, whatever the length says.
+        // The length is untrusted, so grow the buffer as data arrives instead of preallocating.
         if (&mut self.inner)
             .take(length)
             .read_to_end(&mut self.compressed)? as u64
@@ -224,7 +231,9 @@ impl<R: Read> SnappyReader<R> {
         let decompressed_len = snap::raw::decompress_len(&self.compressed)
             .map_err(|error| invalid_data(&error.to_string()))?;
         if decompressed_len > MAX_SNAPPY_CHUNK_BYTES {
-            return Err(invalid_data("a chunk unpacks to too much"));
+            return Err(invalid_data(
+                "snappy chunk exceeds the maximum uncompressed size",
+            ));
         }
         self.chunk.resize(decompressed_len, 0);
         snap::raw::Decoder::new()
@@ -253,7 +262,7 @@ fn invalid_data(message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.to_owned())
 }
 
-/// Writes snappy-java's stream.
+/// An encoder for the snappy-java stream format.
 #[derive(Debug)]
 pub(crate) struct SnappyWriter<W> {
     inner: W,

@@ -1,8 +1,9 @@
-//! What the server needs from a file system, as a trait, so that tests can use a disk that loses and damages data.
+//! A file system abstraction that lets tests inject data loss and corruption.
 //!
-//! [`RealDisk`] is the file system of the operating system. [`memory::MemoryDisk`](super::memory::MemoryDisk) is the one for
-//! tests. Written data is safe only after [`DiskFile::sync`], and the name of a new, renamed or removed file only after
-//! [`Disk::sync_dir`].
+//! [`RealDisk`] uses the operating system's file system, and
+//! [`memory::MemoryDisk`](super::memory::MemoryDisk) is a simulation for tests. Written data is
+//! durable only after [`DiskFile::sync`]. Creating, renaming or removing a file is durable only
+//! after [`Disk::sync_dir`].
 
 use std::fmt::Debug;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -11,88 +12,101 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-/// The files hold every node's data and ACL, so only their owner may read them.
+/// Owner-only permissions, because the files contain every node's data and ACL.
 pub(super) const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
 
-/// A directory tree on something durable.
+/// The file system operations that the storage layer needs.
 pub trait Disk: Debug + Send + Sync {
-    /// Whether other processes see it, so that a directory has to be locked.
+    /// Returns `true` if other processes can access this disk, so data directories must be locked.
     fn is_shared(&self) -> bool;
 
-    /// The names in a directory, sorted.
+    /// Returns the sorted names of the entries in `dir`.
     ///
     /// # Errors
-    /// When the directory cannot be read.
+    ///
+    /// Returns an error if the directory cannot be read.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
-    /// Creates a directory and its parents with mode 0700; nothing happens if it is there.
+    /// Creates a directory and its parents with mode 0700, unless it already exists.
     ///
     /// # Errors
-    /// When it cannot be created.
+    ///
+    /// Returns an error if the directory cannot be created.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Creates a file with mode 0600, or empties the one there.
+    /// Creates a file with mode 0600, or truncates it if it already exists.
     ///
     /// # Errors
-    /// When it cannot be created.
+    ///
+    /// Returns an error if the file cannot be created.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Opens a file for reading, and for writing if `write`.
+    /// Opens a file for reading, and also for writing if `write` is `true`.
     ///
     /// # Errors
-    /// When there is none, or it cannot be opened.
+    ///
+    /// Returns an error if the file does not exist or cannot be opened.
     fn open(&self, path: &Path, write: bool) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Gives a file another name, replacing one of that name.
+    /// Renames a file, replacing `to` if it already exists.
     ///
     /// # Errors
-    /// When it cannot be renamed.
+    ///
+    /// Returns an error if the file cannot be renamed.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// When it cannot be removed.
+    ///
+    /// Returns an error if the file cannot be removed.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names of a directory durable.
+    /// Fsyncs a directory, making changes to its entries durable.
     ///
     /// # Errors
-    /// When the device failed.
+    ///
+    /// Returns an error if the fsync fails.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
-/// An open file. All methods take an offset: there is no cursor to share.
+/// An open file with positional I/O and no shared cursor.
 pub trait DiskFile: Debug + Send + Sync {
-    /// Its length in bytes.
+    /// Returns the file's length in bytes.
     ///
     /// # Errors
-    /// When the operating system cannot say.
+    ///
+    /// Returns an error if the file's metadata cannot be read.
     fn size(&self) -> io::Result<u64>;
 
-    /// Reads up to `buf.len()` bytes at `offset`; 0 at the end.
+    /// Reads up to `buf.len()` bytes at `offset` and returns the count, which is 0 at end of file.
     ///
     /// # Errors
-    /// When the device failed.
+    ///
+    /// Returns an error if the read fails.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
 
     /// Writes all of `bytes` at `offset`, growing the file as needed.
     ///
     /// # Errors
-    /// When they were not all written; some may have been.
+    ///
+    /// Returns an error if the write does not complete. Some bytes may have been written.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Cuts or extends the file to `size` bytes.
+    /// Truncates or extends the file to `size` bytes.
     ///
     /// # Errors
-    /// When it cannot be resized.
+    ///
+    /// Returns an error if the file cannot be resized.
     fn set_size(&self, size: u64) -> io::Result<()>;
 
-    /// Makes everything written so far durable (`fdatasync`).
+    /// Makes all previous writes durable (`fdatasync`).
     ///
     /// # Errors
-    /// When it may not be: nothing written since the last success may be trusted, whatever a later call says.
+    ///
+    /// Returns an error if the fsync fails. Anything written since the last successful call may
+    /// then be lost, even if a later call succeeds.
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -108,7 +122,7 @@ impl Disk for RealDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
-            // A name that is not UTF-8 is none of ZooKeeper's.
+            // ZooKeeper's file names are always valid UTF-8, so skip any that are not.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }
@@ -149,7 +163,6 @@ impl Disk for RealDisk {
     }
 }
 
-/// A file of the operating system.
 #[derive(Debug)]
 struct RealFile(File);
 
@@ -180,7 +193,7 @@ impl DiskFile for RealFile {
     }
 }
 
-/// Fills `buf` from `offset` on as far as the file reaches; returns how much.
+/// Reads at `offset` until `buf` is full or the file ends, and returns the number of bytes read.
 pub(crate) fn read_full(file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut filled = 0;
     while filled < buf.len() {
@@ -192,7 +205,7 @@ pub(crate) fn read_full(file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> io:
     Ok(filled)
 }
 
-/// The whole of a small file, at most `limit` bytes of it.
+/// Reads a small file into memory, ignoring anything past the first `limit` bytes.
 pub(crate) fn read_small_file(disk: &dyn Disk, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
     let file = disk.open(path, false)?;
     let mut bytes = vec![0; limit];
@@ -201,7 +214,7 @@ pub(crate) fn read_small_file(disk: &dyn Disk, path: &Path, limit: usize) -> io:
     Ok(bytes)
 }
 
-/// Replaces a small file as one step: a crash leaves the old content or the new.
+/// Replaces a small file atomically, so that a crash leaves either the old or the new content.
 pub(crate) fn write_atomically(
     disk: &dyn Disk,
     path: &Path,

@@ -1,39 +1,38 @@
-//! One entry of a transaction log, byte for byte (disk-formats, 2).
+//! The binary layout of a transaction log entry (disk-formats, 2).
 //!
-//! `{ long checksum; int length; payload; byte 'B' }`, big-endian; the checksum is the Adler-32 of the payload alone. A
-//! zero-filled region never looks like an entry: its length would be 0.
+//! An entry is `{ long checksum; int length; payload; byte 'B' }` in big-endian byte order. The
+//! checksum is the Adler-32 of the payload only. A zero-filled region is never mistaken for an
+//! entry, because its length field is 0.
 
 use zk_proto::Zxid;
 
-/// Bytes of checksum and length, before the payload.
+/// The size in bytes of the checksum and length fields that precede the payload.
 pub(crate) const PREFIX_LEN: usize = 12;
-/// Bytes an entry adds to its payload: head and end mark.
+/// The framing overhead of an entry: the prefix plus the end-of-record marker.
 pub(crate) const OVERHEAD_BYTES: usize = PREFIX_LEN + 1;
-/// The end mark.
+/// The marker byte that ends every entry.
 pub(crate) const END_OF_RECORD: u8 = b'B';
-/// Bytes of a transaction header: the least payload.
+/// The size in bytes of a transaction header, which is also the minimum payload size.
 pub(crate) const TXN_HEADER_LEN: usize = 32;
 
-/// Appends an entry.
+/// Frames `payload` as a log entry and appends it to `out`.
 pub(crate) fn encode(out: &mut Vec<u8>, payload: &[u8]) {
     out.extend_from_slice(&u64::from(simd_adler32::adler32(&payload)).to_be_bytes());
-    let length = u32::try_from(payload.len()).expect("no transaction is as long as 4 GiB");
+    let length = u32::try_from(payload.len()).expect("transactions are smaller than 4 GiB");
     out.extend_from_slice(&length.to_be_bytes());
     out.extend_from_slice(payload);
     out.push(END_OF_RECORD);
 }
 
-/// What an entry's first bytes say.
+/// The checksum and length fields at the start of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EntryPrefix {
-    /// The checksum as stored.
     pub(crate) checksum: u64,
-    /// Length of the payload as stored: 0 where nothing was written.
+    /// The payload length, or 0 in an unwritten part of the file.
     pub(crate) length: u32,
 }
 
 impl EntryPrefix {
-    /// Reads a head.
     pub(crate) fn parse(bytes: &[u8; PREFIX_LEN]) -> Self {
         let mut checksum = [0; 8];
         checksum.copy_from_slice(&bytes[..8]);
@@ -45,22 +44,21 @@ impl EntryPrefix {
         }
     }
 
-    /// Whether `payload` is the one this head was written for.
     pub(crate) fn checksum_matches(self, payload: &[u8]) -> bool {
         self.checksum == u64::from(simd_adler32::adler32(&payload))
     }
 }
 
-/// The transaction's zxid: bytes 12 to 20 of its header.
+/// Returns the zxid from a payload's transaction header, or `None` if the payload is too short.
 pub(crate) fn zxid(payload: &[u8]) -> Option<Zxid> {
     let bytes: [u8; 8] = payload.get(12..20)?.try_into().ok()?;
     (payload.len() >= TXN_HEADER_LEN).then(|| Zxid(i64::from_be_bytes(bytes)))
 }
 
-/// Whether a transaction with `next` may directly follow one with `previous`.
+/// Returns `true` if zxid `next` may directly follow `previous` in the log.
 ///
-/// There are no holes, but for the rest of an epoch when a new leader begins the next: its first transaction has counter 1. A
-/// server that stands alone has no leader and no epochs. It counts on, also from `0xffffffff` to `0x100000000`.
+/// Zxids are consecutive, except that a new leader starts a new epoch at counter 1. A standalone
+/// server has no epochs and simply increments the zxid, even from `0xffffffff` to `0x100000000`.
 pub(crate) fn is_successor(previous: Zxid, next: Zxid) -> bool {
     previous.0.checked_add(1) == Some(next.0)
         || (previous.epoch() < next.epoch() && next.counter() == 1)

@@ -1,8 +1,8 @@
-//! The files `acceptedEpoch` and `currentEpoch`, which say which leaders a member of an ensemble has followed (disk-formats,
-//! 7).
+//! The `acceptedEpoch` and `currentEpoch` files of an ensemble member (disk-formats, 7).
 //!
-//! They are beside the snapshots, and contain a decimal number. A standalone server does not write them. After a crash, a
-//! file has either its old or its new content.
+//! These files record which leaders the server has followed. Each is stored next to the snapshots
+//! and contains a decimal number. Updates are atomic, so a crash leaves either the old or the new
+//! value. A standalone server does not write them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use super::error::StorageError;
 const ACCEPTED_EPOCH_FILE: &str = "acceptedEpoch";
 const CURRENT_EPOCH_FILE: &str = "currentEpoch";
 
-/// The epoch files of a server.
+/// A server's persistent accepted epoch and current epoch.
 #[derive(Debug)]
 pub struct EpochFiles {
     disk: Arc<dyn Disk>,
@@ -26,12 +26,18 @@ pub struct EpochFiles {
 }
 
 impl EpochFiles {
-    /// Reads the files of `dir` (the `version-2` folder with the snapshots) and checks them against the last transaction
-    /// that was recovered. A missing file is made from that transaction's epoch.
+    /// Reads the epoch files in `dir` and validates them against the last recovered zxid.
+    ///
+    /// `dir` is the `version-2` directory that holds the snapshots. A missing file is created with
+    /// the epoch of `last_zxid`.
     ///
     /// # Errors
-    /// When a file cannot be read or made or holds no number; when the history has an epoch above the current one, or the
-    /// current epoch is above the accepted one.
+    ///
+    /// Returns an error if:
+    ///
+    /// * a file cannot be read or created, or does not contain a number;
+    /// * the epoch of `last_zxid` is greater than the current epoch; or
+    /// * the current epoch is greater than the accepted epoch.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, last_zxid: Zxid) -> Result<Self, StorageError> {
         let mut epochs = Self {
             disk,
@@ -45,13 +51,14 @@ impl EpochFiles {
             None => epochs.write(CURRENT_EPOCH_FILE, log_epoch)?,
         };
         if log_epoch > epochs.current {
-            // A crash after a new leader's snapshot was taken, before its epoch was renamed into place.
+            // The server may have crashed after saving a new leader's snapshot but before renaming
+            // the staged epoch file into place.
             match epochs.read(&temp_name(CURRENT_EPOCH_FILE))? {
                 Some(epoch) if epoch >= log_epoch => epochs.commit_current(epoch)?,
                 _ => {
                     return Err(epochs.order_error(
                         (CURRENT_EPOCH_FILE, epochs.current),
-                        ("the epoch of the log", log_epoch),
+                        ("the last zxid's epoch", log_epoch),
                     ));
                 }
             }
@@ -69,41 +76,46 @@ impl EpochFiles {
         Ok(epochs)
     }
 
-    /// The last epoch this server promised to follow.
+    /// Returns the accepted epoch: the latest epoch that this server promised to follow.
     #[must_use]
     pub fn accepted(&self) -> u32 {
         self.accepted
     }
 
-    /// The last epoch whose history this server took over.
+    /// Returns the current epoch: the latest epoch whose history this server adopted.
     #[must_use]
     pub fn current(&self) -> u32 {
         self.current
     }
 
-    /// Makes a promise durable.
+    /// Durably stores a new accepted epoch.
     ///
     /// # Errors
-    /// When it is not durable; the promise must then not be given.
+    ///
+    /// Returns an error if the write fails. The caller must then not acknowledge the epoch.
     pub fn set_accepted(&mut self, epoch: u32) -> Result<(), StorageError> {
         self.accepted = self.write(ACCEPTED_EPOCH_FILE, epoch)?;
         Ok(())
     }
 
-    /// Makes a new current epoch durable.
+    /// Durably stores a new current epoch.
     ///
     /// # Errors
-    /// When it is not durable; it must then not be acknowledged.
+    ///
+    /// Returns an error if the write fails. The caller must then not acknowledge the epoch.
     pub fn set_current(&mut self, epoch: u32) -> Result<(), StorageError> {
         self.current = self.write(CURRENT_EPOCH_FILE, epoch)?;
         Ok(())
     }
 
-    /// Notes a new current epoch for the case that a crash comes after a snapshot of it has its name, and before
-    /// [`commit_current`](Self::commit_current).
+    /// Durably writes a new current epoch to a temporary file.
+    ///
+    /// This lets startup recover the epoch if the server crashes after saving a snapshot from that
+    /// epoch but before [`commit_current`](Self::commit_current).
     ///
     /// # Errors
-    /// When it is not durable; the snapshot must then not be finished.
+    ///
+    /// Returns an error if the write fails. The caller must then not finish the snapshot.
     pub fn stage_current(&self, epoch: u32) -> Result<(), StorageError> {
         let path = self.dir.join(temp_name(CURRENT_EPOCH_FILE));
         let write = || {
@@ -115,11 +127,15 @@ impl EpochFiles {
         write().map_err(StorageError::io("write", &path))
     }
 
-    /// Makes the epoch that was [announced](Self::stage_current) the current one. Its file gets another name, and is not written again: a crash
-    /// in the middle of that would leave neither the old epoch nor the new one.
+    /// Makes the [staged](Self::stage_current) epoch the current epoch.
+    ///
+    /// The staged file is renamed rather than rewritten, because a crash during a rewrite would
+    /// leave no usable epoch, old or new.
     ///
     /// # Errors
-    /// When it is not durable; it must then not be acknowledged.
+    ///
+    /// Returns an error if the rename cannot be made durable. The caller must then not acknowledge
+    /// the epoch.
     pub fn commit_current(&mut self, epoch: u32) -> Result<(), StorageError> {
         let staged = self.dir.join(temp_name(CURRENT_EPOCH_FILE));
         let rename = || {
@@ -145,7 +161,7 @@ impl EpochFiles {
                 .map(Some)
                 .ok_or(StorageError::Malformed {
                     file: path,
-                    expected: "an epoch in decimal",
+                    expected: "a decimal epoch number",
                 }),
         }
     }

@@ -1,4 +1,4 @@
-//! The errors of a data directory. Each one names the file, and for damage also the position in it.
+//! Storage errors, each of which identifies the affected path and, for corruption, the offset.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,153 +6,160 @@ use std::sync::Arc;
 
 use zk_proto::{DecodeError, Zxid};
 
-/// Why a data directory cannot be opened, read or written.
+/// An error opening, reading or writing a data directory.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum StorageError {
-    /// The operating system refused something.
-    #[error("cannot {action} {}", path.display())]
+    /// An I/O operation failed.
+    #[error("failed to {action} {}", path.display())]
     Io {
-        /// What was attempted, as a verb.
+        /// The operation that failed, as a verb such as `open` or `fsync`.
         action: &'static str,
-        /// On which file or directory.
+        /// The file or directory that the operation was applied to.
         path: PathBuf,
-        /// The operating system's reason.
+        /// The underlying I/O error.
         source: Arc<io::Error>,
     },
-    /// A file is damaged, and no crash explains it. The server does not start, because it would lose data by skipping the
-    /// damage.
-    #[error("{} is damaged at byte {offset}: {corruption}", file.display())]
+    /// A file is corrupt in a way that a crash cannot explain.
+    ///
+    /// The server refuses to start, because skipping the corrupt record would lose data.
+    #[error("{} is corrupt at byte {offset}: {corruption}", file.display())]
     Corrupt {
-        /// The file.
+        /// The corrupt file.
         file: PathBuf,
-        /// Where the damaged record begins.
+        /// The byte offset of the corrupt record.
         offset: u64,
-        /// What is wrong there.
+        /// The kind of corruption.
         corruption: Corruption,
     },
-    /// Transactions are missing between two that are there.
+    /// Transactions are missing from the middle of the history.
     #[error(
-        "transactions are missing before {found}, in {} at byte {offset}: the one before it is {previous}",
+        "transactions are missing between zxid {previous} and zxid {found} in {} at byte {offset}",
         file.display()
     )]
     ZxidGap {
-        /// The log file with the transaction after the hole.
+        /// The log file that contains the first transaction after the gap.
         file: PathBuf,
-        /// Where that transaction's entry begins.
+        /// The byte offset of the first entry after the gap.
         offset: u64,
-        /// The last transaction before the hole.
+        /// The last zxid before the gap.
         previous: Zxid,
-        /// The first one after it.
+        /// The first zxid after the gap.
         found: Zxid,
     },
-    /// The newest snapshot is damaged, and an older one cannot replace it, because the log between the two is incomplete.
+    /// The newest snapshot is corrupt, and the log is too incomplete to recover from an older one.
     #[error(
-        "snapshot {corrupt} in {} is damaged, and the log does not hold every transaction from snapshot {fallback} to it",
+        "snapshot {corrupt} in {} is corrupt, and the log is missing transactions needed to \
+         recover from the older snapshot {fallback}",
         dir.display()
     )]
     CannotFallBack {
         /// The snapshot directory.
         dir: PathBuf,
-        /// The damaged snapshot.
+        /// The zxid of the corrupt snapshot.
         corrupt: Zxid,
-        /// The older one that is whole.
+        /// The zxid of the older, valid snapshot.
         fallback: Zxid,
     },
-    /// All snapshots are damaged.
-    #[error("none of the {count} snapshots in {} is whole", dir.display())]
+    /// All snapshots are corrupt.
+    #[error("no valid snapshot in {} ({count} found)", dir.display())]
     NoValidSnapshot {
         /// The snapshot directory.
         dir: PathBuf,
-        /// How many there are.
+        /// The number of snapshot files found.
         count: usize,
-        /// What is wrong with the newest.
+        /// The error from loading the newest snapshot.
         source: Box<Self>,
     },
-    /// There is a log, but no snapshot that it begins from.
+    /// The log contains transactions, but there is no snapshot to replay them onto.
     #[error(
-        "{} holds transactions but there is no snapshot to start from; if the log is known to be whole, set snapshot.trust.empty=true",
+        "no snapshot found, but {} contains transactions; if the log is known to be complete, set \
+         snapshot.trust.empty=true",
         log.display()
     )]
     NoSnapshot {
-        /// The first log file with an entry.
+        /// The first non-empty log file.
         log: PathBuf,
     },
-    /// The last transaction has nearly the highest number that there can be. No server gets there, so the files must be
-    /// damaged.
+    /// The last zxid is close to the maximum value.
+    ///
+    /// No real server gets that far, so the files must be corrupt.
     #[error(
-        "the last transaction in {} is {last}, and too few can follow it; no server writes so many, so the files are not what they were",
+        "last zxid {last} in {} is too close to the maximum to continue; no server writes that \
+         many transactions, so the files must be corrupt",
         dir.display()
     )]
     ZxidExhausted {
         /// The snapshot directory.
         dir: PathBuf,
-        /// The last transaction.
+        /// The last recovered zxid.
         last: Zxid,
     },
-    /// A snapshot is in the directory of the logs, or a log in that of the snapshots. `dataDir` or `dataLogDir` was probably
-    /// changed (ZOOKEEPER-2967).
-    #[error("{} is in the wrong directory: check dataDir and dataLogDir", file.display())]
+    /// A snapshot or log file is in the wrong directory.
+    ///
+    /// This usually means that `dataDir` or `dataLogDir` was changed (ZOOKEEPER-2967).
+    #[error("{} is in the wrong directory; check dataDir and dataLogDir", file.display())]
     MisplacedFile {
-        /// The file.
+        /// The misplaced file.
         file: PathBuf,
     },
-    /// The directory's `myid` names another server.
-    #[error("{} belongs to server {found}, not to server {expected}", file.display())]
+    /// The `myid` file does not match the configured server id.
+    #[error("{} contains server id {found}, but the configured server id is {expected}", file.display())]
     ServerIdMismatch {
         /// The `myid` file.
         file: PathBuf,
-        /// The id configured.
+        /// The configured server id.
         expected: u8,
-        /// What the file holds.
+        /// The contents of the `myid` file.
         found: String,
     },
-    /// Another process has the directory open.
+    /// Another server holds the lock on the data directory.
     #[error("{} is locked by another server process", file.display())]
     Locked {
         /// The lock file.
         file: PathBuf,
     },
-    /// An epoch file or the secret has an invalid content.
-    #[error("{} does not hold {expected}", file.display())]
+    /// An epoch file or the session secret file is malformed.
+    #[error("{} is malformed: expected {expected}", file.display())]
     Malformed {
-        /// The file.
+        /// The malformed file.
         file: PathBuf,
-        /// What it should hold.
+        /// A description of the expected contents.
         expected: &'static str,
     },
-    /// The epoch files contradict each other, or the log.
-    #[error("in {}, {smaller_name} {smaller} is below {larger_name} {larger}", dir.display())]
+    /// The epoch files are inconsistent with each other or with the log.
+    #[error("inconsistent epochs in {}: {smaller_name} ({smaller}) is less than {larger_name} \
+        ({larger})", dir.display())]
     EpochOrder {
-        /// The snapshot directory, where the epoch files are.
+        /// The snapshot directory, which holds the epoch files.
         dir: PathBuf,
-        /// Which epoch is too small.
+        /// The name of the epoch that is too low.
         smaller_name: &'static str,
-        /// Its value.
+        /// The value of the epoch that is too low.
         smaller: u32,
-        /// Which it must not be below.
+        /// The name of the epoch that serves as the lower bound.
         larger_name: &'static str,
-        /// Its value.
+        /// The value of the epoch that serves as the lower bound.
         larger: u32,
     },
-    /// An earlier write to the log has failed. Nothing more can be stored safely.
-    #[error("the transaction log of {} stopped after a failed write", dir.display())]
+    /// An earlier write or fsync of the log failed, so further appends would be unsafe.
+    #[error("transaction log in {} is unusable after an earlier write or fsync failure", dir.display())]
     LogFailed {
         /// The log directory.
         dir: PathBuf,
     },
-    /// The log has no transaction up to the one that was to become the last.
-    #[error("{} holds no transaction at or before {zxid}", dir.display())]
+    /// The log cannot be truncated because it has no transaction at or before the target zxid.
+    #[error("cannot truncate the log in {}: it has no transaction at or before zxid {zxid}", dir.display())]
     TruncateBeforeLogStart {
         /// The log directory.
         dir: PathBuf,
-        /// The transaction that was to become the last.
+        /// The zxid that the log was to be truncated to.
         zxid: Zxid,
     },
 }
 
 impl StorageError {
-    /// Wraps an I/O error with what was attempted.
+    /// Returns a closure that wraps an I/O error as "failed to `action` `path`".
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io {
@@ -162,7 +169,6 @@ impl StorageError {
         }
     }
 
-    /// Says that `file` is damaged.
     pub(crate) fn corrupt(file: &Path, offset: u64, corruption: impl Into<Corruption>) -> Self {
         Self::Corrupt {
             file: file.to_owned(),
@@ -172,71 +178,71 @@ impl StorageError {
     }
 }
 
-/// What is wrong at a position in a file.
+/// The kind of corruption found in a log or snapshot file.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Corruption {
-    /// The file does not begin with the magic number of its kind.
-    #[error("it does not begin with the magic number of its kind")]
+    /// The file does not start with the expected magic number.
+    #[error("bad magic number")]
     BadMagic,
-    /// A checksum is wrong.
-    #[error("the checksum does not fit")]
+    /// A stored checksum does not match the data.
+    #[error("checksum mismatch")]
     ChecksumMismatch,
-    /// A log entry is incomplete, and complete entries follow it.
-    #[error("the entry is not whole, and whole entries follow it at byte {next}")]
+    /// An incomplete or corrupt log entry is followed by valid entries.
+    #[error("invalid log entry is followed by a valid entry at byte {next}")]
     TornEntry {
-        /// Where the next whole entry begins.
+        /// The byte offset of the next valid entry.
         next: u64,
     },
-    /// Transactions stand in the wrong order.
-    #[error("its transaction does not come after {previous}, which stands before it")]
+    /// A transaction's zxid is lower than the preceding zxid.
+    #[error("transaction is out of order: its zxid is lower than the preceding zxid {previous}")]
     ZxidOutOfOrder {
-        /// The transaction before it.
+        /// The zxid of the preceding transaction.
         previous: Zxid,
     },
-    /// A record does not decode.
+    /// A record could not be decoded.
     #[error("{0}")]
     Decode(#[from] DecodeError),
-    /// The compressed stream does not unpack.
-    #[error("it does not unpack: {0}")]
+    /// The compressed stream could not be decompressed.
+    #[error("decompression failed: {0}")]
     Compression(String),
-    /// Bytes follow the last record.
-    #[error("bytes follow the last record")]
+    /// There is unexpected data after the last record.
+    #[error("unexpected data after the last record")]
     TrailingBytes,
-    /// The file ends before its last record.
-    #[error("it ends too early")]
+    /// The file or one of its records is truncated.
+    #[error("unexpected end of data")]
     Truncated,
-    /// A seal is not followed by its end mark.
-    #[error("the end mark is missing")]
+    /// A snapshot checksum is not followed by the `/` end marker.
+    #[error("missing end marker after the checksum")]
     MissingEndMarker,
-    /// A record is valid by itself, but contradicts those before it.
+    /// A record is well formed but inconsistent with earlier records.
     #[error("{0}")]
     InvalidContent(#[from] RestoreError),
 }
 
-/// Why a record of a snapshot or a log contradicts those before it.
+/// An inconsistency between a snapshot or log record and the records before it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// A node came before its parent.
-    #[error("node {path} comes before its parent")]
+    /// A node appears before its parent.
+    #[error("node {path} appears before its parent")]
     NoParent {
-        /// The node.
+        /// The node's path.
         path: String,
     },
-    /// A path is invalid.
-    #[error("{path:?} is not a path")]
+    /// A node has an invalid path.
+    #[error("invalid node path {path:?}")]
     BadPath {
-        /// The text.
+        /// The invalid path.
         path: String,
     },
-    /// A node is there twice.
-    #[error("node {path} is listed twice")]
+    /// A node appears more than once.
+    #[error("duplicate node {path}")]
     Duplicate {
-        /// The node.
+        /// The node's path.
         path: String,
     },
-    /// Any other contradiction.
+    /// Any other inconsistency.
     #[error("{0}")]
     Inconsistent(&'static str),
 }

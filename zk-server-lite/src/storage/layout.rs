@@ -1,4 +1,4 @@
-//! The directories of a server: they are created if necessary, checked for files that belong elsewhere, and locked.
+//! Creation, validation and locking of a server's data directories.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use super::error::StorageError;
 use super::lock::DataDirLock;
 use super::names::{self, VERSION_DIR};
 
-/// A server's data directories, locked for as long as this lives.
+/// A server's data directories, which stay locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     snap_dir: PathBuf,
@@ -18,13 +18,19 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens `dataDir` and `dataLogDir` (the same when `None`) on the operating system's file system: makes their
-    /// `version-2` folders, locks them, and refuses files in the wrong place.
+    /// Opens and locks `dataDir` and `dataLogDir`, creating their `version-2` subdirectories.
+    ///
+    /// If `data_log_dir` is `None`, logs are stored in `data_dir`.
     ///
     /// # Errors
-    /// When a folder cannot be made; when another server has one locked; when a log lies with the snapshots or the reverse
-    /// while the two differ (ZOOKEEPER-2967); when `dataDir` itself holds logs or snapshots, so it is probably somebody's
-    /// `version-2`.
+    ///
+    /// Returns an error if:
+    ///
+    /// * a directory cannot be created, or is locked by another server;
+    /// * the two directories differ and a log is among the snapshots, or vice versa
+    ///   (ZOOKEEPER-2967); or
+    /// * either directory directly contains logs or snapshots, which suggests that it is itself a
+    ///   `version-2` directory.
     pub fn open(
         disk: &dyn Disk,
         data_dir: &Path,
@@ -54,22 +60,24 @@ impl DataDir {
         })
     }
 
-    /// The folder of snapshots, epoch files and the session secret.
+    /// Returns the directory that holds the snapshots, epoch files and session secret.
     #[must_use]
     pub fn snap_dir(&self) -> &Path {
         &self.snap_dir
     }
 
-    /// The folder of logs.
+    /// Returns the directory that holds the transaction logs.
     #[must_use]
     pub fn log_dir(&self) -> &Path {
         &self.log_dir
     }
 
-    /// Refuses a directory whose `myid` names another server.
+    /// Checks that the `myid` file, if there is one, contains `id`.
     ///
     /// # Errors
-    /// When it does, or cannot be read. A missing file says nothing.
+    ///
+    /// Returns an error if the file contains anything else or cannot be read. A missing file is not
+    /// an error.
     pub fn check_server_id(&self, disk: &dyn Disk, id: u8) -> Result<(), StorageError> {
         let file = self.data_dir.join("myid");
         let bytes = match disk::read_small_file(disk, &file, 64) {
@@ -89,11 +97,15 @@ impl DataDir {
 }
 
 fn is_same_dir(a: &Path, b: &Path) -> Result<bool, StorageError> {
-    let canonical = |path: &Path| path.canonicalize().map_err(StorageError::io("find", path));
+    let canonical = |path: &Path| {
+        path.canonicalize()
+            .map_err(StorageError::io("resolve", path))
+    };
     Ok(a == b || canonical(a)? == canonical(b)?)
 }
 
-/// Java's rule, with its prefixes: `log.` among snapshots, `snapshot.` among logs.
+/// Rejects `log.*` files among the snapshots and `snapshot.*` files among the logs, as Apache
+/// ZooKeeper does.
 fn check_no_misplaced_files(
     disk: &dyn Disk,
     data_dir: &Path,

@@ -1,7 +1,8 @@
-//! Locks a data directory, so that only one server process uses it.
+//! An exclusive lock that keeps two servers from sharing a data directory.
 //!
-//! The lock belongs to the operating system and ends with the process. The file itself stays and means nothing. Apache
-//! ZooKeeper does not lock its directory, so this does not prevent it from using the same one.
+//! This is an OS file lock, so it is released when the process exits. The lock file is left behind
+//! and is harmless. Apache ZooKeeper does not lock its data directory, so the lock does not keep an
+//! Apache server out.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
@@ -11,10 +12,10 @@ use std::path::Path;
 use super::disk::FILE_MODE;
 use super::error::StorageError;
 
-/// The lock file's name, in `dataDir` and, if it is another, in `dataLogDir`.
+/// The name of the lock file, created in both `dataDir` and `dataLogDir`.
 const LOCK_FILE: &str = "zk-server-lite.lock";
 
-/// Holds a data directory for this process until it is dropped.
+/// An exclusive lock on a data directory, released on drop.
 #[derive(Debug)]
 pub struct DataDirLock {
     file: File,
@@ -24,7 +25,9 @@ impl DataDirLock {
     /// Locks `dir`, which must exist.
     ///
     /// # Errors
-    /// [`StorageError::Locked`] when another process (or another server of this one) holds it.
+    ///
+    /// Returns [`StorageError::Locked`] if another process, or another server in this process,
+    /// holds the lock.
     pub fn acquire(dir: &Path) -> Result<Self, StorageError> {
         let path = dir.join(LOCK_FILE);
         let mut file = OpenOptions::new()
@@ -42,7 +45,7 @@ impl DataDirLock {
                 return Err(StorageError::io("lock", &path)(source));
             }
         }
-        // For a human who wonders who holds it.
+        // Record the PID so that an operator can identify the lock holder.
         let pid_line = format!("{}\n", std::process::id());
         file.set_len(0)
             .and_then(|()| file.write_all(pid_line.as_bytes()))
@@ -54,8 +57,8 @@ impl DataDirLock {
 impl Drop for DataDirLock {
     fn drop(&mut self) {
         if let Err(error) = self.file.unlock() {
-            // Closing the file ends the lock too.
-            tracing::debug!(%error, "cannot unlock the data directory");
+            // Harmless, because closing the file also releases the lock.
+            tracing::debug!(%error, "failed to unlock the data directory");
         }
     }
 }

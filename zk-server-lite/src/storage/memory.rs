@@ -1,8 +1,9 @@
-//! A disk in memory, for tests of what survives a crash.
+//! An in-memory disk for crash consistency tests.
 //!
-//! It keeps what programs see apart from what is safe. [`MemoryDisk::crash`] returns the disk as a crash would leave it: each
-//! change that was not forced is kept, lost, or written in part, as a seed decides. The names of new files survive only if
-//! their directory was forced. The disk can also be full, or fail to force a file.
+//! The disk tracks visible state separately from durable state. [`MemoryDisk::crash`] returns the
+//! disk as a crash would leave it: each unsynced change is kept, lost or torn, depending on a seed.
+//! A new file is guaranteed to survive only if its directory was fsynced. Tests can also simulate a
+//! full disk or a failed fsync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,21 +12,23 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::disk::{Disk, DiskFile};
 
-/// The unit that arrives whole or not at all.
+/// The unit of atomic writes.
 const SECTOR_BYTES: usize = 512;
 
-/// What a crash does to changes that were not forced.
+/// The effect of a simulated crash on unsynced changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CrashMode {
-    /// All are lost: the power failed.
+    /// All unsynced changes are lost, as in a power failure.
     LoseAll,
-    /// All are kept: the process was killed.
+    /// All unsynced changes are kept, as when the process is killed.
     KeepAll,
-    /// Each is kept, lost, or torn, as this seed decides; names are kept up to some point in time.
+    /// Each unsynced write is kept, lost or torn at random, using the given seed.
+    ///
+    /// Unsynced directory changes are kept in order up to a random point.
     Tear(u64),
 }
 
-/// A disk in memory. Clones are the same disk.
+/// An in-memory disk. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryDisk {
     state: Arc<Mutex<State>>,
@@ -34,15 +37,15 @@ pub struct MemoryDisk {
 #[derive(Debug, Default)]
 struct State {
     dirs: BTreeSet<PathBuf>,
-    /// What programs see.
+    /// The visible directory entries, mapping each path to an index into `files`.
     names: BTreeMap<PathBuf, usize>,
-    /// What a power cut leaves.
+    /// The directory entries that survive a power failure.
     durable_names: BTreeMap<PathBuf, usize>,
-    /// Changes of names since their directory was forced, in order.
+    /// Directory changes that have not been fsynced yet, oldest first.
     name_changes: Vec<NameChange>,
     files: Vec<FileState>,
     syncs_until_failure: Option<u64>,
-    /// After so many more changes nothing is changed any more.
+    /// The number of mutating operations left before all further ones fail.
     ops_until_power_off: Option<u64>,
     capacity: Option<u64>,
     sync_count: u64,
@@ -54,7 +57,6 @@ struct FileState {
     visible: Vec<u8>,
     durable: Vec<u8>,
     changes: Vec<Change>,
-    /// How many have it open.
     open_handles: usize,
 }
 
@@ -72,13 +74,15 @@ struct NameChange {
 }
 
 impl MemoryDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The disk that a crash at this moment would leave. This one goes on unharmed, so that many crashes can be tried.
+    /// Returns a copy of the disk as a crash at this moment would leave it.
+    ///
+    /// `self` is unaffected, so a test can simulate many different crashes from the same state.
     #[must_use]
     pub fn crash(&self, crash: CrashMode) -> Self {
         let state = self.lock();
@@ -130,36 +134,42 @@ impl MemoryDisk {
         }
     }
 
-    /// Lets the next `count` forces of files succeed, and fails the one after it. What the failed one covered is lost for
-    /// good, though a later force succeeds: that is what Linux does.
+    /// Lets the next `count` file fsyncs succeed and fails the one after them.
+    ///
+    /// As on Linux, the writes covered by the failed fsync never become durable, even if a later
+    /// fsync succeeds.
     pub fn fail_sync_after(&self, count: u64) {
         self.lock().syncs_until_failure = Some(count);
     }
 
-    /// Lets the next `count` steps be done (each write, force, or change of a name is one) and fails everything after them: the moment of a
-    /// crash, before [`crash`](Self::crash) says what is left.
+    /// Lets the next `count` mutating operations succeed and fails all later ones.
+    ///
+    /// Each write, fsync or directory change counts as one operation. Use this to choose the moment
+    /// of a crash, then call [`crash`](Self::crash) to get the surviving state.
     pub fn power_off_after(&self, count: u64) {
         self.lock().ops_until_power_off = Some(count);
     }
 
-    /// Limits the bytes of all files together; writes beyond fail, having written what fits.
+    /// Limits the total size of all files.
+    ///
+    /// A write that exceeds the limit stores as much as fits and then fails.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.lock().capacity = bytes;
     }
 
-    /// Forces of files so far.
+    /// Returns the number of file fsyncs so far.
     #[must_use]
     pub fn sync_count(&self) -> u64 {
         self.lock().sync_count
     }
 
-    /// Writes to files so far.
+    /// Returns the number of file writes so far.
     #[must_use]
     pub fn write_count(&self) -> u64 {
         self.lock().write_count
     }
 
-    /// A file's bytes as programs see them.
+    /// Returns the contents of a file, including unsynced writes.
     #[must_use]
     pub fn content(&self, path: &Path) -> Option<Vec<u8>> {
         let state = self.lock();
@@ -167,7 +177,7 @@ impl MemoryDisk {
         Some(state.files[*id].visible.clone())
     }
 
-    /// Puts a file there, durably, with its directory.
+    /// Creates a durable file with the given contents, along with its parent directory.
     pub fn put(&self, path: &Path, bytes: &[u8]) {
         let mut state = self.lock();
         if let Some(dir) = path.parent() {
@@ -184,14 +194,15 @@ impl MemoryDisk {
         state.durable_names.insert(path.to_owned(), id);
     }
 
-    /// A panic of a test while holding it leaves nothing half done that another test could see.
+    /// Locks the state, ignoring poisoning: a panicking test leaves no partial update that another
+    /// test could observe.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Change {
-    /// Applies the change as far as its sectors arrive.
+    /// Applies the change to `bytes`, skipping sectors for which `is_persisted` returns `false`.
     fn apply(&self, bytes: &mut Vec<u8>, mut is_persisted: impl FnMut(usize) -> bool) {
         match self {
             Self::SetSize(size) => {
@@ -247,7 +258,7 @@ impl State {
         self.name_changes.push(change);
     }
 
-    /// Gives the room of files back that have no name any more, now or after a crash, and that nobody has open.
+    /// Frees files that are neither open nor reachable by name, whether now or after a crash.
     fn reclaim_unlinked(&mut self) {
         let changed = self
             .name_changes
@@ -263,10 +274,10 @@ impl State {
         }
     }
 
-    /// Whether one more step can be done.
+    /// Counts one mutating operation, or fails if the simulated power is off.
     fn count_op(&mut self) -> io::Result<()> {
         match &mut self.ops_until_power_off {
-            Some(0) => return Err(io::Error::other("the machine is off")),
+            Some(0) => return Err(io::Error::other("simulated power failure")),
             Some(left) => *left -= 1,
             None => {}
         }
@@ -307,7 +318,8 @@ impl Disk for MemoryDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.lock();
         state.count_op()?;
-        // A file that is emptied keeps its place; it is forced like any other change.
+        // An existing file is truncated in place. Like any other change, the truncation is not
+        // durable until the next fsync.
         let id = match state.find(path) {
             Ok(id) => {
                 state.files[id].visible.clear();
@@ -380,7 +392,7 @@ impl Drop for MemoryFile {
     }
 }
 
-/// An open file of a [`MemoryDisk`].
+/// An open file on a [`MemoryDisk`].
 #[derive(Debug)]
 struct MemoryFile {
     disk: MemoryDisk,
@@ -419,7 +431,7 @@ impl DiskFile for MemoryFile {
         let excess = state
             .capacity
             .map_or(0, |capacity| (used + growth).saturating_sub(capacity))
-            // What has its place already needs no room.
+            // Overwriting existing bytes needs no extra space.
             .min(growth);
         let accepted_len = bytes.len()
             - usize::try_from(excess).map_or(bytes.len(), |excess| excess.min(bytes.len()));
@@ -464,7 +476,7 @@ impl DiskFile for MemoryFile {
         let file = &mut state.files[self.id];
         let changes = std::mem::take(&mut file.changes);
         if fails {
-            return Err(io::Error::other("the device failed"));
+            return Err(io::Error::other("simulated fsync failure"));
         }
         for change in changes {
             change.apply(&mut file.durable, |_| true);

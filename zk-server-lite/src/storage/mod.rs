@@ -1,13 +1,19 @@
-//! The files of a server, in the formats of Apache ZooKeeper: transaction logs, snapshots and epoch files.
+//! Transaction logs, snapshots and epoch files in Apache ZooKeeper's on-disk formats.
 //!
-//! The code blocks its thread, and knows neither the tree nor sessions nor sockets. [`recover`](recover()) reads a data
-//! directory and passes its content to a [`Restore`]. [`TxnLog`] stores transactions, and [`SnapshotWriter`] writes a
-//! snapshot. All access goes through [`Disk`], so that tests can use a simulated disk that loses what was not forced.
+//! All I/O in this module is blocking, and none of it depends on the data tree, sessions or
+//! sockets. [`recover`](recover()) loads a data directory into a [`Restore`] implementation,
+//! [`TxnLog`] appends transactions, and [`SnapshotWriter`] writes a snapshot. File access goes
+//! through [`Disk`], so tests can substitute a simulated disk that loses unsynced writes.
 //!
-//! A start consists of these steps: [`DataDir::open`], [`open_session_secret`], [`recover()`], a first snapshot if
-//! [`RecoveryReport::history`] says that the directory is new (Apache ZooKeeper refuses a log without one), and [`TxnLog::open`].
+//! A server starts up in this order:
 //!
-//! The rules of the formats are in `docs/reference/disk-formats.md`. Comments cite its sections.
+//! 1. Call [`DataDir::open`], [`open_session_secret`] and [`recover()`].
+//! 2. Write an initial snapshot if [`RecoveryReport::history`] shows that the directory is new.
+//!    Apache ZooKeeper rejects a log that has no snapshot.
+//! 3. Call [`TxnLog::open`].
+//!
+//! The formats are specified in `docs/reference/disk-formats.md`, which the comments cite by
+//! section.
 
 mod compression;
 mod disk;
@@ -50,36 +56,52 @@ pub use txn_log::{LogOptions, TxnLog};
 use zk_proto::txn::{NodeEntry, Txn, TxnDigest, TxnHeader};
 use zk_proto::{Acl, SessionId, Zxid};
 
-/// What recovery fills: the database.
+/// The database that recovery loads a snapshot and transactions into.
 ///
-/// The calls come in this order: `reset`; `restore_session`, `restore_acl` and `restore_node` as the snapshot holds them; `on_snapshot_loaded`; then
-/// `txn` for each transaction after the snapshot. When a snapshot turns out to be damaged, `reset` begins anew with an
-/// older one.
+/// Recovery calls the methods in this order:
+///
+/// 1. `reset`.
+/// 2. `restore_session`, `restore_acl` and `restore_node`, once for each record in the snapshot.
+/// 3. `on_snapshot_loaded`.
+/// 4. `replay_txn`, once for each transaction after the snapshot.
+///
+/// If a snapshot turns out to be corrupt, recovery calls `reset` again and tries an older one.
 pub trait Restore {
-    /// Forgets everything: an empty database, without even a root.
+    /// Clears the database, including the root node.
     fn reset(&mut self);
 
-    /// A live session of the snapshot.
+    /// Restores a session that was live when the snapshot was taken.
     fn restore_session(&mut self, id: SessionId, timeout_ms: i32);
 
-    /// A list of the ACL map. −1 never comes: it stands for everything to everyone.
-    fn restore_acl(&mut self, id: i64, restore_acl: Vec<Acl>);
+    /// Restores an entry of the snapshot's ACL map.
+    ///
+    /// The id is never -1, which is reserved for the open ACL.
+    fn restore_acl(&mut self, id: i64, acl: Vec<Acl>);
 
-    /// A node. Parents come before children; the root's path is empty.
+    /// Restores a node from the snapshot.
+    ///
+    /// Parents are restored before their children. The root's path is the empty string.
     ///
     /// # Errors
-    /// When there cannot be such a node. The snapshot then counts as damaged.
+    ///
+    /// Returns an error if the node is invalid. Recovery then treats the snapshot as corrupt.
     fn restore_node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError>;
 
-    /// The snapshot was whole; replay starts above `zxid`. `digest` is the tree's digest after the transaction named,
-    /// which may be a later one. Without any snapshot this comes with zxid 0 after `reset`, and the database is then one
-    /// with ZooKeeper's initial nodes.
+    /// Signals that the snapshot has been loaded and verified, and that replay starts after `zxid`.
+    ///
+    /// `digest` pairs a zxid, which may be later than `zxid`, with the tree digest as of that
+    /// transaction. If there is no snapshot, recovery calls this with zxid 0 right after `reset`,
+    /// and the database must then contain ZooKeeper's initial nodes.
     fn on_snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>);
 
-    /// A transaction to replay. It may have been applied before the snapshot saw its nodes: the rules of disk-formats, 6.1, hold.
+    /// Replays a transaction from the log.
+    ///
+    /// Snapshots are fuzzy and may already reflect the transaction, so replay must follow the
+    /// idempotence rules of disk-formats, 6.1.
     ///
     /// # Errors
-    /// When no history can contain it.
+    ///
+    /// Returns an error if the transaction cannot be part of any valid history.
     fn replay_txn(
         &mut self,
         header: &TxnHeader,

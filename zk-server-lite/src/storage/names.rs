@@ -1,34 +1,35 @@
-//! File names in a data directory: which are ours, which are Java's, which mean nothing.
+//! Formatting and parsing of the file names in a data directory.
 //!
-//! Java takes every `log.<hex>` for a log and every `snapshot.<hex>[.anything]` for a snapshot. So unfinished files of
-//! ours start with another word; they are leftovers of a crash when found at start, and are removed.
+//! Apache ZooKeeper treats every `log.<hex>` as a log and every `snapshot.<hex>[.anything]` as a
+//! snapshot, so our temporary files use a different prefix. Any temporary files found at startup
+//! were left by a crash and are removed.
 
 use zk_proto::Zxid;
 
 use super::compression::Compression;
 
-/// The folder of each data directory that holds the files; the number is the format's.
+/// The subdirectory of a data directory that holds the files, named after the format version.
 pub const VERSION_DIR: &str = "version-2";
-/// A segment that is being zero-filled, or waits to become a log.
+/// A preallocated log segment that is being zero-filled or is ready for use.
 pub(crate) const SPARE_LOG: &str = "next-log.spare";
-/// A log that has no first entry yet.
+/// A new log file whose first entry is not durable yet.
 pub(crate) const TEMP_LOG: &str = "next-log.new";
-/// A snapshot being written.
+/// A snapshot that is still being written.
 pub(crate) const TEMP_SNAPSHOT: &str = "next-snapshot.new";
-/// Unfinished files that a crash may leave.
+/// The temporary files that a crash can leave behind.
 pub(crate) const TEMP_FILES: [&str; 3] = [SPARE_LOG, TEMP_LOG, TEMP_SNAPSHOT];
 
-/// The name of the log that begins with `first_zxid`.
+/// Returns the name of the log file that starts with `first_zxid`.
 pub(crate) fn log(first_zxid: Zxid) -> String {
     format!("log.{:x}", first_zxid.0)
 }
 
-/// The name of the snapshot begun at `zxid`.
+/// Returns the file name of a snapshot started at `zxid`.
 pub(crate) fn snapshot(zxid: Zxid, compression: Compression) -> String {
     format!("snapshot.{:x}{}", zxid.0, compression.extension())
 }
 
-/// The first transaction of the log of this name, if it is a log's name.
+/// Parses a log file name and returns the log's first zxid.
 pub(crate) fn parse_log(name: &str) -> Option<Zxid> {
     let mut parts = name.split('.');
     (parts.next() == Some("log"))
@@ -37,9 +38,10 @@ pub(crate) fn parse_log(name: &str) -> Option<Zxid> {
         .filter(|_| parts.next().is_none())
 }
 
-/// The zxid and compression of the snapshot of this name, if it is a snapshot's name.
+/// Parses a snapshot file name and returns the snapshot's zxid and compression method.
 ///
-/// `snapshot.5.tmp` is none: it is what Java writes while a leader sends its state, and it may be unfinished.
+/// Names like `snapshot.5.tmp` are rejected. Apache ZooKeeper writes such a file during a SNAP
+/// sync, and it may be incomplete.
 pub(crate) fn parse_snapshot(name: &str) -> Option<(Zxid, Compression)> {
     let mut parts = name.split('.');
     if parts.next() != Some("snapshot") {
@@ -50,7 +52,7 @@ pub(crate) fn parse_snapshot(name: &str) -> Option<(Zxid, Compression)> {
     parts.next().is_none().then_some((zxid, compression))
 }
 
-/// Java's parser takes upper case and leading zeros too.
+/// Parses a hexadecimal zxid, accepting uppercase and leading zeros like Apache ZooKeeper.
 fn parse_hex(text: &str) -> Option<Zxid> {
     (!text.starts_with('+'))
         .then(|| i64::from_str_radix(text, 16).ok())
@@ -103,7 +105,7 @@ mod tests {
         ] {
             assert_eq!(parse_snapshot(name), None, "{name}");
         }
-        // Java's rule: what starts with `log.` or `snapshot.` is looked at.
+        // Apache ZooKeeper considers any file whose name starts with `log.` or `snapshot.`.
         for name in TEMP_FILES {
             assert!(
                 !name.starts_with("log.") && !name.starts_with("snapshot."),

@@ -1,10 +1,12 @@
-//! Prepares the next log file: a thread fills it with zeros before the log needs it.
+//! Background preallocation of the next log file.
 //!
-//! Writing and forcing data is much faster if the file does not grow (98 µs instead of 182 µs), because no metadata changes.
-//! The log never waits for the thread. If no file is ready, it extends its present one.
+//! A write plus fsync is much faster when the file does not grow (98 µs instead of 182 µs), because
+//! no metadata changes. A dedicated thread therefore zero-fills the next segment ahead of time. The
+//! log never waits for that thread: if no spare is ready, it extends the current file.
 //!
-//! A snapshot ends the file, and zeros that are left then were written for nothing. So a file has half of what is written between two snapshots, and
-//! `preAllocSize` at most. The first one is small, so that a server for a single test does not write many zeros.
+//! Each snapshot rolls the log, which wastes any unused zeros. A segment is therefore sized at half
+//! the bytes logged between two snapshots, up to `preAllocSize`. The first segment is small so that
+//! short-lived test servers write few zeros.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,19 +18,19 @@ use std::thread::JoinHandle;
 use super::disk::{Disk, DiskFile};
 use super::names;
 
-/// The first segment's size.
 const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
-/// The least that later ones have: each costs some forced writes.
+/// The minimum size of segments after the first, since each new segment costs several fsyncs.
 const MIN_SEGMENT_BYTES: u64 = 4 << 20;
-/// How many segments there are from one snapshot to the next.
 const SEGMENTS_PER_SNAPSHOT: u64 = 2;
-/// Zeros forced before the next are written: a whole segment forced at once would keep the disk busy for tens of
-/// milliseconds, and the log's own forced writes would queue behind it.
+/// The number of zeros written between fsyncs.
+///
+/// A single fsync of an entire segment would occupy the disk for tens of milliseconds and delay the
+/// transaction log's fsyncs.
 const FSYNC_INTERVAL_BYTES: u64 = 1 << 20;
-/// Zeros written at a time: what an idle server keeps for it.
+/// The size of each write of zeros, which is also the memory cost to an idle server.
 const ZERO_BUFFER_BYTES: usize = 64 << 10;
 
-/// A zero-filled, forced file that has no log's name yet.
+/// A zero-filled, fsynced file that has not been renamed to a log file yet.
 #[derive(Debug)]
 pub(crate) struct SpareSegment {
     pub(crate) path: PathBuf,
@@ -36,17 +38,19 @@ pub(crate) struct SpareSegment {
     pub(crate) size: u64,
 }
 
-/// Keeps one [`SpareSegment`] ready.
+/// A handle to the background thread that keeps one [`SpareSegment`] ready.
 #[derive(Debug)]
 pub(crate) struct Preallocator {
     ready: Arc<Mutex<Option<SpareSegment>>>,
-    /// Set with an order, cleared once it is carried out and `ready` says how. While it is set the file belongs to the
-    /// thread: a second order would cut a spare that the log may just be taking.
+    /// Set when a fill is requested, and cleared once `ready` holds the result.
+    ///
+    /// While this is set, the worker owns the file. A second request would truncate a spare that
+    /// the log may be about to take.
     busy: Arc<AtomicBool>,
     stop: Arc<AtomicBool>,
     request_tx: Option<SyncSender<u64>>,
     thread: Option<JoinHandle<()>>,
-    /// Bytes between the last two snapshots.
+    /// The number of bytes logged between the last two snapshots.
     bytes_per_snapshot: u64,
     max_segment_bytes: u64,
     disk: Arc<dyn Disk>,
@@ -54,7 +58,7 @@ pub(crate) struct Preallocator {
 }
 
 impl Preallocator {
-    /// Starts the thread, and the first segment.
+    /// Spawns the worker thread and requests the first segment.
     pub(crate) fn start(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -64,7 +68,7 @@ impl Preallocator {
         let busy = Arc::new(AtomicBool::new(false));
         let stop = Arc::new(AtomicBool::new(false));
         let path = dir.join(names::SPARE_LOG);
-        // One order at most is open: the next is given when the spare is taken.
+        // At most one request is outstanding, because the next is sent when the spare is taken.
         let (request_tx, request_rx) = sync_channel(1);
         let worker = FillWorker {
             disk: Arc::clone(&disk),
@@ -74,7 +78,7 @@ impl Preallocator {
             stop: Arc::clone(&stop),
         };
         let thread = std::thread::Builder::new()
-            .name("zk-log-ahead".to_owned())
+            .name("zk-log-prealloc".to_owned())
             .spawn(move || worker.run(&request_rx))?;
         let preallocator = Self {
             ready,
@@ -91,22 +95,26 @@ impl Preallocator {
         Ok(preallocator)
     }
 
-    /// Takes the spare if it is ready. The caller gives it another name, then calls [`request_next`](Self::request_next).
+    /// Takes the spare segment if it is ready.
+    ///
+    /// The caller must rename the file and then call [`request_next`](Self::request_next).
     pub(crate) fn take(&self) -> Option<SpareSegment> {
         lock(&self.ready).take()
     }
 
-    /// Whether a spare is ready.
+    /// Returns `true` if a spare segment is ready.
     pub(crate) fn is_ready(&self) -> bool {
         lock(&self.ready).is_some()
     }
 
-    /// So much was written between two snapshots.
+    /// Records the number of bytes logged between the last two snapshots, for sizing new segments.
     pub(crate) fn set_bytes_per_snapshot(&mut self, bytes: u64) {
         self.bytes_per_snapshot = bytes;
     }
 
-    /// Has the next segment filled, when so much was written since the last snapshot. Does nothing while one is under way or ready.
+    /// Requests the next spare segment, unless one is already in progress or ready.
+    ///
+    /// `written` is the number of bytes logged since the last snapshot.
     pub(crate) fn request_next(&self, written: u64) {
         self.request_fill(
             MIN_SEGMENT_BYTES.max(written.max(self.bytes_per_snapshot) / SEGMENTS_PER_SNAPSHOT),
@@ -118,7 +126,7 @@ impl Preallocator {
             return;
         }
         if let Some(request_tx) = &self.request_tx {
-            // There is room, since none is open.
+            // The channel cannot be full, because no request is outstanding.
             let _ = request_tx.try_send(size.min(self.max_segment_bytes));
         }
     }
@@ -131,18 +139,22 @@ impl Drop for Preallocator {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that zero-fills log segments panicked");
+            tracing::error!("log preallocation thread panicked");
         }
-        // A spare that nobody took is a leftover; the next start would remove it too.
+        // Remove the unused spare. If this fails, the next startup removes it.
         if self.take().is_some()
             && let Err(error) = self.disk.remove(&self.path)
         {
-            tracing::debug!(path = %self.path.display(), %error, "cannot remove the spare log segment");
+            tracing::debug!(
+                path = %self.path.display(),
+                %error,
+                "failed to remove the unused preallocated log segment"
+            );
         }
     }
 }
 
-/// The thread's side.
+/// The state of the preallocation thread.
 struct FillWorker {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -162,11 +174,20 @@ impl FillWorker {
                         size,
                     });
                 }
-                // Not fatal: the log grows its file instead, and reports its own failures.
+                // Not fatal: the log extends its current file instead and reports its own errors.
                 Err(error) => {
-                    tracing::warn!(path = %self.path.display(), %error, "cannot zero-fill a log segment ahead");
+                    tracing::warn!(
+                        path = %self.path.display(),
+                        %error,
+                        "failed to preallocate a log segment; the current log file will grow \
+                         instead"
+                    );
                     if let Err(error) = self.disk.remove(&self.path) {
-                        tracing::debug!(path = %self.path.display(), %error, "cannot remove it");
+                        tracing::debug!(
+                            path = %self.path.display(),
+                            %error,
+                            "failed to remove the partially preallocated log segment"
+                        );
                     }
                 }
             }
@@ -174,7 +195,7 @@ impl FillWorker {
         }
     }
 
-    /// `None` when stopped meanwhile.
+    /// Creates a zero-filled file of `size` bytes. Returns `None` if interrupted by shutdown.
     fn fill(&self, size: u64) -> io::Result<Option<Arc<dyn DiskFile>>> {
         let file = self.disk.create(&self.path)?;
         let zeros = vec![0; ZERO_BUFFER_BYTES];
@@ -197,7 +218,7 @@ impl FillWorker {
     }
 }
 
-/// A panic while holding it leaves an `Option` that is whole.
+/// Locks `ready`, ignoring poisoning because a panic cannot leave the `Option` inconsistent.
 fn lock(ready: &Mutex<Option<SpareSegment>>) -> MutexGuard<'_, Option<SpareSegment>> {
     ready.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,6 +1,6 @@
-//! Removes old snapshots and logs (disk-formats, 9; `autopurge.*`).
+//! Removal of old snapshots and logs (disk-formats, 9; `autopurge.*`).
 //!
-//! It keeps the newest snapshots, and all logs that are needed to start from any of them.
+//! A purge keeps the newest snapshots and every log needed to recover from any of them.
 
 use std::path::{Path, PathBuf};
 
@@ -9,14 +9,18 @@ use super::error::StorageError;
 use super::names;
 use super::snapshot_read::looks_complete;
 
-/// ZooKeeper never keeps fewer snapshots.
+/// The minimum number of snapshots that a purge retains, as in Apache ZooKeeper.
 pub const MIN_RETAIN_COUNT: usize = 3;
 
-/// Removes all but the `retain` newest snapshots (at least [`MIN_RETAIN_COUNT`]) and the logs that are older than what these
-/// need; returns what was removed. A snapshot that does not look whole is not counted.
+/// Removes old snapshots and logs, and returns the paths of the removed files.
+///
+/// Keeps the `retain` newest snapshots (at least [`MIN_RETAIN_COUNT`]) and the logs needed to
+/// recover from them. Snapshots that look incomplete do not count toward `retain`.
 ///
 /// # Errors
-/// When a directory cannot be read or a file cannot be removed; some may have been.
+///
+/// Returns an error if a directory cannot be read or a file cannot be removed. Some files may
+/// already have been removed.
 pub fn purge(
     disk: &dyn Disk,
     snap_dir: &Path,
@@ -42,7 +46,7 @@ pub fn purge(
             break;
         }
     }
-    // With fewer snapshots than are to be kept nothing is old.
+    // There is nothing to purge if there are fewer snapshots than the retain count.
     let Some(oldest) = oldest.filter(|_| kept == retain.max(MIN_RETAIN_COUNT)) else {
         return Ok(Vec::new());
     };
@@ -51,7 +55,7 @@ pub fn purge(
         .filter_map(|name| names::parse_log(&name).map(|first_zxid| (first_zxid, name)))
         .collect();
     logs.sort_unstable();
-    // The newest log that begins at or before the snapshot may go on beyond it.
+    // The last log that starts at or before the oldest retained snapshot may extend past it.
     let needed = logs
         .iter()
         .rev()
@@ -65,13 +69,14 @@ pub fn purge(
         .iter()
         .filter(|(first_zxid, _)| needed.is_some_and(|needed| *first_zxid < needed))
         .map(|(_, name)| log_dir.join(name));
-    // Snapshots first, durably: a crash in between leaves logs too many, never a snapshot without its log. And before
-    // anything goes, what is kept in its stead must be there to stay: the newest snapshot may just have got its name.
+    // Durably remove snapshots before logs, so that a crash can leave extra logs but never a
+    // snapshot without its log. Also fsync the directory before the first removal, because the
+    // rename of the newest snapshot may not be durable yet.
     let mut removed = Vec::new();
     for old in [old_snapshots.collect::<Vec<_>>(), old_logs.collect()] {
         if !old.is_empty() {
             disk.sync_dir(snap_dir)
-                .map_err(StorageError::io("force", snap_dir))?;
+                .map_err(StorageError::io("fsync", snap_dir))?;
         }
         for path in old {
             disk.remove(&path)

@@ -1,8 +1,9 @@
-//! Reads one transaction log file: its complete entries in order, and how the file ends.
+//! A reader for a single transaction log file.
 //!
-//! Whether an incomplete entry at the end is acceptable is decided by [`recover`](mod@super::recover), which knows whether
-//! the file is the last one. The memory that is needed depends on the entries that are really there, not on lengths that the
-//! file announces.
+//! The reader yields the valid entries in order and then reports how the file ends.
+//! [`recover`](mod@super::recover) decides whether a torn tail is acceptable, because that depends
+//! on whether the file is the last one. Memory use depends on the data actually present, not on
+//! lengths declared in the file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,82 +17,92 @@ use super::disk::{Disk, DiskFile, read_full};
 use super::entry::{self, EntryPrefix, OVERHEAD_BYTES, PREFIX_LEN};
 use super::error::{Corruption, StorageError};
 
-/// Bytes read at a time.
 const READ_BLOCK_BYTES: usize = 1 << 20;
-/// A lost write leaves at least this much of zeros, aligned: the smallest unit a disk writes.
+/// The smallest unit that a disk writes. A lost write leaves at least one aligned sector of zeros.
 const SECTOR_BYTES: u64 = 512;
 
-/// Bytes whose checksums are taken in search of a whole entry; data could be made of nothing but beginnings. What is found next
-/// then counts as one, as it would if it were.
+/// The maximum number of bytes to checksum while searching for a valid entry after a torn one.
+///
+/// Node data could consist entirely of fake entry prefixes. Once the limit is exceeded, the next
+/// candidate is assumed to be valid.
 const MAX_SCAN_BYTES: u64 = 256 << 20;
 
-/// A whole entry of a log.
+/// A complete log entry with a valid checksum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Where it begins in the file.
+    /// The entry's byte offset in the file.
     pub offset: u64,
-    /// Its transaction.
+    /// The zxid of the entry's transaction.
     pub zxid: Zxid,
-    /// Header, record and digest, as [`zk_proto::txn::decode_txn`] takes them.
+    /// The encoded header, record and digest, as expected by [`zk_proto::txn::decode_txn`].
     pub payload: Bytes,
 }
 
-/// How a log file ends behind its last whole entry.
+/// A description of what follows the last consecutive valid entry in a log file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogEnd {
-    /// Where the next entry would begin. 0 for a file without a header.
+    /// The offset at which the next entry would start, or 0 if the file has no header.
     pub offset: u64,
-    /// Whether anything but zeros stands there.
+    /// Whether there are any nonzero bytes at or after `offset`.
     pub torn: bool,
-    /// A whole entry that nevertheless follows, and where.
+    /// The offset of the first valid entry after the torn one, if any.
     pub next_valid_offset: Option<u64>,
-    /// Where the last byte that is not zero ends.
+    /// The offset just past the last nonzero byte, or `offset` if only zeros follow.
     pub data_end: u64,
-    /// Whether a whole sector is blank in what should be the next entry: the trace of a write that did not arrive.
+    /// Whether a zeroed sector precedes `next_valid_offset`, which indicates a lost write.
     pub has_zeroed_sector: bool,
 }
 
-/// An entry that is not whole, while others are looked for behind it.
+/// The state of a search for valid entries after an invalid one.
 ///
-/// Its own data may imitate entries: clients write what they like, and a server that took a torn write for damage would not
-/// start. So up to the end that it claims only such an entry counts that stands where it would be whole if it ended there: then
-/// its length is what is damaged.
+/// The invalid entry's payload contains arbitrary client data, which may imitate log entries.
+/// Falling for that would make a torn write look like corruption and keep the server from starting.
+/// A candidate within the declared length therefore counts only if the invalid entry would be valid
+/// if it ended right there, meaning that only its length field is corrupt.
 struct TornEntry {
     offset: u64,
-    /// Where it ends by its own account; its start if that is lost.
+    /// The end offset implied by the length field, or the start offset if the prefix is
+    /// implausible.
     end: u64,
     prefix: EntryPrefix,
-    /// The checksum of its payload up to `checksummed_to`.
+    /// The running checksum of the payload up to `checksummed_to`.
     checksum: Adler32,
     checksummed_to: u64,
-    /// Bytes of candidates whose checksums were taken.
+    /// The total size of the candidate payloads checksummed so far.
     scanned_bytes: u64,
 }
 
-/// Reads the entries of one log file.
+/// A sequential reader over the entries of one log file.
 #[derive(Debug)]
 pub struct LogReader {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
     size: u64,
-    /// Bytes of the file from `position` on, as far as read.
+    /// Read-ahead data starting at `position`.
     buffer: Bytes,
-    /// Where the next entry begins.
+    /// The file offset of the next entry.
     position: u64,
     last_zxid: Zxid,
     end: Option<LogEnd>,
 }
 
 impl LogReader {
-    /// Opens a log file. One without a header (a crash came before it was written) reads as empty.
+    /// Opens a log file for reading.
+    ///
+    /// A file that has no header, because the server crashed before writing it, is treated as
+    /// empty.
     ///
     /// # Errors
-    /// When it cannot be read, or begins with something else than a log's header.
+    ///
+    /// Returns an error if the file cannot be read or starts with something other than a log
+    /// header.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self, StorageError> {
         let file = disk
             .open(path, false)
             .map_err(StorageError::io("open", path))?;
-        let size = file.size().map_err(StorageError::io("measure", path))?;
+        let size = file
+            .size()
+            .map_err(StorageError::io("get the size of", path))?;
         let mut reader = Self {
             path: path.to_owned(),
             file,
@@ -109,7 +120,7 @@ impl LogReader {
             reader.skip(header_len);
             return Ok(reader);
         }
-        // Nothing, the first bytes of a header, or the zeros of a preallocated file.
+        // A crash can leave an empty file, a partial header, or just preallocated zeros.
         let is_zeroed = leading.iter().all(|byte| *byte == 0);
         let is_truncated = leading.len() < header_len
             && leading[..leading.len().min(4)] == magic[..leading.len().min(4)];
@@ -121,34 +132,36 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// The file's path.
+    /// Returns the file's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The file's length in bytes.
+    /// Returns the file's length in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// How the file ends; known once [`next_entry`](Self::next_entry) has returned `None`.
+    /// Returns how the file ends, once [`next_entry`](Self::next_entry) has returned `None`.
     #[must_use]
     pub fn end(&self) -> Option<LogEnd> {
         self.end
     }
 
-    /// Whether the file lacks even its header.
+    /// Returns `true` if the file has no complete header.
     #[must_use]
     pub fn is_missing_header(&self) -> bool {
         self.end.is_some_and(|end| end.offset == 0)
     }
 
-    /// The next whole entry; `None` where there is none any more.
+    /// Returns the next entry, or `None` at the end of the file or at the first invalid entry.
     ///
     /// # Errors
-    /// When the file cannot be read, or an entry with a fitting checksum is too short to be a transaction.
+    ///
+    /// Returns an error if the file cannot be read, or if an entry has a valid checksum but is too
+    /// short to be a transaction.
     pub fn next_entry(&mut self) -> Result<Option<LogEntry>, StorageError> {
         if self.end.is_some() {
             return Ok(None);
@@ -175,7 +188,7 @@ impl LogReader {
         }))
     }
 
-    /// The payload length of the entry at `position`, if it is whole; it is then in `buffer`.
+    /// Buffers the entry at `position` and returns its payload length, or `None` if it is invalid.
     fn peek_valid_entry(&mut self) -> Result<Option<usize>, StorageError> {
         if !self.fill(PREFIX_LEN)? {
             return Ok(None);
@@ -186,7 +199,7 @@ impl LogReader {
             return Ok(None);
         }
         let length = prefix.length as usize;
-        // The file is at least that long, so this allocates for what is there.
+        // The length was checked against the file size, so this allocation is bounded by real data.
         if !self.fill(length + OVERHEAD_BYTES)?
             || self.buffer[PREFIX_LEN + length] != entry::END_OF_RECORD
         {
@@ -208,7 +221,7 @@ impl LogReader {
         self.position += count as u64;
     }
 
-    /// Makes `buffer` hold at least `needed` bytes; false if the file ends before.
+    /// Buffers at least `needed` bytes. Returns `false` if the file ends first.
     fn fill(&mut self, needed: usize) -> Result<bool, StorageError> {
         if self.buffer.len() >= needed {
             return Ok(true);
@@ -226,10 +239,10 @@ impl LogReader {
         Ok(self.buffer.len() >= needed)
     }
 
-    /// Looks at everything from `offset` on, where no whole entry begins.
+    /// Scans the rest of the file from `offset`, where no valid entry starts.
     ///
-    /// A candidate must have a fitting checksum and a zxid above the last one. Clients write node data that imitates entries:
-    /// see [`TornEntry`].
+    /// A later entry counts as valid only if its checksum matches and its zxid is greater than the
+    /// last one read. See [`TornEntry`] for how node data that imitates entries is ruled out.
     fn scan_tail(&self, offset: u64) -> Result<LogEnd, StorageError> {
         let mut end = LogEnd {
             offset,
@@ -270,7 +283,7 @@ impl LogReader {
         Ok(end)
     }
 
-    /// What is known of the entry at `offset`, which is not whole.
+    /// Reads the prefix of the invalid entry at `offset` and estimates where the entry ends.
     fn read_torn_entry(&self, offset: u64) -> Result<TornEntry, StorageError> {
         let mut bytes = [0; PREFIX_LEN + entry::TXN_HEADER_LEN];
         let filled = read_full(&*self.file, &mut bytes, offset)
@@ -278,7 +291,8 @@ impl LogReader {
         let mut prefix = [0; PREFIX_LEN];
         prefix.copy_from_slice(&bytes[..PREFIX_LEN]);
         let prefix = EntryPrefix::parse(&prefix);
-        // Rubbish does not look like this: a checksum has 32 bits of 64, and the zxid is the next.
+        // Garbage is unlikely to pass these checks: a real checksum uses only the low 32 of its 64
+        // bits, and a real zxid follows the previous one.
         let is_plausible = filled == bytes.len()
             && prefix.checksum <= u64::from(u32::MAX)
             && entry::zxid(&bytes[PREFIX_LEN..]).is_some_and(|zxid| {
@@ -296,7 +310,9 @@ impl LogReader {
         })
     }
 
-    /// The first whole entry that begins in `bytes`, which stand at `start`, behind the one that is broken.
+    /// Returns the offset of the first valid entry that starts in `bytes` and follows `torn`.
+    ///
+    /// `start` is the file offset of `bytes`.
     fn find_valid_entry(
         &self,
         bytes: &[u8],
@@ -317,7 +333,8 @@ impl LogReader {
             {
                 continue;
             }
-            // The end mark is tested before the payload is read: it rules out nearly all.
+            // Check the end marker before reading the payload, since it rules out nearly all
+            // candidates.
             let mut marker = [0];
             read_full(
                 &*self.file,
@@ -344,12 +361,13 @@ impl LogReader {
         Ok(None)
     }
 
-    /// Whether an entry at `offset` would be behind the broken one, not in its data.
+    /// Returns `true` if an entry at `offset` would follow `torn` rather than lie inside its
+    /// payload.
     fn is_past_torn_entry(&self, torn: &mut TornEntry, offset: u64) -> Result<bool, StorageError> {
         if offset >= torn.end {
             return Ok(true);
         }
-        // Behind the payload comes the end mark.
+        // The byte before `offset` would be the end marker, which the checksum does not cover.
         let Some(end) = (offset - 1).checked_sub(torn.checksummed_to) else {
             return Ok(false);
         };
@@ -366,8 +384,9 @@ impl LogReader {
     fn has_zeroed_sector(&self, from: u64, to: u64) -> Result<bool, StorageError> {
         let mut sector = [0; SECTOR_BYTES as usize];
         let mut offset = from.next_multiple_of(SECTOR_BYTES);
-        // The group began within a sector that holds older entries: what it was to put there is blank. An entry's first
-        // four bytes are zeros anyway and prove nothing.
+        // If the batch started in the middle of a sector that holds older entries, a lost write
+        // leaves only the rest of that sector zeroed. An entry's first four bytes are always zero,
+        // so they prove nothing.
         let partial_len = (offset - from) as usize;
         if partial_len > 4 {
             read_full(&*self.file, &mut sector[..partial_len], from)

@@ -1,8 +1,8 @@
-//! Reads a data directory at a start: the newest complete snapshot, and all transactions after it (disk-formats, 6).
+//! Startup recovery from the newest valid snapshot and the log after it (disk-formats, 6).
 //!
-//! Damage that a crash explains is repaired, with a warning. Any other damage is an error that names the file and the
-//! position. Everything that was read is forced to the disk before the server goes on. There is never a gap in the
-//! transactions, because their numbers are checked from the snapshot on.
+//! Damage that a crash can explain is repaired with a warning. Any other corruption is an error
+//! that identifies the file and offset. Recovered data is fsynced before the server continues.
+//! Zxids are checked from the snapshot onward, so the recovered history never has gaps.
 
 use std::fmt;
 use std::io;
@@ -19,17 +19,23 @@ use super::reader::LogReader;
 use super::replay::Replay;
 use super::snapshot_read::{self, looks_complete};
 
-/// Snapshots tried before giving up, as in Java.
+/// The maximum number of snapshots to try, as in Apache ZooKeeper.
 const MAX_SNAPSHOT_CANDIDATES: usize = 100;
 
-/// How to recover. The names in quotes are those of `zoo.cfg`.
+/// Options for [`recover()`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecoverOptions {
-    /// `snapshot.trust.empty`: replay a log without any snapshot, on the operator's word that it is whole. Default false.
+    /// Whether to assume that a log without a snapshot is complete and replay it.
+    ///
+    /// Corresponds to `snapshot.trust.empty` in `zoo.cfg`. Defaults to `false`.
     pub trust_empty: bool,
-    /// `db.autocreate`: an empty directory is a new database, also without the `initialize` file. Default true.
+    /// Whether to treat an empty directory as a new database even without an `initialize` file.
+    ///
+    /// Corresponds to `db.autocreate` in `zoo.cfg`. Defaults to `true`.
     pub autocreate: bool,
-    /// Whether to cut torn tails, remove leftovers and force what was read. Default true; false leaves the directory as it is.
+    /// Whether to truncate torn tails, remove temporary files and fsync the recovered data.
+    ///
+    /// Defaults to `true`. If `false`, recovery does not modify the directory.
     pub repair: bool,
 }
 
@@ -43,59 +49,65 @@ impl Default for RecoverOptions {
     }
 }
 
-/// Where the recovered history came from.
+/// The source of the recovered history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HistoryOrigin {
-    /// From a snapshot, or from a log that was trusted without one.
+    /// The history was restored from a snapshot, or from a log under `snapshot.trust.empty`.
     Restored,
-    /// There was none, and that is intended: write a snapshot at zxid 0 before the first transaction, or Java will refuse
-    /// the log.
+    /// The directory is empty and is meant to become a new database.
+    ///
+    /// The caller must write a snapshot at zxid 0 before logging any transaction, or Apache
+    /// ZooKeeper will reject the log.
     New,
-    /// There was none, and nobody said that this is intended (`db.autocreate=false`, no `initialize` file): such a server
-    /// must not vote as if it knew that nothing ever happened.
+    /// The directory is unexpectedly empty (`db.autocreate=false` and no `initialize` file).
+    ///
+    /// The server may have lost its data, so it must not vote as if its history were known to be
+    /// empty.
     Uninitialized,
 }
 
-/// What recovery found.
+/// A summary of a successful recovery.
 #[derive(Debug)]
 pub struct RecoveryReport {
-    /// The last transaction in the database; 0 for none.
+    /// The zxid of the last transaction in the database, or 0 if there is none.
     pub last_zxid: Zxid,
-    /// The snapshot used.
+    /// The zxid of the snapshot that was loaded, if any.
     pub snapshot: Option<Zxid>,
-    /// Its length in bytes, unpacked.
+    /// The uncompressed size of the loaded snapshot in bytes.
     pub snapshot_bytes: u64,
-    /// Transactions replayed from the log.
+    /// The number of transactions replayed from the log.
     pub replayed: u64,
-    /// Bytes these take in the log.
+    /// The total size of the replayed log entries in bytes.
     pub replayed_bytes: u64,
-    /// Where the history came from.
+    /// The source of the recovered history.
     pub history: HistoryOrigin,
-    /// What a crash left, and was dropped.
+    /// The crash damage that recovery discarded or skipped.
     pub warnings: Vec<RecoveryWarning>,
 }
 
-/// Something that was dropped because a crash explains it. Already logged.
+/// Damage that recovery tolerated because a crash can explain it.
+///
+/// Recovery has already logged each warning that it returns.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum RecoveryWarning {
-    /// The last write did not arrive whole.
+    /// A log file ended with an incomplete write, which was discarded.
     TornTail {
         /// The log file.
         file: PathBuf,
-        /// Where it now ends.
+        /// The offset at which the valid entries end.
         offset: u64,
-        /// Bytes dropped.
+        /// The number of bytes discarded.
         bytes: u64,
     },
-    /// A log file without even a header.
+    /// A log file has no header.
     MissingHeader {
         /// The log file.
         file: PathBuf,
     },
-    /// A snapshot that is not whole; an older one was used, and the log up to it is complete.
+    /// A snapshot is corrupt, so recovery used an older one and replayed the log in between.
     CorruptSnapshot {
-        /// What is wrong with it.
+        /// The error from loading the corrupt snapshot.
         error: StorageError,
     },
 }
@@ -109,26 +121,33 @@ impl fmt::Display for RecoveryWarning {
                 bytes,
             } => write!(
                 f,
-                "the last write to {} did not arrive whole: dropped {bytes} bytes at byte {offset}",
+                "transaction log {} ends with an incomplete write; discarded {bytes} bytes at \
+                 offset {offset}",
                 file.display()
             ),
             Self::MissingHeader { file } => {
                 write!(
                     f,
-                    "{} is empty: a crash came before its first entry",
+                    "ignoring empty transaction log {}, left by a crash before its first entry was \
+                     written",
                     file.display()
                 )
             }
-            Self::CorruptSnapshot { error } => write!(f, "using an older snapshot: {error}"),
+            Self::CorruptSnapshot { error } => {
+                write!(f, "falling back to an older snapshot: {error}")
+            }
         }
     }
 }
 
-/// Fills `restore` from the snapshots of `snap_dir` and the logs of `log_dir` (both `version-2` folders, often the same).
+/// Loads the newest valid snapshot into `restore` and replays the log after it.
+///
+/// `snap_dir` and `log_dir` are `version-2` directories and may be the same.
 ///
 /// # Errors
-/// When the directory holds damage that no crash explains, or a hole in its history, or cannot be read. `restore` is then
-/// filled in part and must not be used.
+///
+/// Returns an error if a file cannot be read, the history has a gap, or there is corruption that a
+/// crash cannot explain. `restore` is then only partially loaded and must not be used.
 pub fn recover(
     disk: &dyn Disk,
     snap_dir: &Path,
@@ -154,7 +173,7 @@ pub fn recover(
         }
     }
     let base = snapshot.unwrap_or_default();
-    // The file with the first transaction above the snapshot is the last one that begins at or before it.
+    // Start with the last file whose first zxid is at or before the first zxid to replay.
     let next_zxid = Zxid(base.0.saturating_add(1));
     let from = logs
         .iter()
@@ -175,7 +194,8 @@ pub fn recover(
         warnings: Vec::new(),
     };
     replay.run()?;
-    // Falling back is safe only if the log leads from the older snapshot to where the damaged one was (disk-formats, 2).
+    // Falling back is safe only if the log reaches from the older snapshot to the corrupt one
+    // (disk-formats, 2).
     if let Some(unreached) = replay.required_zxids.first() {
         return Err(StorageError::CannotFallBack {
             dir: snap_dir.to_owned(),
@@ -184,10 +204,11 @@ pub fn recover(
         });
     }
     if options.repair {
-        // A name can be there and not be durable, as a file's bytes can (see `Replay::make_durable`).
+        // Like file contents, a directory entry can be visible without being durable (see
+        // `Replay::make_durable`).
         let both = [snap_dir, log_dir];
         for dir in &both[usize::from(snap_dir == log_dir)..] {
-            disk.sync_dir(dir).map_err(StorageError::io("force", dir))?;
+            disk.sync_dir(dir).map_err(StorageError::io("fsync", dir))?;
         }
     }
     let mut warnings = replay.warnings;
@@ -208,10 +229,12 @@ pub fn recover(
     })
 }
 
-/// Damaged snapshots that were passed over, newest first.
+/// The corrupt snapshots that recovery skipped, newest first.
 type SkippedSnapshots = Vec<(Zxid, StorageError)>;
 
-/// Loads the newest whole snapshot. Returns its zxid and its unpacked length.
+/// Loads the newest valid snapshot.
+///
+/// Returns its zxid and uncompressed size, along with the corrupt snapshots that were skipped.
 fn load_snapshot(
     disk: &dyn Disk,
     dir: &Path,
@@ -238,7 +261,7 @@ fn load_snapshot(
         };
         match loaded {
             Ok(bytes) => {
-                // The same snapshot under two extensions is one.
+                // A corrupt copy of this snapshot with a different extension is not a fallback.
                 corrupt.retain(|(other, _)| *other != zxid);
                 return Ok((Some((zxid, bytes)), corrupt));
             }
@@ -256,7 +279,7 @@ fn load_snapshot(
     })
 }
 
-/// The log files, oldest first.
+/// Returns the first zxid and path of each log file, oldest first.
 fn list_logs(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Zxid, PathBuf)>, StorageError> {
     let mut logs: Vec<_> = disk
         .list(dir)
@@ -280,7 +303,10 @@ fn first_nonempty_log(
     Ok(None)
 }
 
-/// Whether an empty directory is meant to be one (disk-formats, 8.3). The marker counts once.
+/// Determines whether a data directory is intentionally empty (disk-formats, 8.3).
+///
+/// If `options.repair` is set, the `initialize` marker is removed so that it takes effect only
+/// once.
 pub(crate) fn classify_empty_dir(
     disk: &dyn Disk,
     snap_dir: &Path,
@@ -309,7 +335,7 @@ pub(crate) fn classify_empty_dir(
     })
 }
 
-/// Removes unfinished files of ours.
+/// Removes temporary files left by a crash.
 fn remove_temp_files(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
     let listed = disk.list(dir).map_err(StorageError::io("list", dir))?;
     for name in listed

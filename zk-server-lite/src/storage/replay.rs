@@ -1,6 +1,7 @@
-//! Reads the log files after a snapshot, in order, and decides whether a file may end as it does.
+//! Replay of the log files that follow a snapshot, including validation of each file's tail.
 //!
-//! A second thread reads the files and checks the checksums, while this one decodes and applies the transactions.
+//! A helper thread reads the files and verifies checksums while the calling thread decodes and
+//! applies the transactions.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,21 +18,21 @@ use super::reader::{LogEnd, LogEntry, LogReader};
 use super::recover::{RecoverOptions, RecoveryWarning};
 use super::txn_log::MAX_UNSYNCED_BYTES;
 
-/// Entries handed from thread to thread at a time.
+/// The maximum number of entries in a batch sent to the replaying thread.
 const BATCH_ENTRIES: usize = 2048;
-/// Or so many bytes of payload.
+/// The total payload size at which a batch is sent even if it has fewer entries.
 const BATCH_BYTES: usize = 1 << 20;
-/// Batches that may wait between the threads.
+/// The capacity of the channel between the reading and replaying threads.
 const MAX_QUEUED_BATCHES: usize = 4;
 
-/// Some entries of one file, and how it ends if these are its last.
+/// Consecutive entries from one log file. `end` is set on the file's last batch.
 struct Batch {
     file_index: usize,
     entries: Vec<LogEntry>,
     end: Option<LogEnd>,
 }
 
-/// Reads files one after another.
+/// A reader that yields batches of entries from a sequence of log files.
 struct BatchReader<'a> {
     disk: &'a dyn Disk,
     files: &'a [PathBuf],
@@ -73,28 +74,28 @@ impl BatchReader<'_> {
     }
 }
 
-/// Where replay stands.
+/// The state of a log replay.
 pub(crate) struct Replay<'a, R: ?Sized> {
     pub(crate) disk: &'a dyn Disk,
-    /// All log files that may matter, oldest first.
+    /// The log files that may contain transactions after the snapshot, oldest first.
     pub(crate) files: &'a [PathBuf],
     pub(crate) options: &'a RecoverOptions,
-    /// Replay starts above it.
+    /// The zxid of the loaded snapshot. Replay starts after it.
     pub(crate) snapshot_zxid: Zxid,
     pub(crate) restore: &'a mut R,
-    /// The last transaction that is in the database.
+    /// The zxid of the last transaction in the database.
     pub(crate) last_zxid: Zxid,
     pub(crate) count: u64,
     pub(crate) bytes: u64,
-    /// Where the last entry seen of the present file begins.
+    /// The offset of the last entry read from the current file.
     pub(crate) last_entry_offset: u64,
-    /// Damaged snapshots that the history must pass through.
+    /// The zxids of skipped corrupt snapshots that replay has yet to reach.
     pub(crate) required_zxids: Vec<Zxid>,
     pub(crate) warnings: Vec<RecoveryWarning>,
 }
 
 impl<R: Restore + ?Sized> Replay<'_, R> {
-    /// Replays all files.
+    /// Replays all log files in order.
     pub(crate) fn run(&mut self) -> Result<(), StorageError> {
         let mut source = BatchReader {
             disk: self.disk,
@@ -102,7 +103,7 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
             file_index: 0,
             reader: None,
         };
-        // A short log is not worth a thread.
+        // Avoid spawning a thread if the whole log fits in one batch.
         let first = source.next_batch()?;
         let Some(first) = first else {
             return Ok(());
@@ -130,8 +131,12 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
                         }
                     }
                 })
-                .map_err(StorageError::io("start a thread for", &self.files[0]))?;
-            // Owned here, so that it is gone, and the reader with it, when damage ends the loop.
+                .map_err(StorageError::io(
+                    "spawn a reader thread for",
+                    &self.files[0],
+                ))?;
+            // Move the receiver into the closure so that an early return drops it, which stops the
+            // reader thread.
             let batches = batches;
             for batch in &batches {
                 self.replay_batch(batch?)?;
@@ -153,7 +158,8 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
 
     fn replay_entry(&mut self, path: &Path, entry: &LogEntry) -> Result<(), StorageError> {
         self.last_entry_offset = entry.offset;
-        // The snapshot has it. Below a snapshot holes are legitimate: the leader may have sent one over them.
+        // Skip entries that the snapshot covers. Gaps are legitimate there, because a SNAP sync
+        // skips transactions.
         if entry.zxid <= self.snapshot_zxid && self.last_zxid == self.snapshot_zxid {
             return Ok(());
         }
@@ -165,7 +171,8 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
                 Corruption::ZxidOutOfOrder { previous },
             ));
         }
-        // A request that does not decode is logged by 3.9 as an error under the zxid of the transaction before it.
+        // Allow a repeated zxid: ZooKeeper 3.9 logs an undecodable request as an error transaction
+        // with the previous transaction's zxid.
         if entry.zxid != self.last_zxid && !entry::is_successor(self.last_zxid, entry.zxid) {
             return Err(StorageError::ZxidGap {
                 file: path.to_owned(),
@@ -188,11 +195,14 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
         Ok(())
     }
 
-    /// Section 2, "Our rule": a torn end of the last file is what a crash leaves; damage before whole entries is not.
+    /// Validates the tail of a log file and repairs it if needed (disk-formats, 2).
+    ///
+    /// A crash can leave a torn tail on the last file. An invalid entry followed by valid ones is
+    /// corruption, unless a lost sector in the last batch explains it.
     fn on_file_end(&mut self, path: &Path, end: LogEnd, is_last: bool) -> Result<(), StorageError> {
         if let Some(next) = end.next_valid_offset {
-            // A power cut may lose any sector of the last, unforced group and keep others behind it. That, and nothing
-            // acknowledged, is what may be dropped here.
+            // A power failure can lose any sector of the last, unsynced batch while keeping later
+            // sectors. That batch was never acknowledged, and it is all that may be discarded here.
             let is_unsynced_tail = is_last
                 && end.has_zeroed_sector
                 && end.data_end - end.offset <= 2 * MAX_UNSYNCED_BYTES;
@@ -227,25 +237,30 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
         Ok(())
     }
 
-    /// Makes what was read from a file durable, before anything is written that comes after it.
+    /// Makes a replayed file durable before any later transaction is logged.
     ///
-    /// That a file can be read proves nothing: a process that was killed between a write and its force leaves entries that
-    /// only the page cache has, and so does a force that failed, of which a later one says nothing (the pages count as
-    /// clean). A power cut would then take them from under the next log file and leave a hole. So all that can have been
-    /// unforced in the last file is written over with itself, which makes it dirty again, and forced. So is its size: whatever a cut has taken away
-    /// would come back before the next log file.
+    /// Readable data is not necessarily durable. If the process was killed between a write and its
+    /// fsync, the entries exist only in the page cache. The same is true after a failed fsync, and
+    /// retrying does not help because the pages are marked clean. A power failure could then lose
+    /// those entries while keeping the next log file, leaving a gap.
+    ///
+    /// To prevent this, the part of the last file that may be unsynced is rewritten in place to
+    /// dirty its pages, and then fsynced. The file size gets the same treatment, because truncated
+    /// data could otherwise reappear ahead of the next log file.
     fn make_durable(&self, path: &Path, end: &LogEnd, is_last: bool) -> Result<(), StorageError> {
         let file = self
             .disk
             .open(path, true)
             .map_err(StorageError::io("open", path))?;
         if is_last {
-            let size = file.size().map_err(StorageError::io("read", path))?;
+            let size = file
+                .size()
+                .map_err(StorageError::io("get the size of", path))?;
             let size = if end.torn { end.offset } else { size };
-            // The same size again would change nothing.
+            // Setting the current size again would be a no-op, so grow the file by one byte first.
             file.set_size(size + 1)
                 .and_then(|()| file.set_size(size))
-                .map_err(StorageError::io("cut", path))?;
+                .map_err(StorageError::io("truncate", path))?;
             let from = end
                 .offset
                 .saturating_sub(MAX_UNSYNCED_BYTES)
@@ -264,7 +279,7 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
             file.write_at(&tail, from)
                 .map_err(StorageError::io("write", path))?;
         }
-        file.sync().map_err(StorageError::io("force", path))
+        file.sync().map_err(StorageError::io("fsync", path))
     }
 
     fn warn(&mut self, warning: RecoveryWarning) {

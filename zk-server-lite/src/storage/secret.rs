@@ -1,7 +1,8 @@
-//! The secret from which the passwords of sessions are derived.
+//! The secret from which session passwords are derived.
 //!
-//! It consists of 32 random bytes in a file that only its owner can read. It is made at the first start and kept, so that
-//! sessions survive a restart. Apache ZooKeeper ignores the file.
+//! The secret is 32 random bytes, stored in a file that only its owner can read. It is generated on
+//! first startup and then reused so that sessions survive a restart. Apache ZooKeeper ignores the
+//! file.
 
 use std::io;
 use std::path::Path;
@@ -14,20 +15,24 @@ const SECRET_FILE: &str = "session-secret";
 const TEMP_SECRET_FILE: &str = "session-secret.new";
 const SECRET_LEN: usize = 32;
 
-/// Returns a new secret that is stored nowhere, for a server without a directory.
+/// Generates a new secret without storing it, for a server that has no data directory.
 ///
 /// # Errors
-/// When the operating system provides no randomness.
+///
+/// Returns an error if the operating system's random number generator fails.
 pub fn random_session_secret() -> io::Result<Secret> {
     let mut bytes = [0; SECRET_LEN];
     getrandom::fill(&mut bytes).map_err(io::Error::other)?;
     Ok(bytes.into())
 }
 
-/// Reads the secret of `dir` (a `version-2` folder, locked by the caller), or creates one.
+/// Reads the session secret from `dir`, creating it if it does not exist.
+///
+/// `dir` is a `version-2` directory that the caller has locked.
 ///
 /// # Errors
-/// When the file cannot be read or created, or holds something else.
+///
+/// Returns an error if the file cannot be read or created, or is not exactly 32 bytes long.
 pub fn open_session_secret(disk: &dyn Disk, dir: &Path) -> Result<Secret, StorageError> {
     let path = dir.join(SECRET_FILE);
     match disk::read_small_file(disk, &path, SECRET_LEN + 1) {
@@ -35,11 +40,11 @@ pub fn open_session_secret(disk: &dyn Disk, dir: &Path) -> Result<Secret, Storag
             .map(Secret::from)
             .map_err(|_| StorageError::Malformed {
                 file: path,
-                expected: "a secret of 32 bytes",
+                expected: "a 32-byte secret",
             }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let secret =
-                random_session_secret().map_err(StorageError::io("draw a secret for", &path))?;
+            let secret = random_session_secret()
+                .map_err(StorageError::io("generate a session secret for", &path))?;
             disk::write_atomically(disk, &path, &dir.join(TEMP_SECRET_FILE), secret.expose())
                 .map_err(StorageError::io("write", &path))?;
             Ok(secret)

@@ -1,7 +1,8 @@
-//! Reads a snapshot and passes it to a [`Restore`] (disk-formats, 5).
+//! Loading of a snapshot file into a [`Restore`] implementation (disk-formats, 5).
 //!
-//! A second thread reads and unpacks the file, while this one decodes it. The checksums come at the end of the file, so a
-//! damaged snapshot is noticed only when a part of it was passed on. The caller then begins again with [`Restore::reset`].
+//! A helper thread reads and decompresses the file while the calling thread decodes it. The
+//! checksums are at the end of the file, so corruption may be detected only after some records have
+//! been restored. The caller then starts over with [`Restore::reset`].
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -19,20 +20,22 @@ use super::compression::{self, Compression};
 use super::disk::{Disk, DiskFile, read_full};
 use super::error::{Corruption, StorageError};
 
-/// Unpacked bytes handed from thread to thread at a time.
+/// The uncompressed size of each block sent to the decoding thread.
 const BLOCK_BYTES: usize = 1 << 20;
-/// Blocks that may wait between the threads.
+/// The capacity of the channel between the reading and decoding threads.
 const MAX_QUEUED_BLOCKS: usize = 4;
-/// What a plain snapshot ends with: the mark `/` as a string.
+/// The jute-encoded string `/`, which ends the node list and an uncompressed snapshot.
 const END_MARKER: [u8; 5] = *b"\0\0\0\x01/";
-/// Magic numbers of packed snapshots.
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const SNAPPY_MAGIC: [u8; 8] = *b"\x82SNAPPY\0";
 
-/// Whether a file looks like a whole snapshot from outside: what Java checks before it tries one.
+/// Returns `true` if a snapshot passes the quick check that Apache ZooKeeper makes before loading.
+///
+/// Only the end marker is checked, or the magic number for a compressed file.
 ///
 /// # Errors
-/// When it cannot be read.
+///
+/// Returns an error if the file cannot be read.
 pub(crate) fn looks_complete(
     disk: &dyn Disk,
     path: &Path,
@@ -61,10 +64,14 @@ pub(crate) fn looks_complete(
     check().map_err(StorageError::io("read", path))
 }
 
-/// Reads the snapshot at `path`, begun at `zxid`, into `restore`, which must be fresh. Returns its unpacked length.
+/// Loads the snapshot at `path` into `restore` and returns its uncompressed size.
+///
+/// `zxid` is the zxid in the file name. `restore` must have just been reset.
 ///
 /// # Errors
-/// When it cannot be read or is damaged; `restore` has then taken a part of it.
+///
+/// Returns an error if the file cannot be read or is corrupt. `restore` may then be partially
+/// loaded.
 pub(crate) fn read(
     disk: &dyn Disk,
     path: &Path,
@@ -75,9 +82,11 @@ pub(crate) fn read(
     let file = disk
         .open(path, false)
         .map_err(StorageError::io("open", path))?;
-    let size = file.size().map_err(StorageError::io("measure", path))?;
+    let size = file
+        .size()
+        .map_err(StorageError::io("get the size of", path))?;
     if compression == Compression::None && size <= BLOCK_BYTES as u64 {
-        // Not worth a thread.
+        // Avoid spawning a thread if the snapshot fits in one block.
         let mut source = BlockReader::new(file, compression, size as usize + 1);
         return SnapshotParser::new(path, || source.next_block()).restore(zxid, restore);
     }
@@ -90,26 +99,26 @@ pub(crate) fn read(
                 loop {
                     let block = source.next_block();
                     let is_last = !matches!(&block, Ok(Some(_)));
-                    // A receiver that is gone has found damage.
+                    // The decoder drops the receiver when it finds corruption.
                     if sender.send(block).is_err() || is_last {
                         break;
                     }
                 }
             });
-        spawned.map_err(StorageError::io("start a thread for", path))?;
+        spawned.map_err(StorageError::io("spawn a reader thread for", path))?;
         let blocks: Receiver<io::Result<Option<Block>>> = blocks;
         SnapshotParser::new(path, move || blocks.recv().unwrap_or(Ok(None))).restore(zxid, restore)
     })
 }
 
-/// Unpacked bytes, and the checksum of all bytes before them.
+/// A block of uncompressed data, with the running checksum of everything before it.
 #[derive(Clone)]
 struct Block {
     bytes: Bytes,
     checksum_before: Adler32,
 }
 
-/// The reading thread's side: blocks in order.
+/// A reader that splits a snapshot into uncompressed blocks and checksums them.
 struct BlockReader {
     reader: Box<dyn Read + Send>,
     checksum: Adler32,
@@ -149,17 +158,16 @@ impl BlockReader {
     }
 }
 
-/// The decoding side: a stream of records over the blocks.
+/// A decoder that parses snapshot records from a sequence of blocks.
 struct SnapshotParser<F> {
     path: PathBuf,
     next_block: F,
-    /// Bytes not consumed yet.
+    /// Data that has been read but not yet decoded.
     buffer: Bytes,
-    /// Where `buffer` begins in the unpacked stream.
+    /// The offset of `buffer` in the uncompressed stream.
     position: u64,
-    /// The last two blocks and where they begin: a seal begins in one of them.
+    /// The last two blocks and their offsets. A seal always starts in one of them.
     recent_blocks: [Option<(u64, Block)>; 2],
-    /// Where the next block begins.
     next_block_offset: u64,
     eof: bool,
 }
@@ -179,7 +187,7 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
 
     #[expect(
         clippy::redundant_closure,
-        reason = "the function itself is not general over the reader's lifetime; the closure is"
+        reason = "unlike the function, the closure is generic over the reader's lifetime"
     )]
     fn restore(
         mut self,
@@ -205,7 +213,7 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         }
         self.read_nodes(restore)?;
         self.verify_seal()?;
-        // Taken before the snapshot began, it says nothing about it.
+        // A digest from before the snapshot started cannot be used to verify it.
         let digest = self
             .read_digest()?
             .filter(|(digest_zxid, _)| *digest_zxid >= zxid);
@@ -217,7 +225,8 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         loop {
             let buffer = self.buffer.clone();
             let mut reader = Reader::new(&buffer, "NodeEntry");
-            // All nodes that are whole in what was read; their place is known from the reader.
+            // Decode all complete nodes in the buffer, using the reader's position to track
+            // offsets.
             let incomplete = loop {
                 let start = reader.position();
                 if buffer.get(start..start + END_MARKER.len()) == Some(&END_MARKER[..]) {
@@ -238,7 +247,8 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         }
     }
 
-    /// The digest block of 3.6 and later with its seal, and the third block of 3.9.
+    /// Reads the optional digest block (ZooKeeper 3.6+) and last zxid block (3.9), with their
+    /// seals.
     fn read_digest(&mut self) -> Result<Option<(Zxid, u64)>, StorageError> {
         if self.is_at_eof()? {
             return Ok(None);
@@ -247,7 +257,7 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
             Ok((Zxid(reader.long("zxid")?), reader.int("version")?))
         })?;
         let digest = if version < TxnDigest::VERSION {
-            // Version 1 was written in hexadecimal and never compared.
+            // Version 1 digests are hexadecimal strings and are never compared.
             self.read_record("SnapshotDigest", |reader| {
                 reader.ustring("digest").map(drop)
             })?;
@@ -257,8 +267,8 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         };
         self.verify_seal()?;
         if !self.is_at_eof()? {
-            // What 3.9 stores here is the same number as in the name or a later one. The name's is always safe to replay
-            // from, so this is read only to check the seal.
+            // ZooKeeper 3.9 stores a zxid here that is at least the one in the file name. Replaying
+            // from the file name's zxid is always safe, so this is read only to verify the seal.
             self.read_record("lastProcessedZxid", |reader| {
                 reader.long("lastProcessedZxid")
             })?;
@@ -267,12 +277,12 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         if !self.is_at_eof()? {
             return Err(self.corruption_error(Corruption::TrailingBytes));
         }
-        // A block of zeros says that there is no digest.
+        // An all-zero block means that there is no digest.
         let comparable = digest.filter(|_| version == TxnDigest::VERSION && zxid != Zxid(0));
         Ok(comparable.map(|digest| (zxid, digest.cast_unsigned())))
     }
 
-    /// Checks a seal against everything before it.
+    /// Reads a seal (a checksum followed by `/`) and verifies it against all preceding bytes.
     fn verify_seal(&mut self) -> Result<(), StorageError> {
         let checksum = self.checksum_at_position();
         let stored = self.read_record("seal", |reader| reader.long("checksum"))?;
@@ -290,7 +300,7 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         Ok(())
     }
 
-    /// The checksum of all bytes before `position`.
+    /// Returns the checksum of all bytes before `position`.
     fn checksum_at_position(&self) -> Option<u32> {
         self.recent_blocks
             .iter()
@@ -303,7 +313,7 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
             })
     }
 
-    /// Decodes one small record, reading on as needed.
+    /// Decodes one small record, refilling the buffer as needed.
     fn read_record<T>(
         &mut self,
         name: &'static str,
@@ -327,7 +337,7 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         self.position += count as u64;
     }
 
-    /// Reads on if the record at `position` only lacks bytes and there are more.
+    /// Refills the buffer if `error` only means that more input is needed, and fails otherwise.
     fn refill_or_fail(&mut self, error: DecodeError) -> Result<(), StorageError> {
         let is_truncated = matches!(error.kind, DecodeErrorKind::Truncated { .. });
         if is_truncated && self.refill()? {
@@ -344,7 +354,7 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         Ok(self.buffer.is_empty() && !self.refill()?)
     }
 
-    /// Takes the next block behind `buffer`; false at the end.
+    /// Appends the next block to `buffer`. Returns `false` at end of file.
     fn refill(&mut self) -> Result<bool, StorageError> {
         if self.eof {
             return Ok(false);
@@ -380,7 +390,7 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
     }
 }
 
-/// Whether an I/O error comes from unpacking, not from the device.
+/// Returns `true` if an I/O error came from the decompressor rather than the disk.
 fn is_decompression_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -1,8 +1,11 @@
-//! Writes a snapshot. It has a temporary name until it is complete and forced to the disk (disk-formats, 5).
+//! Writing of snapshot files (disk-formats, 5).
 //!
-//! The caller provides the sessions, the access lists and the nodes in this order, encoded by [`zk_proto::txn`]; the writer
-//! adds the header, the checksums and the digest. The access lists come before the nodes. So if the tree changes meanwhile,
-//! nodes can refer only to lists that existed at the beginning.
+//! A snapshot keeps a temporary name until it is complete and fsynced.
+//!
+//! The caller supplies the sessions, ACLs and nodes, in that order, encoded with [`zk_proto::txn`].
+//! The writer adds the header, checksums and digest. Because the ACL map precedes the nodes, nodes
+//! can refer only to ACLs that existed when the map was written, even if the tree changes in the
+//! meantime.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -19,7 +22,9 @@ use super::disk::{Disk, DiskFile};
 use super::error::StorageError;
 use super::names;
 
-/// Writes one snapshot. Dropped before [`finish`](Self::finish), it leaves no file.
+/// A writer for a single snapshot file.
+///
+/// Dropping the writer before [`finish`](Self::finish) removes the partial file.
 pub struct SnapshotWriter {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -33,11 +38,14 @@ pub struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Begins the snapshot `snapshot.<zxid>` in `dir` (a `version-2` folder). `zxid` is the last transaction applied
-    /// *before* anything was serialised. Only one snapshot of a directory may be written at a time.
+    /// Starts writing `snapshot.<zxid>` in the `version-2` directory `dir`.
+    ///
+    /// `zxid` must be the last transaction applied *before* serialization began. Only one snapshot
+    /// may be written to a directory at a time.
     ///
     /// # Errors
-    /// When the file cannot be created.
+    ///
+    /// Returns an error if the file cannot be created.
     pub fn create(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -65,10 +73,11 @@ impl SnapshotWriter {
         Ok(writer)
     }
 
-    /// Writes the session table and the ACL map: what stands before the nodes.
+    /// Writes the session table and the ACL map, which precede the nodes.
     ///
     /// # Errors
-    /// When they cannot be written.
+    ///
+    /// Returns an error if the write fails.
     pub fn write_sessions_and_acls(
         &mut self,
         sessions: &[SessionEntry],
@@ -79,11 +88,15 @@ impl SnapshotWriter {
         self.write(&out)
     }
 
-    /// Writes encoded bytes: the maps if [`write_sessions_and_acls`](Self::write_sessions_and_acls) was not used, then nodes, parents first,
-    /// and the path `/` that ends the tree.
+    /// Appends already encoded snapshot data.
+    ///
+    /// The caller must write the session table and ACL map first, either here or with
+    /// [`write_sessions_and_acls`](Self::write_sessions_and_acls). They are followed by the nodes,
+    /// parents first, and then the path `/` that terminates the tree.
     ///
     /// # Errors
-    /// When they cannot be written.
+    ///
+    /// Returns an error if the write fails.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.checksum.write(bytes);
         self.bytes += bytes.len() as u64;
@@ -96,17 +109,22 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Bytes written so far, before packing.
+    /// Returns the number of bytes written so far, before compression.
     #[must_use]
     pub fn bytes_written(&self) -> u64 {
         self.bytes
     }
 
-    /// Ends, forces and names the snapshot; returns its path. It takes the place of another one of the same transaction. `digest` is the tree's when the last node was written, with
-    /// the last transaction applied by then; without one the file ends after its first seal, as in old releases.
+    /// Completes and fsyncs the snapshot, renames it into place, and returns its path.
+    ///
+    /// Any existing snapshot with the same zxid is replaced. `digest` holds the tree digest and
+    /// last applied zxid at the time the last node was written. If it is `None`, the file ends
+    /// after the first checksum, as in older ZooKeeper releases.
     ///
     /// # Errors
-    /// When it cannot be made durable. There is then no snapshot, and the ones before it still count.
+    ///
+    /// Returns an error if the snapshot cannot be made durable. The caller must then not rely on
+    /// it. Earlier snapshots remain valid.
     pub fn finish(mut self, digest: Option<SnapshotDigest>) -> Result<PathBuf, StorageError> {
         self.write_seal()?;
         if let Some(digest) = digest {
@@ -123,7 +141,7 @@ impl SnapshotWriter {
         }
         self.file
             .sync()
-            .map_err(StorageError::io("force", &temp_path))?;
+            .map_err(StorageError::io("fsync", &temp_path))?;
         let path = self.dir.join(names::snapshot(self.zxid, self.compression));
         self.disk
             .rename(&temp_path, &path)
@@ -131,8 +149,9 @@ impl SnapshotWriter {
         self.finished = true;
         self.disk
             .sync_dir(&self.dir)
-            .map_err(StorageError::io("force", &self.dir))?;
-        // Packed in another way it has another name, and nobody could say which of the two counts.
+            .map_err(StorageError::io("fsync", &self.dir))?;
+        // Remove snapshots with the same zxid but a different compression extension, because
+        // recovery could not determine which one is current.
         let listed = self.disk.list(&self.dir);
         for name in listed.map_err(StorageError::io("list", &self.dir))? {
             if names::parse_snapshot(&name).is_some_and(|(zxid, compression)| {
@@ -147,7 +166,7 @@ impl SnapshotWriter {
         Ok(path)
     }
 
-    /// Writes the checksum of all bytes before it, and the mark behind each checksum.
+    /// Writes a seal: the checksum of all preceding bytes, followed by the `/` end marker.
     fn write_seal(&mut self) -> Result<(), StorageError> {
         let mut out = BytesMut::new();
         put_long(&mut out, i64::from(self.checksum.finish()));
@@ -172,13 +191,17 @@ impl Drop for SnapshotWriter {
         if !self.finished
             && let Err(error) = self.disk.remove(&path)
         {
-            // The next start removes it.
-            tracing::debug!(path = %path.display(), %error, "cannot remove an unfinished snapshot");
+            // The next startup removes the file.
+            tracing::debug!(
+                path = %path.display(),
+                %error,
+                "failed to remove an incomplete snapshot file"
+            );
         }
     }
 }
 
-/// Encodes what stands before the nodes: the session table, then the ACL map.
+/// Encodes the session table and the ACL map, which precede the nodes in a snapshot.
 pub fn encode_sessions_and_acls(sessions: &[SessionEntry], acls: &[AclEntry], out: &mut BytesMut) {
     put_count(out, sessions.len());
     for session in sessions {

@@ -1,4 +1,4 @@
-//! A stretch of the log as it is written, for members of the ensemble that lack it.
+//! Reading of recent transactions from a live log, for syncing learners that are behind.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -10,15 +10,20 @@ use super::error::StorageError;
 use super::names;
 use super::reader::{LogEntry, LogReader};
 
-/// Bytes that are looked at at a time, in search of the end of what is written.
+/// The block size used when scanning backward for the end of the written data.
 const SCAN_BLOCK_BYTES: usize = 64 << 10;
 
-/// The last `max_entries` transactions of a log that come after `base`, and the one before them.
+/// Returns up to `max_entries` of the newest log entries after `base`.
 ///
-/// Of entries with the same number only the first counts: 3.9 logs a request that does not decode under the number of the transaction before it.
+/// The returned zxid identifies the transaction preceding the first entry. It equals `base` unless
+/// older entries were left out.
+///
+/// If several entries share a zxid, only the first is returned. ZooKeeper 3.9 logs an undecodable
+/// request with the previous transaction's zxid.
 ///
 /// # Errors
-/// When the log cannot be read.
+///
+/// Returns an error if the log cannot be read.
 pub fn read_log_tail(
     disk: &dyn Disk,
     log_dir: &Path,
@@ -26,7 +31,7 @@ pub fn read_log_tail(
     max_entries: usize,
 ) -> Result<(Zxid, VecDeque<LogEntry>), StorageError> {
     let (mut floor, mut entries) = (base, VecDeque::<LogEntry>::new());
-    // From the newest file on, as many as are needed.
+    // Read files from newest to oldest until there are enough entries.
     for first_zxid in list_logs(disk, log_dir)?.into_iter().rev() {
         let mut reader = LogReader::open(disk, &log_dir.join(names::log(first_zxid)))?;
         let mut older = VecDeque::new();
@@ -37,7 +42,7 @@ pub fn read_log_tail(
                 older.push_back(entry);
             }
         }
-        // A file can begin with such an entry.
+        // The newer file may start with a repeat of this file's last zxid.
         while entries.front().is_some_and(|entry| entry.zxid <= last) {
             entries.pop_front();
         }
@@ -55,19 +60,27 @@ pub fn read_log_tail(
     Ok((floor, entries))
 }
 
-/// Reads a log for a member that lacks a part of it, one stretch after the other.
+/// A reader that returns the log in chunks, for syncing a learner that is behind.
 #[derive(Debug, Default)]
 pub struct LogChunkReader {
-    /// Where the last one ended. Without it each would be looked for from the beginning of its file.
+    /// The last zxid of the previous chunk and a reader positioned after it. This avoids rescanning
+    /// the file from the start for every chunk.
     resume_at: Option<(Zxid, LogReader)>,
 }
 
 impl LogChunkReader {
-    /// Transactions that come after `last`, in order, up to so many bytes or the end, and the one before them. The log must be whole from `last` on.
-    /// `None` if no file begins at `last` or before it: those that did may have been purged, and nobody can tell whether a whole epoch was in them.
+    /// Returns the entries after `last` in order, stopping once they total `max_bytes` or the log
+    /// ends.
+    ///
+    /// The returned zxid identifies the transaction preceding the first entry. The log must have no
+    /// gaps from `last` onward.
+    ///
+    /// Returns `None` if no log file starts at or before `last`. Earlier files may have been
+    /// purged, and there is no way to know whether they contained an entire epoch.
     ///
     /// # Errors
-    /// When the log cannot be read.
+    ///
+    /// Returns an error if the log cannot be read.
     pub fn next_chunk(
         &mut self,
         disk: &dyn Disk,
@@ -96,14 +109,15 @@ impl LogChunkReader {
                     floor = floor.max(Some(zxid));
                     continue;
                 }
-                // As in `read_log_tail`.
+                // Skip repeated zxids, as in `read_log_tail`.
                 if entries.last().is_some_and(|previous| previous.zxid == zxid) {
                     continue;
                 }
                 bytes += entry.payload.len();
                 entries.push(entry);
                 if bytes >= max_bytes {
-                    // The newest file is still written, and the reader has read ahead.
+                    // Do not reuse a reader on the newest file: the file is still being appended
+                    // to, so its read-ahead buffer may be stale.
                     let is_complete = index + 1 < logs.len();
                     self.resume_at = is_complete.then_some((zxid, reader));
                     return Ok(floor.map(|floor| (floor, entries)));
@@ -114,10 +128,11 @@ impl LogChunkReader {
     }
 }
 
-/// How many bytes are written in the log files that begin behind this transaction.
+/// Returns the total number of bytes written to the log files that start after `last`.
 ///
 /// # Errors
-/// When they cannot be looked at.
+///
+/// Returns an error if the log files cannot be listed or read.
 pub fn log_bytes_after(disk: &dyn Disk, log_dir: &Path, last: Zxid) -> Result<u64, StorageError> {
     let newer = list_logs(disk, log_dir)?
         .into_iter()
@@ -126,12 +141,14 @@ pub fn log_bytes_after(disk: &dyn Disk, log_dir: &Path, last: Zxid) -> Result<u6
     lengths.sum()
 }
 
-/// How long a log file is without the zeros at its end, which were put there to be written over.
+/// Returns the length of a log file, excluding trailing preallocated zeros.
 fn written_len(disk: &dyn Disk, path: &Path) -> Result<u64, StorageError> {
     let file = disk
         .open(path, false)
         .map_err(StorageError::io("open", path))?;
-    let mut end = file.size().map_err(StorageError::io("measure", path))?;
+    let mut end = file
+        .size()
+        .map_err(StorageError::io("get the size of", path))?;
     let mut block = vec![0; SCAN_BLOCK_BYTES];
     while end > 0 {
         let start = end.saturating_sub(SCAN_BLOCK_BYTES as u64);
@@ -145,16 +162,17 @@ fn written_len(disk: &dyn Disk, path: &Path) -> Result<u64, StorageError> {
     Ok(0)
 }
 
-/// How long a file is, in bytes.
+/// Returns the length of a file in bytes.
 ///
 /// # Errors
-/// When it cannot be looked at.
+///
+/// Returns an error if the file cannot be opened or its size cannot be read.
 pub fn file_len(disk: &dyn Disk, path: &Path) -> Result<u64, StorageError> {
     let size = disk.open(path, false).and_then(|file| file.size());
-    size.map_err(StorageError::io("measure", path))
+    size.map_err(StorageError::io("get the size of", path))
 }
 
-/// The first transactions of all log files, in order.
+/// Returns the first zxid of each log file, in ascending order.
 fn list_logs(disk: &dyn Disk, log_dir: &Path) -> Result<Vec<Zxid>, StorageError> {
     let listed = disk
         .list(log_dir)

@@ -1,4 +1,4 @@
-//! Cutting the log behind a transaction: what a follower does when its leader does not know the rest (disk-formats, 2, "Truncate").
+//! Log truncation, which discards transactions that the leader lacks (disk-formats, 2, "Truncate").
 
 use std::path::Path;
 
@@ -10,11 +10,15 @@ use super::error::StorageError;
 use super::names;
 use super::reader::LogReader;
 
-/// Removes every transaction after `zxid` from the log of `log_dir`; returns the last one left. No [`TxnLog`](super::TxnLog)
-/// of the directory may be open. Snapshots are not touched: whoever truncates must not restart from a later one.
+/// Removes all transactions after `zxid` from the log and returns the last remaining zxid.
+///
+/// No [`TxnLog`](super::TxnLog) may be open on `log_dir`. Snapshots are not modified, so the caller
+/// must ensure that the server does not restart from a snapshot later than `zxid`.
 ///
 /// # Errors
-/// When nothing at or before `zxid` is in the log, a file cannot be changed, or an entry before the cut is damaged.
+///
+/// Returns an error if the log has no transaction at or before `zxid`, a file cannot be modified,
+/// or reading up to the truncation point fails.
 pub fn truncate(disk: &dyn Disk, log_dir: &Path, zxid: Zxid) -> Result<Zxid, StorageError> {
     let mut logs: Vec<_> = disk
         .list(log_dir)
@@ -44,19 +48,19 @@ pub fn truncate(disk: &dyn Disk, log_dir: &Path, zxid: Zxid) -> Result<Zxid, Sto
         size = entry.offset + (entry.payload.len() + super::entry::OVERHEAD_BYTES) as u64;
     }
     let last = last.ok_or_else(out_of_range)?;
-    // The newest files first: a crash in between leaves a history without a hole.
+    // Remove the newest files first, so that a crash cannot leave a gap in the history.
     for (_, name) in logs[last_kept_index + 1..].iter().rev() {
         let path = log_dir.join(name);
         disk.remove(&path)
             .map_err(StorageError::io("remove", &path))?;
         disk.sync_dir(log_dir)
-            .map_err(StorageError::io("force", log_dir))?;
+            .map_err(StorageError::io("fsync", log_dir))?;
     }
     let file = disk
         .open(&path, true)
         .map_err(StorageError::io("open", &path))?;
     file.set_size(size)
         .and_then(|()| file.sync())
-        .map_err(StorageError::io("cut", &path))?;
+        .map_err(StorageError::io("truncate", &path))?;
     Ok(last)
 }

@@ -1,16 +1,18 @@
-//! The transaction log, writing side: groups of entries, forced together.
+//! The transaction log writer, with group commit.
 //!
-//! One owner (the log thread) appends a group, forces it, and only then lets its transactions be acknowledged. Nothing
-//! here knows what a transaction means; it sees a zxid and bytes.
+//! A single owner (the log thread) appends a batch, fsyncs it, and only then allows its
+//! transactions to be acknowledged. Transactions are opaque to this module, which sees only a zxid
+//! and a payload.
 //!
 //! Invariants:
-//! * A file gets a log's name only when its header and first group are in it and forced, so no reader, Java included,
-//!   meets a log it would refuse.
-//! * After a failed write or force nothing is written any more: what the failed call covered may or may not be on disk,
-//!   and a later success would not say which (fail-stop).
-//! * Never more than [`MAX_UNSYNCED_BYTES`] bytes (or one entry) are written and not forced, which bounds what a torn group
-//!   can leave behind.
-//! * After a start a new file is begun, as Java does: a torn tail is never written over.
+//!
+//! * A file is renamed to `log.<zxid>` only after its header and first batch are fsynced, so no
+//!   reader, including Apache ZooKeeper, ever sees a log that it would reject.
+//! * The log is fail-stop. After a failed write or fsync, the affected data may or may not be on
+//!   disk, and a later success would prove nothing, so all further writes are refused.
+//! * At most [`MAX_UNSYNCED_BYTES`] (or one larger entry) are unsynced at any time, which bounds
+//!   the damage from a torn batch.
+//! * Every startup creates a new file, as in Apache ZooKeeper, so a torn tail is never overwritten.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,20 +30,26 @@ use super::names;
 use super::preallocate::Preallocator;
 use crate::summary::Summary;
 
-/// Bytes that may be written and not forced.
+/// The maximum number of bytes written between fsyncs.
 pub(crate) const MAX_UNSYNCED_BYTES: u64 = 1 << 20;
-/// The group buffer is given back above this.
+/// The capacity above which the batch buffer is freed instead of reused.
 const MAX_RETAINED_BUFFER_BYTES: usize = 4 << 20;
 
-/// How the log is written. The names in quotes are those of `zoo.cfg`.
+/// Options for writing the transaction log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogOptions {
-    /// `preAllocSize`, in bytes: the largest zero-filled segment. 0: files just grow. Default 64 MiB.
+    /// The maximum size of a preallocated segment in bytes, or 0 to disable preallocation.
+    ///
+    /// Corresponds to `preAllocSize` in `zoo.cfg`. Defaults to 64 MiB.
     pub preallocate: u64,
-    /// `forceSync`: whether [`TxnLog::fsync`] reaches the disk. Default true. When false nothing is zero-filled ahead
-    /// either: only a forced write gains by it.
+    /// Whether [`TxnLog::fsync`] actually syncs to disk.
+    ///
+    /// Corresponds to `forceSync` in `zoo.cfg`. Defaults to `true`. Setting it to `false` also
+    /// disables preallocation, which only speeds up fsyncs.
     pub force_sync: bool,
-    /// `txnLogSizeLimitInKb`, in bytes: a file that is longer after a force is the last of its own. 0: no limit.
+    /// The size in bytes above which a log file is rolled after an fsync, or 0 for no limit.
+    ///
+    /// Corresponds to `txnLogSizeLimitInKb` in `zoo.cfg`.
     pub size_limit: u64,
 }
 
@@ -55,20 +63,20 @@ impl Default for LogOptions {
     }
 }
 
-/// The log file that is being written.
+/// The log file currently being written.
 #[derive(Debug)]
 struct Segment {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    /// Where the next entry goes.
+    /// The offset of the next entry.
     position: u64,
-    /// Bytes that hold zeros or entries: appending below this does not make the file grow.
+    /// The file size, including preallocated zeros. Writes below this offset do not grow the file.
     allocated: u64,
-    /// Bytes written since the last force.
+    /// The number of bytes written since the last fsync.
     unsynced: u64,
 }
 
-/// Appends transactions to the log of a directory.
+/// A writer that appends transactions to the log in a directory.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -79,7 +87,7 @@ struct Segment {
 /// let mut log = TxnLog::open(Arc::new(RealDisk), dir.path().to_owned(), LogOptions::default())?;
 /// # let first_payload = [0; 32]; let second_payload = [0; 32];
 /// log.append([(Zxid(1), &first_payload[..]), (Zxid(2), &second_payload[..])])?;
-/// log.fsync()?; // only now may transactions 1 and 2 be acknowledged
+/// log.fsync()?; // Transactions 1 and 2 can now be acknowledged.
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
@@ -96,12 +104,14 @@ pub struct TxnLog {
 }
 
 impl TxnLog {
-    /// Opens the log of `dir` (a `version-2` folder) for appending. No log file is created before the first append.
+    /// Opens the log in the `version-2` directory `dir` for appending.
     ///
-    /// Call it after [`recover`](super::recover()), which removes what a crash left.
+    /// No log file is created until the first append. Call [`recover`](super::recover()) first to
+    /// clean up after any crash.
     ///
     /// # Errors
-    /// When the thread that zero-fills segments cannot be started.
+    ///
+    /// Returns an error if the preallocation thread cannot be spawned.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
@@ -109,8 +119,9 @@ impl TxnLog {
     ) -> Result<Self, StorageError> {
         let preallocator = if options.preallocate > 0 && options.force_sync {
             Some(
-                Preallocator::start(Arc::clone(&disk), &dir, options.preallocate)
-                    .map_err(StorageError::io("start a thread for", &dir))?,
+                Preallocator::start(Arc::clone(&disk), &dir, options.preallocate).map_err(
+                    StorageError::io("spawn the log preallocation thread for", &dir),
+                )?,
             )
         } else {
             None
@@ -128,16 +139,20 @@ impl TxnLog {
         })
     }
 
-    /// Adds the duration of every later fsync of a log file to `summary`.
+    /// Records the duration of every subsequent log file fsync in `summary`.
     pub(crate) fn record_fsyncs(&mut self, summary: Arc<Summary>) {
         self.fsync_times = summary;
     }
 
-    /// Writes a group of transactions, in order of their zxids, with one write (several when it is larger than 1 MiB).
-    /// They are durable after the next [`fsync`](Self::fsync).
+    /// Appends a batch of transactions, which must be in zxid order.
+    ///
+    /// The batch takes a single write, or several if it exceeds 1 MiB. It is durable after the next
+    /// [`fsync`](Self::fsync).
     ///
     /// # Errors
-    /// When the group may not be on disk whole; the log has then stopped for good.
+    ///
+    /// Returns an error if the batch may not have been fully written. All later operations on the
+    /// log then fail.
     pub fn append<'a>(
         &mut self,
         batch: impl IntoIterator<Item = (Zxid, &'a [u8])>,
@@ -158,10 +173,14 @@ impl TxnLog {
         self.fail_on_error(|log| log.write_batch(first_zxid))
     }
 
-    /// Makes everything appended durable. Does nothing when it is, or with `forceSync=no`.
+    /// Makes all appended transactions durable.
+    ///
+    /// Skips the fsync if there is no unsynced data or if `forceSync=no`.
     ///
     /// # Errors
-    /// When it may not be durable; the log has then stopped for good.
+    ///
+    /// Returns an error if the transactions may not be durable. All later operations on the log
+    /// then fail.
     pub fn fsync(&mut self) -> Result<(), StorageError> {
         self.check_not_failed()?;
         self.fail_on_error(|log| {
@@ -179,10 +198,14 @@ impl TxnLog {
         })
     }
 
-    /// Ends the present file: the next append begins a new one. Called when a snapshot begins.
+    /// Closes the current file so that the next append starts a new one.
+    ///
+    /// The server calls this when it starts a snapshot.
     ///
     /// # Errors
-    /// When what was appended may not be durable; the log has then stopped for good.
+    ///
+    /// Returns an error if the appended transactions may not be durable. All later operations on
+    /// the log then fail.
     pub fn roll(&mut self) -> Result<(), StorageError> {
         self.check_not_failed()?;
         let written = std::mem::take(&mut self.bytes_since_roll);
@@ -192,29 +215,33 @@ impl TxnLog {
         self.fail_on_error(Self::finish_segment)
     }
 
-    /// Forces what was appended and cuts the zeros behind it: a clean stop. Dropping the log without it loses nothing that
-    /// was forced.
+    /// Fsyncs the log, trims unused preallocated space, and closes the file.
+    ///
+    /// Dropping the log without calling this does not lose any fsynced transactions.
     ///
     /// # Errors
-    /// When what was appended may not be durable.
+    ///
+    /// Returns an error if the appended transactions may not be durable.
     pub fn close(mut self) -> Result<(), StorageError> {
         self.check_not_failed()?;
         self.finish_segment()
     }
 
-    /// Bytes appended since the log was opened or [rolled](Self::roll), for `snapSizeLimitInKb`.
+    /// Returns the number of bytes appended since the log was opened or [rolled](Self::roll).
+    ///
+    /// The server uses this to enforce `snapSizeLimitInKb`.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.bytes_since_roll
     }
 
-    /// Whether a write or force failed: everything fails from then on.
+    /// Returns `true` if a write or fsync has failed, after which all operations fail.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.failed
     }
 
-    /// Whether a zero-filled segment is ready for when it is needed.
+    /// Returns `true` if a preallocated segment is ready for use.
     #[must_use]
     pub fn has_spare(&self) -> bool {
         self.preallocator
@@ -231,7 +258,7 @@ impl TxnLog {
         Ok(())
     }
 
-    /// Runs a step that, if it fails, must be the last.
+    /// Runs `step` and marks the log as permanently failed if it returns an error.
     fn fail_on_error(
         &mut self,
         step: impl FnOnce(&mut Self) -> Result<(), StorageError>,
@@ -241,7 +268,7 @@ impl TxnLog {
         result
     }
 
-    /// Writes `self.batch_buf`, whose first transaction is `first_zxid`.
+    /// Writes out `self.batch_buf`, whose first transaction is `first_zxid`.
     fn write_batch(&mut self, first_zxid: Option<Zxid>) -> Result<(), StorageError> {
         let Some(first_zxid) = first_zxid else {
             return Ok(());
@@ -279,7 +306,7 @@ impl TxnLog {
         Ok(())
     }
 
-    /// Begins a file with its header and `self.batch_buf`, and gives it its name when both are safe.
+    /// Writes the header and `self.batch_buf` to a new file, fsyncs it, and renames it into place.
     fn start_segment(&mut self, first_zxid: Zxid) -> Result<(), StorageError> {
         let spare = self.preallocator.as_ref().and_then(Preallocator::take);
         let (temp_path, file, allocated) = match spare {
@@ -295,7 +322,7 @@ impl TxnLog {
         };
         let mut header = BytesMut::with_capacity(FileHeader::LENGTH);
         FileHeader::LOG.encode(&mut header);
-        // One write: the header goes in front of the group.
+        // Combine the header and the batch into a single write.
         let mut buf = Vec::with_capacity(header.len() + self.batch_buf.len());
         buf.extend_from_slice(&header);
         buf.extend_from_slice(&self.batch_buf);
@@ -303,7 +330,7 @@ impl TxnLog {
             .map_err(StorageError::io("append to", &temp_path))?;
         if self.options.force_sync {
             timed_fsync(&*file, &self.fsync_times)
-                .map_err(StorageError::io("force", &temp_path))?;
+                .map_err(StorageError::io("fsync", &temp_path))?;
         }
         let path = self.dir.join(names::log(first_zxid));
         self.disk
@@ -312,7 +339,7 @@ impl TxnLog {
         if self.options.force_sync {
             self.disk
                 .sync_dir(&self.dir)
-                .map_err(StorageError::io("force", &self.dir))?;
+                .map_err(StorageError::io("fsync", &self.dir))?;
         }
         if let Some(preallocator) = &self.preallocator {
             preallocator.request_next(self.bytes_since_roll);
@@ -334,22 +361,26 @@ impl TxnLog {
         {
             if self.options.force_sync {
                 timed_fsync(&*segment.file, &self.fsync_times)
-                    .map_err(StorageError::io("force", &segment.path))?;
+                    .map_err(StorageError::io("fsync", &segment.path))?;
             }
             segment.unsynced = 0;
         }
         Ok(())
     }
 
-    /// Forces the present file, cuts its zeros, and leaves it.
+    /// Fsyncs the current file, trims unused preallocated space, and closes it.
     fn finish_segment(&mut self) -> Result<(), StorageError> {
         self.fsync_segment()?;
         if let Some(segment) = self.segment.take()
             && segment.allocated > segment.position
             && let Err(error) = segment.file.set_size(segment.position)
         {
-            // Zeros at the end mean nothing; they only take room.
-            tracing::debug!(path = %segment.path.display(), %error, "cannot cut the zeros behind a log");
+            // Trailing zeros are harmless and only waste space.
+            tracing::debug!(
+                path = %segment.path.display(),
+                %error,
+                "failed to trim preallocated space from a log file"
+            );
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
-//! Access control: the identities of a client, what an access list allows, and a table that stores each different list once.
+//! Access control: client identities, permission checks and ACL interning.
 //!
-//! The rules are those of Apache ZooKeeper (`checkACL` and `fixupACL`).
+//! The rules match `checkACL` and `fixupACL` in Apache ZooKeeper.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -13,15 +13,19 @@ use base64::engine::general_purpose::STANDARD;
 use sha1::{Digest, Sha1};
 use zk_proto::{Acl, Id, Perms};
 
-/// A list in the [`AclTable`]. [`AclId::OPEN`] is everything to everyone, which most nodes have.
+/// The id of an ACL in the [`AclTable`].
+///
+/// Most nodes use [`AclId::OPEN`], which grants all permissions to everyone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AclId(pub(crate) u32);
 
 impl AclId {
-    /// `world:anyone` with all permissions: −1 on disk, and never in the table.
+    /// The open ACL: `world:anyone` with all permissions.
+    ///
+    /// It is stored as -1 on disk and never appears in the table.
     pub const OPEN: Self = Self(0);
 
-    /// The number a snapshot stores.
+    /// Returns the id as it is stored in a snapshot.
     #[must_use]
     pub fn to_stored(self) -> i64 {
         if self == Self::OPEN {
@@ -32,17 +36,17 @@ impl AclId {
     }
 }
 
-/// Each distinct list once, counted by the nodes that use it.
+/// A reference-counted table that stores each distinct ACL once.
 #[derive(Debug, Default)]
 pub struct AclTable {
     lists: BTreeMap<u32, (Arc<[Acl]>, u32)>,
-    /// For look-ups only; nothing iterates it.
+    /// The reverse index of `lists`. It is never iterated.
     ids: HashMap<Arc<[Acl]>, u32>,
     last_id: u32,
 }
 
 impl AclTable {
-    /// The id of `list`, counted as used once more.
+    /// Interns `list`, increments its reference count, and returns its id.
     pub fn intern(&mut self, list: &[Acl]) -> AclId {
         if is_open(list) {
             return AclId::OPEN;
@@ -53,7 +57,8 @@ impl AclTable {
             }
             return AclId(id);
         }
-        // Ids are not reused before all were used: a snapshot under way names them.
+        // Do not reuse ids until the counter wraps, because a snapshot in progress may refer to
+        // them.
         loop {
             self.last_id = self.last_id.wrapping_add(1);
             if self.last_id != 0 && !self.lists.contains_key(&self.last_id) {
@@ -66,14 +71,14 @@ impl AclTable {
         AclId(self.last_id)
     }
 
-    /// Counts a list as used once more.
+    /// Increments an ACL's reference count.
     pub(super) fn retain(&mut self, id: AclId) {
         if let Some((_, ref_count)) = self.lists.get_mut(&id.0) {
             *ref_count += 1;
         }
     }
 
-    /// Counts a list as used once less; a list that nobody uses goes.
+    /// Decrements an ACL's reference count and removes the ACL when the count reaches zero.
     pub fn release(&mut self, id: AclId) {
         let Some((list, ref_count)) = self.lists.get_mut(&id.0) else {
             return;
@@ -86,7 +91,7 @@ impl AclTable {
         }
     }
 
-    /// The list itself.
+    /// Returns the ACL with the given id.
     #[must_use]
     pub fn get(&self, id: AclId) -> Arc<[Acl]> {
         match self.lists.get(&id.0) {
@@ -95,7 +100,9 @@ impl AclTable {
         }
     }
 
-    /// The list, shared with the table if it is there: most nodes are created with one of few lists.
+    /// Returns `list` as an `Arc`, sharing the table's allocation if the ACL is already interned.
+    ///
+    /// This usually avoids a copy, because most nodes are created with one of a few ACLs.
     #[must_use]
     pub fn get_shared(&self, list: &[Acl]) -> Arc<[Acl]> {
         if is_open(list) {
@@ -107,7 +114,7 @@ impl AclTable {
         }
     }
 
-    /// Whether `ids` may do `needed` on a node with list `id`, without a copy of the list.
+    /// Returns `true` if the ACL `id` grants `needed` to any of `ids`, without cloning the ACL.
     #[must_use]
     pub fn allows(&self, id: AclId, needed: Perms, ids: &[Id]) -> bool {
         match self.lists.get(&id.0) {
@@ -116,13 +123,13 @@ impl AclTable {
         }
     }
 
-    /// How many entries a list has.
+    /// Returns the number of entries in an ACL.
     #[must_use]
     pub fn entry_count(&self, id: AclId) -> usize {
         self.lists.get(&id.0).map_or(1, |(list, _)| list.len())
     }
 
-    /// Lists with their numbers, in order: those that come after one, or all.
+    /// Returns the ACLs in id order, starting after `last` if it is given.
     pub(super) fn iter_after(&self, last: Option<u32>) -> impl Iterator<Item = (u32, &Arc<[Acl]>)> {
         let after = last.map_or(Bound::Unbounded, Bound::Excluded);
         self.lists
@@ -130,7 +137,7 @@ impl AclTable {
             .map(|(id, (list, _))| (*id, list))
     }
 
-    /// All lists with the numbers a snapshot stores, in order.
+    /// Returns all ACLs in id order, with their ids as stored in a snapshot.
     pub fn iter_stored(&self) -> impl Iterator<Item = (i64, &Arc<[Acl]>)> {
         self.lists
             .iter()
@@ -138,19 +145,21 @@ impl AclTable {
     }
 }
 
-/// Whether a list is everything to everyone.
+/// Returns `true` if `list` is the open ACL.
 pub(crate) fn is_open(list: &[Acl]) -> bool {
     matches!(list, [only] if *only == Acl::open_unsafe())
 }
 
-/// The open list as a value.
+/// Returns the open ACL, which grants all permissions to `world:anyone`.
 #[must_use]
 pub fn open() -> Arc<[Acl]> {
     static OPEN: std::sync::OnceLock<Arc<[Acl]>> = std::sync::OnceLock::new();
     Arc::clone(OPEN.get_or_init(|| [Acl::open_unsafe()].into()))
 }
 
-/// Whether `list` gives one of `ids` the permission. An empty list allows, and `super` may do everything.
+/// Returns `true` if `list` grants `needed` to any of `ids`.
+///
+/// An empty ACL allows everything, and the `super` identity bypasses all checks.
 #[must_use]
 pub fn allows(list: &[Acl], needed: Perms, ids: &[Id]) -> bool {
     list.is_empty()
@@ -179,7 +188,7 @@ fn ip_matches(address: &str, pattern: &str) -> bool {
     u32::from(address) & mask == u32::from(network) & mask
 }
 
-/// `a.b.c.d` or `a.b.c.d/bits`. IPv6 literals are refused, as by 3.8 and 3.9.
+/// Parses `a.b.c.d` or `a.b.c.d/bits`. IPv6 literals are rejected, as in ZooKeeper 3.8 and 3.9.
 fn parse_ip_pattern(pattern: &str) -> Option<(Ipv4Addr, u32)> {
     let (address, bits) = match pattern.split_once('/') {
         Some((address, bits)) => (address, bits.parse().ok().filter(|bits| *bits <= 32)?),
@@ -196,21 +205,26 @@ fn parse_ip_pattern(pattern: &str) -> Option<(Ipv4Addr, u32)> {
         .then_some((Ipv4Addr::from(octets), bits))
 }
 
-/// Bytes that replacing `auth` by identities may add to a list: what is stored must still fit into a log record.
+/// The limit on how much expanding `auth` entries may grow an ACL, so that it fits in a log record.
 const MAX_AUTH_EXPANSION_BYTES: usize = 256 << 10;
 
-/// Whether a `digest` id has a user and a hash. Text after a last colon that is empty does not count, as in Java's split.
+/// Returns `true` if a `digest` id has the form `user:hash`.
+///
+/// Trailing colons are ignored, matching Java's `String.split`.
 fn is_digest_id(id: &str) -> bool {
     let parts = id.trim_end_matches(':');
     !parts.is_empty() && parts.split(':').count() == 2
 }
 
-/// The list a write stores: duplicates dropped, `auth` replaced by the connection's identities. `None` if it is invalid.
+/// Validates a client-supplied ACL and returns the ACL to store, or `None` if it is invalid.
+///
+/// Duplicate entries are removed, and `auth` entries are replaced with the connection's
+/// authenticated identities.
 #[must_use]
 pub fn fix_up(list: Option<&[Acl]>, ids: &[Id], digest_enabled: bool) -> Option<Vec<Acl>> {
     let list = list.filter(|list| !list.is_empty())?;
     let mut fixed = Vec::with_capacity(list.len());
-    // For look-ups only: a list of thousands of entries must not take the square of that.
+    // A set keeps deduplication linear for ACLs with thousands of entries. It is never iterated.
     let mut seen = HashSet::with_capacity(if list.len() > 1 { list.len() } else { 0 });
     let mut remaining_bytes = MAX_AUTH_EXPANSION_BYTES;
     for acl in list {
@@ -246,7 +260,7 @@ pub fn fix_up(list: Option<&[Acl]>, ids: &[Id], digest_enabled: bool) -> Option<
     Some(fixed)
 }
 
-/// A list as shown to someone without ADMIN: digests are masked.
+/// Returns a copy of `list` with digest hashes masked, for clients without ADMIN permission.
 #[must_use]
 pub fn masked(list: &[Acl]) -> Vec<Acl> {
     list.iter()
@@ -260,13 +274,15 @@ pub fn masked(list: &[Acl]) -> Vec<Acl> {
         .collect()
 }
 
-/// The identity of an address.
+/// Returns the `ip` scheme identity for a client address.
 #[must_use]
 pub fn ip_identity(peer: IpAddr) -> Id {
     Id::new("ip", peer.to_canonical().to_string())
 }
 
-/// The identity of `user:password`: `user:` and the base64 SHA-1 of the whole.
+/// Returns the `digest` scheme identity for `user:password` credentials.
+///
+/// The id is `user:` followed by the base64-encoded SHA-1 hash of the full credentials.
 #[must_use]
 pub fn digest_identity(credentials: &[u8]) -> Id {
     let text = String::from_utf8_lossy(credentials);

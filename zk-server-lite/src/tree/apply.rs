@@ -1,11 +1,12 @@
-//! Applies transactions: the only way in which the tree changes while the server works.
+//! Application of transactions, which is the only way a running server modifies the tree.
 //!
-//! A transaction contains the result of an operation, so applying it twice does no harm. That happens at a start, when the
-//! snapshot already contains some transactions of the log (disk-formats, 6.1).
+//! A transaction records the result of an operation, so applying it is idempotent. Recovery relies
+//! on this, because a fuzzy snapshot may already reflect some logged transactions
+//! (disk-formats, 6.1).
 //!
-//! Applying cannot fail. Whatever a log contains, each transaction does what it says, or nothing if that makes no sense.
-//! Otherwise a transaction that stops the server would stop it again at every start. Numbers that clients set, such as the
-//! usage of quotas, wrap around as in Apache ZooKeeper.
+//! Applying a transaction never fails. One that does not fit the tree is a no-op, because a
+//! transaction that crashed the server would crash it again on every restart. Numbers that clients
+//! can set, such as quota usage, wrap on overflow as in Apache ZooKeeper.
 
 use std::sync::Arc;
 
@@ -18,47 +19,52 @@ use super::acl::AclId;
 use super::node::{NodeId, StatFields};
 use super::{DataTree, parent_and_name};
 
-/// What a transaction did to one node, for watches.
+/// A transaction's effect on one node, used to trigger watches.
 #[derive(Debug, Clone)]
 pub struct Change {
-    /// What.
+    /// The kind of change.
     pub kind: ChangeKind,
-    /// To which node.
+    /// The path of the affected node.
     pub path: Box<str>,
-    /// Who may see it: the node's access list, or the one it had.
+    /// The node's ACL (its last ACL, if deleted), which controls who may receive the event.
     pub acl: Arc<[Acl]>,
-    /// Who may see that the parent's list of children changed. `None` when it did not.
+    /// The parent's ACL, which controls who may receive the child event.
+    ///
+    /// This is `None` if the parent's children did not change.
     pub parent_acl: Option<Arc<[Acl]>>,
 }
 
-/// A node to be created, as the records of the log and prepared requests both have it.
+/// A node to create, built from either a log record or a prepared request.
 #[derive(Debug)]
 pub(crate) struct NewNode<'a> {
     pub(crate) path: &'a str,
-    /// The path's, by [`DataTree::hash`].
+    /// The hash of `path`, from [`DataTree::hash`].
     pub(crate) hash: u64,
     pub(crate) data: Option<&'a [u8]>,
-    /// `None` is the open list.
+    /// The node's ACL, or `None` for the open ACL.
     pub(crate) acl: Option<&'a [Acl]>,
-    /// As it is stored.
+    /// The ephemeral owner in its stored encoding.
     pub(crate) owner: i64,
     pub(crate) parent_cversion: Option<i32>,
 }
 
-/// What happened to a node.
+/// The kind of change made to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// It was created.
+    /// The node was created.
     Created,
-    /// It was deleted.
+    /// The node was deleted.
     Deleted,
-    /// Its data was set.
+    /// The node's data was set.
     DataChanged,
 }
 
 impl DataTree {
-    /// Applies a transaction. Changes are appended in order, where anybody wants them; the Stat of each created or changed
-    /// node is appended to `stats`, one entry for each operation that answers with one.
+    /// Applies a transaction to the tree.
+    ///
+    /// If `changes` is given, the resulting changes are appended to it in order. Each applied
+    /// operation also appends one entry to `stats`: the `Stat` of the node it created or modified,
+    /// or `None` if it has no such result.
     pub fn apply(
         &mut self,
         header: &TxnHeader,
@@ -67,7 +73,8 @@ impl DataTree {
         stats: &mut Vec<Option<Stat>>,
     ) {
         match txn {
-            // A multi that failed is logged with an error in the place of the operation that failed; it changes nothing.
+            // A failed multi is logged with an error in place of the failed operation and changes
+            // nothing.
             Txn::Multi(txns) if txns.iter().any(|txn| matches!(txn, Txn::Error(_))) => {}
             Txn::Multi(txns) => {
                 for txn in txns {
@@ -80,7 +87,8 @@ impl DataTree {
                 stats.push(stat);
             }
         }
-        // Moved only after the whole of it: a snapshot must not name a transaction that is half applied.
+        // Advance the zxid last, so that a snapshot is never named after a partially applied
+        // transaction.
         self.advance_last_zxid(header.zxid);
     }
 
@@ -154,17 +162,18 @@ impl DataTree {
                 None
             }
             Txn::CreateSession { .. } | Txn::Check(_) | Txn::Error(_) => None,
-            // A multi does not nest, and a type added later must be given a meaning here.
+            // Multis cannot be nested. Any new transaction type must be handled explicitly above.
             _ => None,
         }
     }
 
-    /// Says that a transaction was applied, piece by piece.
+    /// Records that transaction `zxid` is fully applied, for callers that apply it in several
+    /// steps.
     pub(crate) fn advance_last_zxid(&mut self, zxid: Zxid) {
         self.last_zxid = self.last_zxid.max(zxid);
     }
 
-    /// Creates a node and returns it.
+    /// Creates a node and returns its id.
     pub(crate) fn create(
         &mut self,
         zxid: Zxid,
@@ -174,10 +183,12 @@ impl DataTree {
     ) -> Option<NodeId> {
         let path = new.path;
         let (parent_path, name) = parent_and_name(path)?;
-        // The parent was deleted later, or it would be there: replay goes on.
+        // During replay, a missing parent means that a later transaction deleted it, so skip the
+        // create.
         let parent = self.find_parent(parent_path)?;
-        // While serving the path is free. In replay a fuzzy snapshot may hold the node, as it was later or even a later one of
-        // this path, and what the log says of an earlier one may have been done to it. From here on the log has all of it.
+        // The node can already exist only during replay. A fuzzy snapshot may contain a later state
+        // of it, or a later node at the same path that earlier log entries have since modified.
+        // Replace it, because the log holds its full history from here on.
         if let Some(id) = self.find_hashed(path, new.hash) {
             self.remove_subtree(id, path, None);
         }
@@ -208,7 +219,7 @@ impl DataTree {
         list.map_or(AclId::OPEN, |list| self.acls.intern(list))
     }
 
-    /// A parent's count of creations and last child change only ever grow.
+    /// Updates a parent's cversion and pzxid after a child is created. Neither ever decreases.
     fn record_child_created(
         &mut self,
         parent: NodeId,
@@ -223,7 +234,7 @@ impl DataTree {
             .on_child_created(cversion, zxid);
     }
 
-    /// Deletes a node, if it is there.
+    /// Deletes a node if it exists.
     pub(crate) fn delete(&mut self, path: &str, zxid: Zxid, changes: Option<&mut Vec<Change>>) {
         let Some((parent_path, _)) = parent_and_name(path) else {
             return;
@@ -232,15 +243,18 @@ impl DataTree {
             return;
         };
         self.before_stat_change(parent, parent_path);
-        // Also when the node is gone already, or a fuzzy snapshot would keep a parent that is too old.
+        // Update the parent even if the node is already gone, or a fuzzy snapshot could leave it
+        // with a stale pzxid.
         self.slab.get_mut(parent).stat.on_child_deleted(zxid);
         if let Some(id) = self.find(path) {
             self.remove_subtree(id, path, changes);
         }
     }
 
-    /// Takes a node out, with what lies below it: nothing while serving. In replay a fuzzy snapshot may hold a later node of
-    /// the same path, with children by then; the log makes all of them again.
+    /// Removes a node and its descendants.
+    ///
+    /// There are descendants only during replay, when a fuzzy snapshot contains a later node at the
+    /// same path. Subsequent log entries recreate them.
     fn remove_subtree(&mut self, id: NodeId, path: &str, mut changes: Option<&mut Vec<Change>>) {
         loop {
             let leaf = self.slab.first_leaf(id);
@@ -272,7 +286,7 @@ impl DataTree {
         }
     }
 
-    /// Sets a node's data. Returns the node.
+    /// Sets a node's data and returns its id, or `None` if the node does not exist.
     pub(crate) fn set_data(
         &mut self,
         zxid: Zxid,
@@ -299,7 +313,7 @@ impl DataTree {
         Some(id)
     }
 
-    /// Sets a node's access list, `None` being the open one. Returns the node.
+    /// Sets a node's ACL and returns its id. An `acl` of `None` means the open ACL.
     pub(crate) fn set_acl(
         &mut self,
         path: &str,
@@ -316,7 +330,7 @@ impl DataTree {
         Some(id)
     }
 
-    /// Deletes what a session owns: the listed paths, or all of them for logs that list none.
+    /// Deletes a session's ephemeral nodes. `paths` is `None` if the log record does not list them.
     fn close_session(
         &mut self,
         session: SessionId,
@@ -327,14 +341,16 @@ impl DataTree {
         for path in paths.unwrap_or_default() {
             self.delete(path.or_empty(), zxid, changes.as_deref_mut());
         }
-        // As in Java also what the list lacks.
+        // Like Apache ZooKeeper, also delete any ephemeral nodes that the record does not list.
         let owned: Vec<_> = self.ephemerals(session).map(str::to_owned).collect();
         for path in owned {
             self.delete(&path, zxid, changes.as_deref_mut());
         }
     }
 
-    /// Adds to the usage of the quota that covers `path`. No version moves, as in ZooKeeper.
+    /// Adjusts the usage of the quota that covers `path`.
+    ///
+    /// As in Apache ZooKeeper, this does not change the stats node's version.
     fn update_quota_usage(&mut self, path: &str, count: i64, bytes: i64) {
         let Some(subject) = self.quotas.covering(path) else {
             return;
@@ -342,7 +358,7 @@ impl DataTree {
         let stats = quota::quota_node_path(subject, quota::STATS_NODE);
         let Some(id) = self.find(&stats) else { return };
         let used = StatsTrack::parse(self.slab.get(id).data().unwrap_or_default());
-        // Clients write these numbers too.
+        // Clients can write arbitrary values to the stats node, so the sums may overflow.
         let (count, bytes) = (
             used.count.wrapping_add(count),
             used.bytes.wrapping_add(bytes),
@@ -350,8 +366,10 @@ impl DataTree {
         self.write_quota_usage(id, count, bytes);
     }
 
-    /// Sets the usage of a subtree to what it is, when its usage node is made. A client may do that often, so nothing is
-    /// counted here.
+    /// Sets a quota's stats node to the actual usage of its subtree.
+    ///
+    /// Clients can trigger this repeatedly by creating the stats node, so it uses cached totals
+    /// instead of walking the subtree.
     fn recompute_quota_usage(&mut self, subject: &str) {
         let Some(root) = self.find(subject) else {
             return;
@@ -368,12 +386,12 @@ impl DataTree {
 
     fn write_quota_usage(&mut self, id: NodeId, count: i64, bytes: i64) {
         let text = StatsTrack::format_usage(count, bytes);
-        // Below /zookeeper/, so its digest stays 0.
+        // Nodes under `/zookeeper/` are excluded from the digest, so no digest update is needed.
         let size_delta = self.slab.set_data(id, Some(text.as_bytes()));
         self.data_size = self.data_size.wrapping_add_signed(size_delta);
     }
 
-    /// Arms the quotas a loaded tree holds.
+    /// Activates the quotas defined in a restored tree and recomputes their usage.
     pub(super) fn load_quotas(&mut self) {
         let Some(root) = self.find(quota::QUOTA_ROOT) else {
             return;

@@ -1,24 +1,26 @@
-//! The digest of the tree, version 2. Two servers compare it to see whether they have the same data (disk-formats, 4).
+//! The version 2 tree digest, which servers compare to detect divergence (disk-formats, 4).
 //!
-//! The digest of a node is the CRC-32 of its path, data and metadata, and that of the tree is the sum over all nodes.
-//! Sessions, access lists and everything below `/zookeeper` are not included.
+//! A node's digest is the CRC-32 of its path, data and stat. The tree digest is the sum of all node
+//! digests. Sessions, ACLs and everything under `/zookeeper/` are excluded.
 
 use crc32fast::Hasher;
 
 use super::node::StatFields;
 
-/// Bytes up to which a node is laid out in one piece for the checksum, which is fast for long pieces only.
+/// The largest input that is copied into one buffer before hashing.
+///
+/// CRC-32 is fast only on long contiguous inputs.
 const INLINE_BUFFER_BYTES: usize = 256;
 
-/// Bytes of a node's metadata in its digest.
+/// The size in bytes of a stat as encoded for the digest.
 const STAT_LEN: usize = 60;
 
-/// Whether nodes at this path count.
+/// Returns `true` if the node at `path` contributes to the digest.
 pub(crate) fn is_included(path: &str) -> bool {
     !path.starts_with("/zookeeper/")
 }
 
-/// The digest of one node. The root has two names, as the parent of `/a` and as itself; both count as the empty one.
+/// Computes a node's digest. The root may be passed as `""` or `"/"` and is hashed as `""`.
 pub(crate) fn node_digest(path: &str, data: Option<&[u8]>, stat: &StatFields) -> u32 {
     let path = if path == "/" { "" } else { path };
     if !is_included(path) {
@@ -43,14 +45,16 @@ pub(crate) fn node_digest(path: &str, data: Option<&[u8]>, stat: &StatFields) ->
     hasher.finalize()
 }
 
-/// The part that a node's metadata has in its digest. Where only that changes, path and data need not be gone through again,
-/// which may be a megabyte for each child that is created: a CRC is linear, so the new digest is the old one, xor the old
-/// part, xor the new part.
+/// Computes the CRC of a stat, for updating a node's digest incrementally.
+///
+/// CRC is linear, so after a stat-only change the new digest is
+/// `old_digest ^ stat_crc(old) ^ stat_crc(new)`. This avoids rehashing up to a megabyte of a
+/// parent's data each time a child is created.
 pub(crate) fn stat_crc(stat: &StatFields) -> u32 {
     crc32fast::hash(&encode_stat(stat))
 }
 
-/// A sum of digests with one of them replaced.
+/// Returns `sum` with the node digest `old` replaced by `new`.
 pub(crate) fn replace_in_sum(sum: u64, old: u32, new: u32) -> u64 {
     sum.wrapping_sub(u64::from(old))
         .wrapping_add(u64::from(new))
@@ -81,7 +85,7 @@ mod tests {
     fn empty_tree_digest_matches_apache_zookeeper() {
         assert_eq!(DataTree::new(true).digest(), 0x51c6_d660);
     }
-    /// The sum over all nodes, each gone through as a whole.
+    /// Computes the digest of a subtree from scratch.
     fn recompute_digest(tree: &DataTree, id: NodeId) -> u64 {
         let node = tree.node(id);
         let own = u64::from(node_digest(&tree.path(id), node.data(), &node.stat));

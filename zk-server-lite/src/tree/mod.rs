@@ -1,14 +1,15 @@
-//! The data tree: all nodes with their access lists, the quotas, and the digest of the whole tree.
+//! The in-memory data tree: nodes, ACLs, quotas and the tree digest.
 //!
-//! It has no clock and no I/O. Only transactions change it ([`DataTree::apply`]); the `restore_*` methods fill it at a start.
-//! [`Change`]s say which watches a transaction concerns.
+//! The tree performs no I/O and never reads a clock. The `restore_*` methods load it at startup,
+//! and after that only transactions modify it ([`DataTree::apply`]). Each transaction reports
+//! [`Change`]s, which determine the watches to trigger.
 //!
-//! Millions of small nodes have to fit into memory:
+//! The layout is designed to fit millions of small nodes in memory:
 //!
-//! * All nodes are in one list, the *slab*, and refer to each other by index.
-//! * The children of a node form a linked list in the slab, so a parent needs no memory for them.
-//! * A node has only its name, not its path. To find a node, the hash of the whole path is looked up, and then the names of
-//!   the node and of its ancestors are compared.
+//! * All nodes live in a slab and refer to each other by index.
+//! * Siblings form an intrusive linked list, so a parent needs no allocation for its children.
+//! * A node stores its name rather than its full path. A lookup hashes the full path and then
+//!   verifies the match by comparing the names of the node and its ancestors.
 
 pub mod acl;
 mod apply;
@@ -42,67 +43,72 @@ use node::Slab;
 use path_hash::PathHashBuilder;
 use sharded_map::ShardedMap;
 
-/// The tree of one server.
+/// A server's tree of znodes.
 #[derive(Debug)]
 pub struct DataTree {
     slab: Slab,
-    /// Finds a node by the hash of its path. Never iterated.
+    /// An index from path hash to node. It is never iterated.
     index: ShardedMap<IndexEntry>,
     hasher: PathHashBuilder,
     acls: AclTable,
-    /// The numbers of access lists in the snapshot that is being loaded.
+    /// A map from the ACL ids in the snapshot being loaded to ids in `acls`.
     restored_acls: BTreeMap<i64, AclId>,
-    /// Ephemeral nodes of each session, by path, in order.
+    /// The sorted paths of each session's ephemeral nodes.
     ephemerals: BTreeMap<SessionId, BTreeSet<Box<str>>>,
     ephemeral_count: usize,
-    /// The paths of all containers and TTL nodes, which may have to be deleted.
+    /// The paths of all container and TTL nodes, which are candidates for automatic deletion.
     sweepable: BTreeSet<Box<str>>,
     quotas: quota::Quotas,
     extended_types: bool,
-    /// The sum of the digests of all nodes. The digest of the node in `stale` may be out of date; see [`digest`].
+    /// The sum of all node digests. The term for the node in `stale_digest` may be out of date; see
+    /// [`digest`].
     digest: u64,
-    /// The node whose digest is out of date because only its metadata has changed, with the part of the digest that came from
-    /// its former metadata. A parent of many new nodes is updated once, not for each.
+    /// The node whose digest update is deferred after a stat-only change, with the CRC of its old
+    /// stat.
+    ///
+    /// Deferring means that creating many children updates the parent's digest only once.
     stale_digest: Option<(NodeId, u32)>,
-    /// The parent that was looked up last. The next one is often the same.
+    /// The most recently looked-up parent. Consecutive operations often share a parent.
     cached_parent: NodeId,
-    /// Sum of the lengths of all paths and data.
+    /// The total size of all paths and node data in bytes.
     data_size: u64,
-    /// The last transaction applied.
+    /// The zxid of the last applied transaction.
     last_zxid: Zxid,
-    /// The newest transaction that any node of the loaded snapshot shows. It can be newer than the name of the snapshot.
+    /// The highest zxid in any node's stat in the loaded snapshot.
+    ///
+    /// Snapshots are fuzzy, so this can exceed the zxid in the snapshot's file name.
     max_restored_zxid: Zxid,
 }
 
-/// An entry of the index. It has the hash of the path, so that the table can grow without computing hashes again.
+/// An index entry. It stores the path hash so that the table can grow without rehashing paths.
 #[derive(Debug, Clone, Copy)]
 struct IndexEntry {
     hash: u32,
     id: NodeId,
 }
 
-/// Spreads a hash over 64 bits, because the table uses the lowest and the highest bits.
+/// Spreads a hash over 64 bits, because the table uses both the lowest and the highest bits.
 fn spread(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// The root.
+/// The id of the root node.
 pub(crate) const ROOT: NodeId = NodeId::ROOT;
 
 impl DataTree {
-    /// An empty tree with ZooKeeper's own nodes.
+    /// Creates a tree that contains only the root and the built-in `/zookeeper` nodes.
     #[must_use]
     pub fn new(extended_types: bool) -> Self {
         let mut tree = Self::root_only(extended_types);
         for path in ["/zookeeper", "/zookeeper/quota", "/zookeeper/config"] {
             tree.insert(path, Some(&[]), AclId::OPEN, StatFields::default());
         }
-        // ZooKeeper's own children do not count as creations: a fresh root shows cversion −1.
+        // The built-in nodes do not count as child creations, so a fresh root reports cversion -1.
         tree.protect_config();
         tree
     }
 
-    /// A tree with only a root.
+    /// Creates a tree that contains only the root.
     fn root_only(extended_types: bool) -> Self {
         let mut tree = Self {
             slab: Slab::new(),
@@ -126,7 +132,7 @@ impl DataTree {
         tree
     }
 
-    /// `/zookeeper/config` is for reading only, and its ACL version is −1, as in every ZooKeeper.
+    /// Makes `/zookeeper/config` read-only with ACL version -1, as in Apache ZooKeeper.
     fn protect_config(&mut self) {
         if let Some(id) = self.find("/zookeeper/config") {
             let acl = self.acls.intern(&[Acl::read_unsafe()]);
@@ -137,7 +143,10 @@ impl DataTree {
         }
     }
 
-    /// Shows the members of the ensemble. This is no transaction: each member has it from its own start, with a version that is always −1.
+    /// Publishes the ensemble configuration in `/zookeeper/config`.
+    ///
+    /// This is not a transaction. Each server sets the node locally at startup, and its version is
+    /// always -1.
     pub(crate) fn set_config_node(&mut self, config: &[u8]) {
         if let Some(id) = self.find("/zookeeper/config") {
             self.data_size = self
@@ -148,7 +157,9 @@ impl DataTree {
         }
     }
 
-    /// The node at `path`. The empty path is the root, as for Java.
+    /// Looks up the node at `path`.
+    ///
+    /// As in Apache ZooKeeper, the empty path refers to the root.
     #[must_use]
     pub fn find(&self, path: &str) -> Option<NodeId> {
         if path.is_empty() || path == "/" {
@@ -157,9 +168,9 @@ impl DataTree {
         self.find_hashed(path, self.hash(path))
     }
 
-    /// The node at a path that is not the root's and whose hash is known.
+    /// Looks up a non-root path using its precomputed hash.
     pub(crate) fn find_hashed(&self, path: &str, hash: u64) -> Option<NodeId> {
-        // A malformed path is simply absent: no node is called so.
+        // No validation is needed, because a malformed path matches no node.
         let hash = hash as u32;
         let table_hash = spread(hash);
         self.index
@@ -170,7 +181,7 @@ impl DataTree {
             .map(|entry| entry.id)
     }
 
-    /// As [`find`](Self::find), for a path that is likely the same as the last time.
+    /// Looks up a parent node like [`find`](Self::find), caching the result for the next call.
     pub(crate) fn find_parent(&mut self, path: &str) -> Option<NodeId> {
         if !self.slab.has_path(self.cached_parent, path) {
             self.cached_parent = self.find(path)?;
@@ -178,18 +189,20 @@ impl DataTree {
         Some(self.cached_parent)
     }
 
-    /// The hash of a path, which may be taken once for several look-ups.
+    /// Hashes a path so that the result can be reused across lookups.
     pub(crate) fn hash(&self, path: &str) -> u64 {
         self.hasher.hash_one(path)
     }
 
-    /// The node of an id from [`find`](Self::find), which is valid until the tree changes.
+    /// Returns the node for an id obtained from [`find`](Self::find).
+    ///
+    /// The id is valid only until the tree is next modified.
     #[must_use]
     pub fn node(&self, id: NodeId) -> &Node {
         self.slab.get(id)
     }
 
-    /// A node's metadata as clients see it.
+    /// Returns a node's `Stat` as reported to clients.
     #[must_use]
     pub fn stat(&self, id: NodeId) -> Stat {
         let node = self.slab.get(id);
@@ -200,7 +213,7 @@ impl DataTree {
             ctime: stat.ctime,
             mtime: stat.mtime,
             version: stat.version,
-            // Creations plus deletions, of a stored count of creations.
+            // The stored value counts only creations, but clients see creations plus deletions.
             cversion: stat
                 .cversion
                 .wrapping_mul(2)
@@ -214,44 +227,44 @@ impl DataTree {
         }
     }
 
-    /// The names of a node's children, in order of creation.
+    /// Returns the names of a node's children in creation order.
     pub fn children(&self, id: NodeId) -> impl Iterator<Item = &str> {
         self.slab
             .children(id)
             .map(|child| &*self.slab.get(child).name)
     }
 
-    /// How many nodes there are, the root included.
+    /// Returns the number of nodes, including the root.
     #[must_use]
     pub fn node_count(&self) -> usize {
         self.slab.len()
     }
 
-    /// How many nodes lie below this one.
+    /// Returns the number of descendants of a node.
     #[must_use]
     pub fn descendants(&self, id: NodeId) -> u32 {
         self.slab.get(id).descendants
     }
 
-    /// The table of access lists.
+    /// Returns the table of interned ACLs.
     #[must_use]
     pub fn acls(&self) -> &AclTable {
         &self.acls
     }
 
-    /// A node's access list.
+    /// Returns a node's ACL.
     #[must_use]
     pub fn acl(&self, id: NodeId) -> Arc<[Acl]> {
         self.acls.get(self.slab.get(id).acl)
     }
 
-    /// A node's access list; `None` is the open one.
+    /// Returns a node's ACL, or `None` if it is the open ACL.
     pub(crate) fn acl_unless_open(&self, id: NodeId) -> Option<Arc<[Acl]>> {
         let acl = self.slab.get(id).acl;
         (acl != AclId::OPEN).then(|| self.acls.get(acl))
     }
 
-    /// The ephemeral nodes of a session, in order of path.
+    /// Returns the paths of a session's ephemeral nodes in sorted order.
     pub fn ephemerals(&self, session: SessionId) -> impl Iterator<Item = &str> {
         self.ephemerals
             .get(&session)
@@ -260,7 +273,7 @@ impl DataTree {
             .map(|path| &**path)
     }
 
-    /// The ephemeral nodes of a session whose paths begin with `prefix`, in order of path.
+    /// Returns the paths of a session's ephemeral nodes that start with `prefix`, in sorted order.
     pub fn ephemerals_with_prefix(
         &self,
         session: SessionId,
@@ -275,14 +288,16 @@ impl DataTree {
             .take_while(move |path| path.starts_with(prefix))
     }
 
-    /// All sessions with ephemeral nodes, and these.
+    /// Returns each session that owns ephemeral nodes, together with the nodes' paths.
     pub fn all_ephemerals(&self) -> impl Iterator<Item = (SessionId, &BTreeSet<Box<str>>)> {
         self.ephemerals
             .iter()
             .map(|(session, paths)| (*session, paths))
     }
 
-    /// Ephemeral nodes with their sessions, in order of session, then of path: those that come after one, or all.
+    /// Returns all ephemeral nodes and their owners, ordered by session and then by path.
+    ///
+    /// If `last` is given, iteration resumes after that entry.
     pub fn ephemerals_after(
         &self,
         last: Option<(SessionId, &str)>,
@@ -303,13 +318,13 @@ impl DataTree {
             .map(|(session, path)| (session, path.to_string()))
     }
 
-    /// How many ephemeral nodes there are.
+    /// Returns the number of ephemeral nodes.
     #[must_use]
     pub fn ephemeral_count(&self) -> usize {
         self.ephemeral_count
     }
 
-    /// The container or TTL node whose path comes next after `path`.
+    /// Returns the path of the first container or TTL node that sorts after `path`.
     #[must_use]
     pub fn next_sweepable(&self, path: &str) -> Option<&str> {
         let after = (Bound::Excluded(path), Bound::Unbounded);
@@ -319,19 +334,19 @@ impl DataTree {
             .map(|path| &**path)
     }
 
-    /// What a node is, by its stored owner.
+    /// Returns a node's decoded ephemeral owner, which identifies the kind of node.
     #[must_use]
     pub fn owner(&self, id: NodeId) -> EphemeralOwner {
         EphemeralOwner::from_stored(self.slab.get(id).stat.owner, self.extended_types)
     }
 
-    /// The quotas in force.
+    /// Returns the set of paths that have a quota.
     #[must_use]
     pub fn quotas(&self) -> &quota::Quotas {
         &self.quotas
     }
 
-    /// The digest of the whole tree (version 2).
+    /// Returns the version 2 digest of the whole tree.
     #[must_use]
     pub fn digest(&self) -> u64 {
         match self.stale_digest {
@@ -344,7 +359,7 @@ impl DataTree {
         }
     }
 
-    /// The part of a node in the digest of the tree.
+    /// Returns a node's contribution to the tree digest.
     pub(crate) fn node_digest(&self, id: NodeId) -> u32 {
         let node = self.slab.get(id);
         match self.stale_digest {
@@ -355,24 +370,24 @@ impl DataTree {
         }
     }
 
-    /// Sum of the lengths of all paths and data, in bytes.
+    /// Returns the total size of all paths and node data in bytes.
     #[must_use]
     pub fn data_size(&self) -> u64 {
         self.data_size
     }
 
-    /// The length of the longest data that a node has or had.
+    /// Returns the largest data length that any node has ever had.
     pub(crate) fn max_data_len(&self) -> usize {
         self.slab.max_data_len()
     }
 
-    /// The last transaction applied.
+    /// Returns the zxid of the last applied transaction.
     #[must_use]
     pub fn last_zxid(&self) -> Zxid {
         self.last_zxid
     }
 
-    /// A node's full path; empty for the root.
+    /// Returns a node's full path, or the empty string for the root.
     #[must_use]
     pub fn path(&self, id: NodeId) -> String {
         let mut names = Vec::new();
@@ -390,7 +405,7 @@ impl DataTree {
         path
     }
 
-    /// Adds a node. Its parent must exist, and the path must be free.
+    /// Inserts a node. The parent must exist, and the node must not.
     fn insert(
         &mut self,
         path: &str,
@@ -403,10 +418,10 @@ impl DataTree {
         Some(self.insert_child(parent, name, path, self.hash(path), data, acl, stat))
     }
 
-    /// Adds a node below a known parent. The path must be free.
+    /// Inserts a node under `parent`. The node must not already exist.
     #[expect(
         clippy::too_many_arguments,
-        reason = "a node's fields, with what its caller found out about its path"
+        reason = "takes the node's fields plus the path lookups that the caller has already done"
     )]
     fn insert_child(
         &mut self,
@@ -418,7 +433,10 @@ impl DataTree {
         acl: AclId,
         stat: StatFields,
     ) -> NodeId {
-        debug_assert!(self.find_hashed(path, hash).is_none(), "{path} exists");
+        debug_assert!(
+            self.find_hashed(path, hash).is_none(),
+            "node {path} already exists"
+        );
         let owner = stat.owner;
         let id = self.slab.insert(parent, name, data, acl, stat);
         let hash = hash as u32;
@@ -443,12 +461,15 @@ impl DataTree {
         id
     }
 
-    /// Removes a node that has no children.
+    /// Removes a leaf node.
     fn remove(&mut self, id: NodeId, path: &str) {
         let node = self.slab.get(id);
-        // Its children would belong to whichever node has its number next.
-        assert_eq!(node.children, 0, "{path} has children and is removed");
-        // What is stale is in the sum as it was.
+        // Any remaining children would be adopted by the next node to reuse this slot.
+        assert_eq!(
+            node.children, 0,
+            "cannot remove {path}: node still has children"
+        );
+        // Even if `node.digest` is stale, it is the value that the sum includes.
         self.digest = replace_in_sum(self.digest, node.digest, 0);
         self.data_size -= (path.len() + node.data().map_or(0, <[u8]>::len)) as u64;
         let (acl, owner) = (node.acl, node.stat.owner);
@@ -457,7 +478,7 @@ impl DataTree {
         let shard = self.index.shard_mut(table_hash);
         match shard.find_entry(table_hash, |entry| entry.id == id) {
             Ok(entry) => drop(entry.remove()),
-            Err(_) => debug_assert!(false, "{path} is not in the index"),
+            Err(_) => debug_assert!(false, "node {path} is missing from the path index"),
         }
         self.acls.release(acl);
         match EphemeralOwner::from_stored(owner, self.extended_types) {
@@ -475,14 +496,14 @@ impl DataTree {
             }
         }
         self.slab.remove(id);
-        // The place may be another node's soon.
+        // The slot may be reused, so drop any cached references to it.
         self.stale_digest.take_if(|(stale, _)| *stale == id);
         if self.cached_parent == id {
             self.cached_parent = ROOT;
         }
     }
 
-    /// Recomputes a node's digest after its data changed.
+    /// Recomputes a node's digest from its path, data and stat.
     fn refresh_digest(&mut self, id: NodeId, path: &str) {
         let node = self.slab.get(id);
         let new_digest = digest::node_digest(path, node.data(), &node.stat);
@@ -490,8 +511,9 @@ impl DataTree {
         self.set_digest(id, new_digest);
     }
 
-    /// To be called before the metadata of a node changes. Its digest is updated later: when the metadata of another node
-    /// changes, or when the digest is asked for.
+    /// Marks a node's digest as stale. Must be called before changing the node's stat.
+    ///
+    /// The update is deferred until another node's stat changes or the digest is read.
     fn before_stat_change(&mut self, id: NodeId, path: &str) {
         if self.stale_digest.is_some_and(|(stale, _)| stale == id) || !digest::is_included(path) {
             return;
@@ -510,15 +532,18 @@ impl DataTree {
     }
 }
 
-/// A path's parent, which is empty for the root, and its last component. Components are short: a plain walk from the end
-/// is done before a search by words has begun.
+/// Splits a path into its parent path (empty for the root) and its last component.
+///
+/// Components are short, so a simple backward scan beats the setup cost of a word-at-a-time search.
 pub(crate) fn split_path(path: &str) -> Option<(&str, &str)> {
     let slash = path.bytes().rposition(|byte| byte == b'/')?;
     Some((&path[..slash], &path[slash + 1..]))
 }
 
-/// The parent and the name of the node that a path means, if there can be one; the root has neither. Parents are looked up,
-/// so only what is wrong at a path's end, or with a child of the root, is left to be seen here.
+/// Splits a path into parent and name, returning `None` for the root or a malformed path.
+///
+/// Only an empty name and a parent of `/` (as in `//a`) are rejected here. Any other malformed path
+/// fails when the caller looks up the parent.
 pub(crate) fn parent_and_name(path: &str) -> Option<(&str, &str)> {
     split_path(path).filter(|(parent, name)| !name.is_empty() && *parent != "/")
 }

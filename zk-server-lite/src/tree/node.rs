@@ -1,45 +1,48 @@
-//! Nodes, and the list of all nodes, the *slab*. It knows neither paths nor rules.
+//! Node storage: the node type and the slab that holds all nodes.
+//!
+//! Path indexing and ZooKeeper's semantics are handled by the parent module.
 
 use zk_proto::Zxid;
 
 use super::acl::AclId;
 
-/// The index of a node in the slab. It is valid until the node is removed.
+/// A node's index in the slab, valid until the node is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub(super) u32);
 
 impl NodeId {
     pub(super) const ROOT: Self = Self(0);
-    /// No node: the end of a list of siblings.
+    /// The sentinel that terminates a sibling list.
     const NONE: Self = Self(u32::MAX);
 }
 
-/// The metadata that is stored, in the words of a snapshot.
+/// A node's persistent metadata, as stored in a snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StatFields {
-    /// The transaction that created the node.
+    /// The zxid of the transaction that created the node.
     pub czxid: i64,
-    /// The transaction that last set its data.
+    /// The zxid of the transaction that last set the node's data.
     pub mzxid: i64,
-    /// The transaction that last created or deleted a child.
+    /// The zxid of the transaction that last created or deleted a child.
     pub pzxid: i64,
-    /// Creation time.
+    /// The creation time, in milliseconds since the Unix epoch.
     pub ctime: i64,
-    /// Time of the last data change.
+    /// The time of the last data change, in milliseconds since the Unix epoch.
     pub mtime: i64,
-    /// The stored owner.
+    /// The ephemeral owner in its stored encoding.
     pub owner: i64,
-    /// Data version.
+    /// The data version.
     pub version: i32,
-    /// Number of child creations.
+    /// The number of child creations.
     pub cversion: i32,
-    /// ACL version.
+    /// The ACL version.
     pub aversion: i32,
 }
 
-/// What transactions do to the metadata. A leader says the digest of a tree that does not exist yet, so that both go by the same rules.
+/// Stat updates, shared between applying a transaction and the leader's prediction of the resulting
+/// digest so that the two always agree.
 impl StatFields {
-    /// Of a new node.
+    /// Returns the stat of a newly created node.
     pub(crate) fn new_node(zxid: Zxid, time: i64, owner: i64) -> Self {
         Self {
             czxid: zxid.0,
@@ -52,7 +55,10 @@ impl StatFields {
         }
     }
 
-    /// A child was created, as so many were before, or as one more. The count and the last change only ever grow.
+    /// Records a child creation, setting the count to `cversion` or incrementing it if `None`.
+    ///
+    /// Does nothing unless the count increases, so replay never moves `cversion` or `pzxid`
+    /// backward.
     pub(crate) fn on_child_created(&mut self, cversion: Option<i32>, zxid: Zxid) {
         let cversion = cversion.unwrap_or_else(|| self.cversion.wrapping_add(1));
         if cversion > self.cversion {
@@ -61,12 +67,12 @@ impl StatFields {
         }
     }
 
-    /// A child was deleted.
+    /// Records a child deletion. `pzxid` never decreases.
     pub(crate) fn on_child_deleted(&mut self, zxid: Zxid) {
         self.pzxid = self.pzxid.max(zxid.0);
     }
 
-    /// The data was set.
+    /// Records a data change.
     pub(crate) fn on_data_set(&mut self, zxid: Zxid, time: i64, version: i32) {
         self.version = version;
         self.mzxid = zxid.0;
@@ -74,7 +80,7 @@ impl StatFields {
     }
 }
 
-/// A node of the tree.
+/// A znode in the data tree.
 #[derive(Debug)]
 pub struct Node {
     pub(super) parent: NodeId,
@@ -82,46 +88,46 @@ pub struct Node {
     last_child: NodeId,
     next: NodeId,
     previous: NodeId,
-    /// How many children it has.
+    /// The number of direct children.
     pub(super) children: u32,
-    /// How many nodes lie below it.
+    /// The number of descendants.
     pub(super) descendants: u32,
-    /// Bytes of data in it and below it.
+    /// The total data size of this node and its descendants.
     pub(super) subtree_bytes: u64,
-    /// Its share of the tree's digest.
+    /// This node's contribution to the tree digest.
     pub(super) digest: u32,
     pub(super) acl: AclId,
-    /// How often this index was used for another node before. It tells a node from a later one with the same index.
+    /// The number of times this slot has been freed, which distinguishes nodes that share an id.
     pub(super) generation: u32,
     pub(super) name: Box<str>,
     data: Option<Box<[u8]>>,
-    /// Its stored metadata.
+    /// The node's persistent metadata.
     pub stat: StatFields,
 }
 
 impl Node {
-    /// Its data; null is kept apart from empty.
+    /// Returns the node's data, or `None` if it is null (as opposed to empty).
     #[must_use]
     pub fn data(&self) -> Option<&[u8]> {
         self.data.as_deref()
     }
 
-    /// The length of its data in bytes, null counting as 0.
+    /// Returns the length of the node's data in bytes, or 0 if it is null.
     #[must_use]
     pub fn data_length(&self) -> i32 {
-        // Data came in a frame, and no frame is longer than i32::MAX.
+        // The data arrived in a single frame, so its length fits in an `i32`.
         self.data
             .as_deref()
             .map_or(0, |data| i32::try_from(data.len()).unwrap_or(i32::MAX))
     }
 
-    /// The number of its access list.
+    /// Returns the id of the node's ACL.
     #[must_use]
     pub fn acl(&self) -> AclId {
         self.acl
     }
 
-    /// How many children it has.
+    /// Returns the number of direct children.
     #[must_use]
     pub fn child_count(&self) -> u32 {
         self.children
@@ -129,7 +135,8 @@ impl Node {
 
     fn set_data(&mut self, data: Option<&[u8]>) {
         match (&mut self.data, data) {
-            // The same length again is the common case of a counter or a status: keep the allocation.
+            // Reuse the allocation if the length is unchanged, which is common for counters and
+            // status values.
             (Some(old), Some(new)) if old.len() == new.len() => old.copy_from_slice(new),
             (old, new) => *old = new.map(Into::into),
         }
@@ -137,7 +144,7 @@ impl Node {
 }
 
 impl Node {
-    /// What a place holds that has no node, and a root without data.
+    /// Returns the placeholder for an unused slot, which also serves as the initial root.
     fn vacant() -> Self {
         Self {
             parent: NodeId::ROOT,
@@ -158,18 +165,20 @@ impl Node {
     }
 }
 
-/// Nodes in a block: some 35 KB.
+/// The number of nodes per slab block, which makes a block about 35 KB.
 const NODES_PER_BLOCK: usize = 256;
 
-/// All nodes. The indexes of removed nodes are used again. The list consists of blocks, because a single list would have to
-/// move millions of nodes when it grows.
+/// The storage for all nodes. Slots of removed nodes are reused.
+///
+/// Nodes are allocated in fixed-size blocks, because growing a single `Vec` would move millions of
+/// nodes.
 #[derive(Debug)]
 pub(super) struct Slab {
     blocks: Vec<Box<[Node; NODES_PER_BLOCK]>>,
-    /// How many places were used: those above have never been.
+    /// The high-water mark. Slots at or above this index have never been used.
     used_slots: usize,
     free: Vec<NodeId>,
-    /// The length of the longest data there ever was.
+    /// The largest data length that any node has ever had.
     max_data_len: usize,
 }
 
@@ -177,12 +186,12 @@ fn new_block() -> Box<[Node; NODES_PER_BLOCK]> {
     let nodes: Vec<_> = (0..NODES_PER_BLOCK).map(|_| Node::vacant()).collect();
     match nodes.try_into() {
         Ok(block) => block,
-        Err(_) => unreachable!("as many were made"),
+        Err(_) => unreachable!("the vector has exactly NODES_PER_BLOCK elements"),
     }
 }
 
 impl Slab {
-    /// A slab with a root.
+    /// Creates a slab that contains only the root.
     pub(super) fn new() -> Self {
         let mut slab = Self {
             blocks: vec![new_block()],
@@ -190,12 +199,12 @@ impl Slab {
             free: Vec::new(),
             max_data_len: 0,
         };
-        // Java's root holds empty data, not null.
+        // In Apache ZooKeeper, the root's data is empty rather than null.
         slab.get_mut(NodeId::ROOT).data = Some(Box::default());
         slab
     }
 
-    /// The length of the longest data that a node has or had.
+    /// Returns the largest data length that any node has ever had.
     pub(super) fn max_data_len(&self) -> usize {
         self.max_data_len
     }
@@ -212,12 +221,12 @@ impl Slab {
         &mut self.blocks[id.0 as usize / NODES_PER_BLOCK][id.0 as usize % NODES_PER_BLOCK]
     }
 
-    /// The node, if its place was not freed since `generation`.
+    /// Returns the node unless its slot has been freed since `generation` was read.
     pub(super) fn get_if_current(&self, id: NodeId, generation: u32) -> Option<&Node> {
         Some(self.get(id)).filter(|node| node.generation == generation)
     }
 
-    /// Whether a node's path is this one.
+    /// Returns `true` if the full path of node `id` is `path`.
     pub(super) fn has_path(&self, id: NodeId, path: &str) -> bool {
         let mut rest = path;
         let mut current = id;
@@ -239,7 +248,7 @@ impl Slab {
         Some(self.get(id).first_child).filter(|child| *child != NodeId::NONE)
     }
 
-    /// The child of the same parent that was made next.
+    /// Returns the node's next sibling in creation order.
     pub(super) fn next_sibling(&self, id: NodeId) -> Option<NodeId> {
         Some(self.get(id).next).filter(|next| *next != NodeId::NONE)
     }
@@ -255,7 +264,7 @@ impl Slab {
         })
     }
 
-    /// A node without children at or below this one.
+    /// Returns the first leaf in the subtree rooted at `id`, which may be `id` itself.
     pub(super) fn first_leaf(&self, id: NodeId) -> NodeId {
         let mut current = id;
         while self.get(current).first_child != NodeId::NONE {
@@ -300,7 +309,7 @@ impl Slab {
             None => {
                 let id = NodeId(
                     u32::try_from(self.used_slots)
-                        .expect("four billion nodes do not fit in memory"),
+                        .expect("memory runs out before the node count exceeds u32::MAX"),
                 );
                 self.used_slots += 1;
                 if id.0 as usize / NODES_PER_BLOCK == self.blocks.len() {
@@ -344,7 +353,7 @@ impl Slab {
         self.free.push(id);
     }
 
-    /// Sets a node's data; returns by how many bytes it grew.
+    /// Sets a node's data and returns the change in its size in bytes.
     pub(super) fn set_data(&mut self, id: NodeId, data: Option<&[u8]>) -> i64 {
         let node = self.get_mut(id);
         let before = i64::from(node.data_length());
@@ -357,7 +366,7 @@ impl Slab {
         size_delta
     }
 
-    /// Changes what is counted of `from` and of all above it.
+    /// Adjusts the descendant and byte totals of `from` and all of its ancestors.
     fn update_subtree_totals(&mut self, from: NodeId, descendants: i32, bytes: i64) {
         let mut current = from;
         loop {

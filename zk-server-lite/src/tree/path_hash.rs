@@ -1,15 +1,18 @@
-//! A fast hash function for paths. A write looks up some fifteen paths.
+//! A fast keyed hash function for paths.
 //!
-//! It multiplies eight bytes at a time and combines both halves of the result, as foldhash and wyhash do; with the standard
-//! library's SipHash, hashing took a quarter of the instructions of a create. Clients choose paths, so each table has a
-//! random key, and nobody can make paths collide on purpose. The key changes no result, because no table is iterated.
+//! A write performs about fifteen path lookups, and with the standard library's SipHash, hashing
+//! accounted for a quarter of the instructions in a create. This function applies a folded multiply
+//! to eight bytes at a time, like foldhash and wyhash.
+//!
+//! Clients choose the paths, so each table uses a random key to prevent deliberate collisions. The
+//! key does not affect determinism, because nothing depends on a table's iteration order.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
-/// Odd, with no pattern: the digits of pi.
+/// An odd constant with no bit pattern, taken from the digits of pi.
 const MULTIPLIER: u64 = 0x243f_6a88_85a3_08d3;
 
-/// Makes hashers with one random key.
+/// A builder of [`PathHasher`]s that share one random key.
 #[derive(Debug, Clone)]
 pub(crate) struct PathHashBuilder {
     key0: u64,
@@ -37,7 +40,7 @@ impl BuildHasher for PathHashBuilder {
     }
 }
 
-/// See the [module page](self).
+/// The path hasher described in the [module documentation](self).
 #[derive(Debug)]
 pub(crate) struct PathHasher {
     state: u64,
@@ -45,12 +48,15 @@ pub(crate) struct PathHasher {
 }
 
 impl PathHashBuilder {
-    /// All that stands above a path, from the root down, each with its hash. It takes one pass over the path, however many
-    /// components that has: to hash each prefix by itself would take the square of the path's length.
+    /// Returns each ancestor of `path` with its hash, starting at the root.
+    ///
+    /// This makes a single pass over the path. Hashing each prefix separately would take quadratic
+    /// time.
     pub(crate) fn ancestors<'p>(&self, path: &'p str) -> impl Iterator<Item = (&'p str, u64)> {
         let bytes = path.as_bytes();
         let mut hasher = self.build_hasher();
-        // What the hasher has taken in, in whole words, and where the last slash was.
+        // `consumed` counts the bytes hashed so far, in whole 8-byte words. `from` is the index
+        // just past the previous slash.
         let (mut consumed, mut from) = (0, 1);
         let below_root = std::iter::from_fn(move || {
             let slash = from + bytes.get(from..)?.iter().position(|byte| *byte == b'/')?;
@@ -83,11 +89,11 @@ impl PathHasher {
         }
     }
 
-    /// After the last whole word of `length` bytes in all.
+    /// Returns the state after hashing `rest`, the final partial word of a `length`-byte input.
     fn with_tail(&self, rest: &[u8], length: usize) -> Self {
         let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);
-        // The length tells `a` from `a` and a zero byte.
+        // Mixing in the length distinguishes `a` from `a\0`.
         let state = fold(
             self.state ^ u64::from_le_bytes(last),
             self.key1.wrapping_add(length as u64) ^ MULTIPLIER.rotate_left(32),
@@ -95,7 +101,7 @@ impl PathHasher {
         Self { state, ..*self }
     }
 
-    /// What the standard library writes behind a text.
+    /// Hashes the terminator byte that the standard library appends when hashing a `str`.
     fn with_str_terminator(mut self) -> Self {
         self.write_u8(0xff);
         self
@@ -110,7 +116,8 @@ impl Hasher for PathHasher {
     }
 
     fn write_u8(&mut self, byte: u8) {
-        // What ends a text: one step, as its length is in already.
+        // This is only used for the `str` terminator. The length is already mixed in, so an XOR is
+        // enough.
         self.state ^= u64::from(byte);
     }
 
@@ -135,7 +142,8 @@ mod tests {
             low.insert(hash as u32);
             high.insert(hash >> 32);
         }
-        // Ten thousand of four billion: a collision or two may be, a pattern may not.
+        // With 10,000 samples from 2^32 values, allow a few chance collisions but not systematic
+        // ones.
         assert!(
             low.len() > 9_990 && high.len() > 9_990,
             "{} {}",

@@ -1,6 +1,7 @@
-//! Which paths have a quota. What the nodes of one hold is in [`zk_proto::quota`].
+//! Tracking of the paths that have a quota.
 //!
-//! If several paths above a node have a quota, only the deepest one counts.
+//! If several of a node's ancestors have a quota, only the deepest one applies. See
+//! [`zk_proto::quota`] for the format of the quota nodes.
 
 use std::collections::BTreeSet;
 use std::hash::BuildHasher as _;
@@ -9,7 +10,7 @@ use hashbrown::HashTable;
 
 use super::path_hash::PathHashBuilder;
 
-/// The paths that have a quota.
+/// The set of paths that have a quota.
 #[derive(Debug, Default)]
 pub struct Quotas {
     hasher: PathHashBuilder,
@@ -17,13 +18,13 @@ pub struct Quotas {
 }
 
 impl Quotas {
-    /// Whether no path has one.
+    /// Returns `true` if no path has a quota.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.paths.is_empty()
     }
 
-    /// The deepest path at or above `path` that has a quota.
+    /// Returns the deepest path with a quota among `path` and its ancestors.
     #[must_use]
     pub fn covering<'a>(&self, path: &'a str) -> Option<&'a str> {
         if self.paths.is_empty() {
@@ -43,9 +44,9 @@ impl Quotas {
         covering.last().map(|(ancestor, _)| ancestor)
     }
 
-    /// All paths with a quota, in order.
+    /// Returns all paths that have a quota, in sorted order.
     pub fn iter(&self) -> impl Iterator<Item = &str> {
-        // tidy: any order, they are sorted here.
+        // tidy: any order is fine because the paths are sorted here.
         let sorted: BTreeSet<&str> = self.paths.iter().map(|path| &**path).collect();
         sorted.into_iter()
     }

@@ -1,4 +1,4 @@
-//! Fills a tree from a snapshot, before the server starts to serve.
+//! Restoration of the data tree from a snapshot.
 
 use zk_proto::txn::NodeEntry;
 use zk_proto::{Acl, EphemeralOwner, Id, Perms, SessionId, Zxid};
@@ -7,44 +7,45 @@ use super::acl::AclId;
 use super::node::StatFields;
 use super::{DataTree, ROOT, parent_and_name};
 
-/// No permission for anyone: what a node has whose access list is not known.
+/// An ACL entry that grants no permissions, used for nodes whose real ACL is unknown.
 pub(super) const DENY_ALL: Acl = Acl {
     perms: Perms(0),
     id: Id::anyone(),
 };
 
-/// A snapshot record that does not fit what came before it.
+/// An inconsistency between a snapshot record and the records before it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
-    /// A node came before its parent.
-    #[error("node {path} comes before its parent")]
+    /// A node appears before its parent.
+    #[error("node {path} appears before its parent")]
     NoParent {
-        /// The node.
+        /// The node's path.
         path: String,
     },
-    /// A path that no node can have.
-    #[error("{path:?} is not a path")]
+    /// A node has an invalid path.
+    #[error("invalid node path {path:?}")]
     BadPath {
-        /// The text.
+        /// The invalid path.
         path: String,
     },
-    /// A node came twice.
-    #[error("node {path} occurs twice")]
+    /// A node appears more than once.
+    #[error("duplicate node {path}")]
     Duplicate {
-        /// The node.
+        /// The node's path.
         path: String,
     },
 }
 
 impl DataTree {
-    /// A tree to be filled from a snapshot, which brings even ZooKeeper's own nodes.
+    /// Creates a root-only tree for loading a snapshot, which supplies the `/zookeeper` nodes too.
     #[must_use]
     pub fn for_restore(extended_types: bool) -> Self {
         Self::root_only(extended_types)
     }
 
-    /// Takes an access list of a snapshot, where nodes refer to it by `id`. Here it gets a number of its own, and counts as
-    /// used until loading ends.
+    /// Restores an ACL that the snapshot's nodes refer to as `id`.
+    ///
+    /// The ACL is interned under a new local id and retained until the restore finishes.
     pub fn restore_acl(&mut self, id: i64, list: &[Acl]) {
         let local_id = self.acls.intern(list);
         if let Some(previous) = self.restored_acls.insert(id, local_id) {
@@ -52,10 +53,13 @@ impl DataTree {
         }
     }
 
-    /// Takes a node of a snapshot; parents come first, and the root's path is empty.
+    /// Restores a node from a snapshot.
+    ///
+    /// Parents must be restored before their children. The root's path is the empty string.
     ///
     /// # Errors
-    /// When the node's parent is not there, or the node is there already, or its path is none.
+    ///
+    /// Returns an error if the path is invalid, the parent is missing, or the node already exists.
     pub fn restore_node(&mut self, entry: &NodeEntry<'_>) -> Result<(), RestoreError> {
         let path = entry.path.or_empty();
         let persisted = &entry.stat;
@@ -78,7 +82,7 @@ impl DataTree {
         if path.is_empty() {
             let acl = self.resolve_restored_acl(path, entry.acl_id);
             let root = self.slab.get_mut(ROOT);
-            // The root is no session's, whatever the file says.
+            // The root is never ephemeral, regardless of what the snapshot contains.
             root.stat = StatFields { owner: 0, ..stat };
             let previous = std::mem::replace(&mut root.acl, acl);
             let size_delta = self.slab.set_data(ROOT, data);
@@ -106,7 +110,7 @@ impl DataTree {
         Ok(())
     }
 
-    /// The access list that a node of the snapshot has, by its number there.
+    /// Maps a snapshot's ACL id to a local id and increments that ACL's reference count.
     fn resolve_restored_acl(&mut self, path: &str, id: i64) -> AclId {
         match self.restored_acls.get(&id) {
             _ if id == -1 => AclId::OPEN,
@@ -114,22 +118,30 @@ impl DataTree {
                 self.acls.retain(acl);
                 acl
             }
-            // A list that the table lacks was added after the table was written; replay brings it (ZOOKEEPER-3306). Until
-            // then, and for good if the log does not, nobody but `super` is let in: a lost list must not open a node.
+            // The ACL was added after the snapshot's ACL map was written, and log replay will
+            // restore it (ZOOKEEPER-3306). Until then, or permanently if the log lacks it, deny
+            // everyone but `super`. A lost ACL must never leave a node open.
             None => {
-                tracing::debug!(path, acl = id, "an access list that the snapshot lacks");
+                tracing::debug!(
+                    path,
+                    acl_id = id,
+                    "node's ACL is missing from the snapshot; denying access until the log \
+                     restores it"
+                );
                 self.acls.intern(&[DENY_ALL])
             }
         }
     }
 
-    /// Says that the snapshot is complete and stands at `zxid`.
+    /// Records that the snapshot taken at `zxid` has been fully loaded.
     pub fn on_snapshot_loaded(&mut self, zxid: Zxid) {
         self.last_zxid = zxid;
     }
 
-    /// Ends loading: drops ephemeral nodes of sessions that are not `is_alive` and access lists that no node has, adds what is
-    /// missing of ZooKeeper's own nodes, arms quotas. True if nodes went or came, which no transaction tells.
+    /// Finishes a restore and returns `true` if it added or removed any nodes.
+    ///
+    /// This deletes ephemeral nodes whose session fails `is_alive`, releases unused ACLs, creates
+    /// any missing `/zookeeper` nodes, and activates quotas. No transaction records these changes.
     pub fn finish_restore(&mut self, is_alive: impl Fn(SessionId) -> bool) -> bool {
         let mut orphans = Vec::new();
         let mut had_ttl = false;
@@ -147,19 +159,20 @@ impl DataTree {
             let nodes = orphans.len();
             tracing::warn!(
                 nodes,
-                "removed ephemeral nodes whose sessions are not there"
+                "deleted orphaned ephemeral nodes whose sessions no longer exist"
             );
         }
         if had_ttl {
             tracing::warn!(
-                "some of them had a time to live, which extendedTypesEnabled=true would keep"
+                "TTL nodes were deleted as orphaned ephemeral nodes; extendedTypesEnabled=true is \
+                 required to keep TTL nodes"
             );
         }
         for acl in std::mem::take(&mut self.restored_acls).into_values() {
             self.acls.release(acl);
         }
         let mut changed = !orphans.is_empty();
-        // Files of releases before 3.5 have no configuration node.
+        // Snapshots from releases before ZooKeeper 3.5 have no `/zookeeper/config`.
         for path in ["/zookeeper", "/zookeeper/quota", "/zookeeper/config"] {
             if self.find(path).is_none() {
                 changed = true;
@@ -173,8 +186,12 @@ impl DataTree {
         changed
     }
 
-    /// Moves the end of history to the newest transaction that a node shows, where a snapshot was ahead of its name and the
-    /// log did not follow; true if it was. See [`Database::finish_standalone_recovery`](crate::pipeline::Database::finish_standalone_recovery) for who may do this.
+    /// Advances the last zxid to the highest zxid in any restored node, returning `true` if it
+    /// moved.
+    ///
+    /// This applies when a fuzzy snapshot contains transactions that the log lacks. See
+    /// [`Database::finish_standalone_recovery`](crate::pipeline::Database::finish_standalone_recovery)
+    /// for why only a standalone server may do this.
     pub(crate) fn advance_to_max_restored_zxid(&mut self) -> bool {
         let was_ahead = self.max_restored_zxid > self.last_zxid;
         self.advance_last_zxid(self.max_restored_zxid);

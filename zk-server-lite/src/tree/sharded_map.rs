@@ -1,15 +1,18 @@
-//! A hash table that consists of several smaller ones.
+//! A sharded hash table that keeps resize pauses short.
 //!
-//! When a hash table is full, it moves all its entries to a larger one. With four million nodes that takes 50 ms, and
-//! everybody waits. The parts of this table become full at different times, and each moves only its own entries.
+//! A full hash table moves all of its entries when it grows, which stalls the server for 50 ms with
+//! four million nodes. Shards fill up at different times, and each resize moves only one shard's
+//! entries.
 
 use hashbrown::HashTable;
 
-/// A power of two, of at most 2^9: a part is chosen by the bits from 48 on, of which a table needs the highest. With more of
-/// them a small tree would lie in more lines of the processor's cache.
+/// The number of shards, which must be a power of two no greater than 2^9.
+///
+/// The shard index comes from hash bits 48 and up, and each table needs the top seven bits. More
+/// shards would also spread a small tree over more cache lines.
 const SHARD_COUNT: usize = 64;
 
-/// See the [module page](self).
+/// A hash table split into shards that resize independently.
 #[derive(Debug)]
 pub(crate) struct ShardedMap<T>(Box<[HashTable<T>]>);
 
@@ -20,13 +23,15 @@ impl<T> Default for ShardedMap<T> {
 }
 
 impl<T> ShardedMap<T> {
-    /// The part that entries of a hash are in. A table finds their places by the low bits, and tells them apart by the
-    /// highest.
+    /// Returns the shard for `hash`.
+    ///
+    /// The shard index avoids the low bits, which select a bucket, and the top bits, which
+    /// distinguish entries within a table.
     pub(crate) fn shard(&self, hash: u64) -> &HashTable<T> {
         &self.0[(hash >> 48) as usize % SHARD_COUNT]
     }
 
-    /// As [`shard`](Self::shard), to be changed.
+    /// Returns a mutable reference to the shard for `hash`.
     pub(crate) fn shard_mut(&mut self, hash: u64) -> &mut HashTable<T> {
         &mut self.0[(hash >> 48) as usize % SHARD_COUNT]
     }

@@ -1,10 +1,13 @@
-//! Copies the tree for a snapshot, in pieces, while transactions change it: first the access lists, then the nodes, each
-//! after its parent.
+//! Incremental serialization of the tree into a fuzzy snapshot.
 //!
-//! A snapshot can therefore contain effects of transactions that are newer than its name. They are applied again at the next
-//! start, which does no harm. Nodes that are created or deleted during the copy can be missing, because the log has them. If
-//! a node gets an access list that is not in the table yet, the log sets it again too. For the case that the log is lost,
-//! such a node is written with a list that allows nothing, because without a list everybody could read it.
+//! The ACLs are written first, followed by the nodes, parents before children. Transactions
+//! continue to modify the tree between chunks, so a snapshot can reflect transactions later than
+//! its zxid. Recovery replays those again, which is safe because they are idempotent. Nodes created
+//! or deleted during the traversal may be omitted, because the log covers them.
+//!
+//! A node may get an ACL that is not in the already written ACL map, in which case log replay
+//! restores it. Such a node is written with a deny-all ACL so that it does not become
+//! world-readable if the log is lost.
 
 use std::collections::VecDeque;
 
@@ -19,34 +22,34 @@ use super::restore::DENY_ALL;
 use super::{DataTree, ROOT};
 use crate::pipeline::Work;
 
-/// Where a snapshot's walk stands.
+/// The progress of an incremental snapshot.
 #[derive(Debug)]
 pub struct SnapshotCursor {
-    /// The snapshot's name: the last transaction applied when it began.
+    /// The zxid of the last transaction applied when the snapshot started, used in its file name.
     pub zxid: Zxid,
-    /// The last transaction that a node could show when the walk began.
+    /// The highest zxid that any node could have had when the snapshot started.
     max_zxid: Zxid,
-    /// The numbers in the table of access lists, in order, but for the next one.
+    /// The sorted ids of the ACLs written so far, excluding `deny_all_acl_id`.
     acl_ids: Vec<u32>,
-    /// The number of the list that lets nobody in, once it is in the table.
+    /// The id of the deny-all ACL, or 0 until it has been written.
     deny_all_acl_id: i64,
     queue: NodeQueue,
-    /// The node whose children are being noted, and how many of them are the last in `queue`.
+    /// The node whose children are being enqueued, and how many of them are at the back of `queue`.
     parent: Option<(NodeRef, usize)>,
 }
 
 impl SnapshotCursor {
-    /// How many access lists there are in the table.
+    /// Returns the number of entries in the snapshot's ACL map, including the deny-all ACL.
     #[must_use]
     pub fn acl_count(&self) -> usize {
         self.acl_ids.len() + 1
     }
 }
 
-/// A node and the generation it had when it was seen: its place may be another's by now.
+/// A node id and its generation, which detects whether the slot has since been reused.
 type NodeRef = (NodeId, u32);
 
-/// Nodes to visit, in blocks, so that no growth moves millions of them.
+/// The queue of nodes to visit, stored in blocks so that growth never moves millions of entries.
 #[derive(Debug, Default)]
 struct NodeQueue(VecDeque<VecDeque<NodeRef>>);
 
@@ -88,7 +91,7 @@ impl NodeQueue {
 }
 
 impl DataTree {
-    /// Begins a walk.
+    /// Starts an incremental snapshot and returns its cursor.
     #[must_use]
     pub fn start_snapshot(&self) -> SnapshotCursor {
         let mut queue = NodeQueue::default();
@@ -103,8 +106,10 @@ impl DataTree {
         }
     }
 
-    /// Appends a piece of the table of access lists to `out`. True when that was the last; the table stands before the nodes,
-    /// and its [length](SnapshotCursor::acl_count) before it.
+    /// Appends the next chunk of the ACL map to `out`, and returns `true` once the map is complete.
+    ///
+    /// In a snapshot, the map follows its [entry count](SnapshotCursor::acl_count) and precedes the
+    /// nodes.
     pub fn snapshot_acls(
         &self,
         cursor: &mut SnapshotCursor,
@@ -137,12 +142,13 @@ impl DataTree {
         false
     }
 
-    /// Notes the next child of the node that was visited last. False when there is none.
+    /// Enqueues the next child of the most recently visited node. Returns `false` if there is none.
     fn enqueue_next_child(&self, cursor: &mut SnapshotCursor) -> bool {
         let Some(((parent, generation), enqueued)) = &mut cursor.parent else {
             return false;
         };
-        // A child that has gone no longer knows what came after it, so the last one that is still there is asked.
+        // A deleted child has no valid sibling link, so resume from the last enqueued child that
+        // still exists.
         let last = loop {
             match cursor.queue.back().filter(|_| *enqueued > 0) {
                 Some((last, generation))
@@ -159,7 +165,8 @@ impl DataTree {
             None => (self.slab.get_if_current(*parent, *generation))
                 .and_then(|_| self.slab.first_child(*parent)),
         };
-        // Children are in order of creation: what comes after one that is new is new.
+        // Children are in creation order, so stop at the first one created after the snapshot
+        // started.
         match next.map(|child| (child, self.slab.get(child))) {
             Some((child, node)) if node.stat.czxid <= cursor.max_zxid.0 => {
                 cursor.queue.push_back((child, node.generation));
@@ -173,7 +180,9 @@ impl DataTree {
         }
     }
 
-    /// Appends a piece of the nodes to `out`, and the mark that ends the tree after the last. True when it is done.
+    /// Appends the next chunk of nodes to `out`, and returns `true` once all nodes are written.
+    ///
+    /// The final chunk includes the marker that terminates the tree.
     pub fn snapshot_nodes(
         &self,
         cursor: &mut SnapshotCursor,
@@ -223,7 +232,7 @@ impl DataTree {
         false
     }
 
-    /// The digest block of a snapshot that ends now.
+    /// Returns the digest block for a snapshot that ends at the tree's current state.
     #[must_use]
     pub fn snapshot_digest(&self) -> SnapshotDigest {
         SnapshotDigest {

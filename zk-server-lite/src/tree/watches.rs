@@ -1,11 +1,11 @@
-//! All watches: which connections watch which paths, and whom a change concerns.
+//! Watch registration and triggering.
 //!
-//! The kinds of watches are those of ZooKeeper 3.9: standard, persistent and recursive ones of the same connection on the
-//! same path are independent. Access lists are checked later, when an event is sent.
+//! Watch semantics follow ZooKeeper 3.9: a connection's standard, persistent and recursive watches
+//! on the same path are independent of each other. ACLs are checked later, when an event is sent.
 //!
-//! A path can have many watchers, and a connection can watch a million paths. So long work is done in steps:
-//! [`WatchManager::on_delivered`] handles one receiver of an event, and [`WatchManager::remove_next_stale`] one path of a connection that has
-//! ended.
+//! A path can have many watchers, and a connection can watch a million paths, so long operations
+//! are incremental. [`WatchManager::on_delivered`] handles one receiver of an event, and
+//! [`WatchManager::remove_next_stale`] removes one watch of a closed connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::BuildHasher as _;
@@ -17,16 +17,16 @@ use super::path_hash::PathHashBuilder;
 use super::sharded_map::ShardedMap;
 use crate::pipeline::ConnId;
 
-/// How a connection watches a path: a set of modes.
+/// The set of modes in which a connection watches a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatchModes(u8);
 
 impl WatchModes {
-    /// Once.
+    /// A one-shot watch.
     pub const STANDARD: Self = Self(1);
-    /// Until removed.
+    /// A watch that stays registered until it is removed.
     pub const PERSISTENT: Self = Self(2);
-    /// Until removed, the path and all below it.
+    /// A persistent watch on a path and all of its descendants.
     pub const RECURSIVE: Self = Self(4);
 
     const fn contains(self, mode: Self) -> bool {
@@ -34,28 +34,28 @@ impl WatchModes {
     }
 }
 
-/// One of the two tables.
+/// A selector for the data watch table or the child watch table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TableKind {
-    /// Watches of exists, getData and persistent modes.
+    /// The table of `exists`, `getData`, persistent and recursive watches.
     Data,
-    /// Watches of getChildren and of the persistent mode.
+    /// The table of `getChildren` and non-recursive persistent watches.
     Child,
 }
 
-/// A connection to tell of an event at a path.
+/// A connection that should receive a watch event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventReceiver {
-    /// Which.
+    /// The connection to notify.
     pub conn: ConnId,
-    /// Whether its registration in the data table was its last there for this path, and is used up.
+    /// Whether the event consumed the connection's last data watch on the path.
     data_consumed: bool,
-    /// The same for the child table.
+    /// Whether the event consumed the connection's last child watch on the path.
     child_consumed: bool,
 }
 
 impl EventReceiver {
-    /// One of whose registrations nothing is used up.
+    /// Creates a receiver for an event that consumed none of the connection's watches.
     #[must_use]
     pub const fn new(conn: ConnId) -> Self {
         Self {
@@ -66,10 +66,10 @@ impl EventReceiver {
     }
 }
 
-/// The connections that watch a path, sorted.
+/// The connections that watch a path, sorted by id.
 type Watchers = Vec<(ConnId, WatchModes)>;
 
-/// Paths that are watched. Only ever looked up, never iterated.
+/// A map from path to watchers. It is never iterated.
 #[derive(Debug, Default)]
 struct WatchTable {
     hasher: PathHashBuilder,
@@ -77,10 +77,10 @@ struct WatchTable {
     len: usize,
 }
 
-/// A path that is watched.
+/// A watched path and its watchers.
 #[derive(Debug)]
 struct WatchEntry {
-    /// Kept, so that a table can grow without looking at any path.
+    /// The hash of `path`, cached so that the table can grow without rehashing paths.
     hash: u64,
     path: Box<str>,
     watchers: Watchers,
@@ -131,7 +131,7 @@ impl WatchTable {
     }
 }
 
-/// Paths that one connection watches.
+/// The paths watched by a single connection.
 #[derive(Debug, Default)]
 struct ConnWatches {
     data: BTreeSet<Box<str>>,
@@ -147,28 +147,29 @@ impl ConnWatches {
     }
 }
 
-/// All watches of a server.
+/// The registry of all watches on a server.
 #[derive(Debug, Default)]
 pub struct WatchManager {
     data: WatchTable,
     child: WatchTable,
-    /// What each connection watches, to forget it when it goes.
+    /// The paths that each connection watches, for cleanup when it closes.
     by_conn: BTreeMap<ConnId, ConnWatches>,
-    /// Connections that have ended, with the paths that are still to be removed from the tables. They get no events.
+    /// Closed connections whose watches have yet to be removed from the tables. They receive no
+    /// events.
     stale: VecDeque<(ConnId, ConnWatches)>,
-    /// How many recursive watches there are. While there are none, ancestors of a changed node are not looked up.
+    /// The number of recursive watches. While it is zero, triggering skips the ancestor lookups.
     recursive_count: usize,
     counts: WatchCounts,
 }
 
-/// How many there are, kept so that nobody has to count under the engine's lock.
+/// Watch statistics, maintained incrementally to avoid counting under the engine lock.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct WatchCounts {
-    /// Connections that watch something in the data table.
+    /// The number of connections with at least one data watch.
     pub conns: usize,
-    /// Registrations in the data table.
+    /// The number of registrations in the data watch table.
     pub data: usize,
-    /// Registrations in the child table.
+    /// The number of registrations in the child watch table.
     pub child: usize,
 }
 
@@ -189,7 +190,7 @@ impl WatchManager {
         }
     }
 
-    /// Registers. Idempotent.
+    /// Registers a watch. Adding the same watch again has no effect.
     pub fn add(&mut self, conn: ConnId, table: TableKind, path: &str, mode: WatchModes) {
         let watchers = self.table_mut(table).get_or_insert(path);
         let index = watchers.binary_search_by_key(&conn, |(conn, _)| *conn);
@@ -213,7 +214,7 @@ impl WatchManager {
         }
     }
 
-    /// Registers a persistent watch, in both tables, or a recursive one, in the data table.
+    /// Registers a persistent watch in both tables, or a recursive watch in the data table only.
     pub fn add_persistent(&mut self, conn: ConnId, path: &str, recursive: bool) {
         if recursive {
             self.add(conn, TableKind::Data, path, WatchModes::RECURSIVE);
@@ -223,21 +224,25 @@ impl WatchManager {
         }
     }
 
-    /// Whether nobody watches anything.
+    /// Returns `true` if no open connection has a watch.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_conn.is_empty()
     }
 
-    /// Whether what stands above a changed node has to be looked at.
+    /// Returns `true` if there are any recursive watches.
     #[must_use]
     pub fn has_recursive(&self) -> bool {
         self.recursive_count > 0
     }
 
-    /// Appends the connections to tell of an event at `path`, each once, consuming one-shot watches: those of the path
-    /// itself, then, in the data table, others that watch an ancestor recursively; both in order of connection. Each is to
-    /// be given to [`on_delivered`](Self::on_delivered) before the connection registers anything again.
+    /// Triggers the watches for an event at `path` and appends each receiver to `into` once.
+    ///
+    /// One-shot watches are consumed. Watchers of `path` itself come first, followed (for the data
+    /// table) by recursive watchers of its ancestors. Each group is sorted by connection id.
+    ///
+    /// The caller must pass each receiver to [`on_delivered`](Self::on_delivered) before that
+    /// connection registers another watch.
     pub fn trigger(&mut self, table: TableKind, path: &str, into: &mut Vec<EventReceiver>) {
         let start = into.len();
         self.collect_receivers(table, path, into);
@@ -260,8 +265,9 @@ impl WatchManager {
         }
     }
 
-    /// As [`trigger`](Self::trigger), for a node that is gone: its own child watches hear of that too, unless the data
-    /// table tells their connection.
+    /// Triggers both the data and child watches of a deleted node, like [`trigger`](Self::trigger).
+    ///
+    /// A connection that has watches in both tables is appended only once.
     pub fn trigger_deleted(&mut self, path: &str, into: &mut Vec<EventReceiver>) {
         self.trigger(TableKind::Data, path, into);
         if self.child.get(path).is_none() {
@@ -301,7 +307,7 @@ impl WatchManager {
         *self.counts.count_mut(table) -= consumed;
     }
 
-    /// Forgets that a receiver of an event at `path` watched it, as far as the event used that up.
+    /// Finishes removing any watches on `path` that the event consumed for `receiver`.
     pub fn on_delivered(&mut self, receiver: EventReceiver, path: &str) {
         if receiver.data_consumed {
             self.remove_conn_path(receiver.conn, TableKind::Data, path);
@@ -311,7 +317,7 @@ impl WatchManager {
         }
     }
 
-    /// Takes a path off those of a connection.
+    /// Removes `path` from a connection's entry in `by_conn`.
     fn remove_conn_path(&mut self, conn: ConnId, table: TableKind, path: &str) {
         let Some(watched) = self.by_conn.get_mut(&conn) else {
             return;
@@ -327,8 +333,10 @@ impl WatchManager {
         }
     }
 
-    /// Forgets a connection, which must not register again: what is left of it is for
-    /// [`remove_next_stale`](Self::remove_next_stale).
+    /// Removes a closed connection and queues its watches for cleanup.
+    ///
+    /// Call [`remove_next_stale`](Self::remove_next_stale) to perform the cleanup. The connection
+    /// must not register any more watches.
     pub fn remove_conn(&mut self, conn: ConnId) {
         if let Some(watched) = self.by_conn.remove(&conn) {
             self.counts.conns -= usize::from(!watched.data.is_empty());
@@ -336,13 +344,14 @@ impl WatchManager {
         }
     }
 
-    /// Whether connections that are gone have left something.
+    /// Returns `true` if watches of closed connections are awaiting cleanup.
     #[must_use]
     pub fn has_stale(&self) -> bool {
         !self.stale.is_empty()
     }
 
-    /// Forgets one path of a connection that is gone. False if there is none.
+    /// Performs one cleanup step for a closed connection. Returns `false` if there was nothing to
+    /// do.
     pub fn remove_next_stale(&mut self) -> bool {
         let Some((conn, watched)) = self.stale.front_mut() else {
             return false;
@@ -362,7 +371,9 @@ impl WatchManager {
         true
     }
 
-    /// Takes modes off a connection's registration. Says which it had, and whether none is left.
+    /// Clears `modes` from a connection's registration on `path`.
+    ///
+    /// Returns the modes that were removed and whether that removed the registration entirely.
     fn unregister(
         &mut self,
         conn: ConnId,
@@ -391,7 +402,7 @@ impl WatchManager {
         (removed, is_empty)
     }
 
-    /// Whether the connection has a watch of this type at exactly this path.
+    /// Returns `true` if the connection has a watch of type `kind` on exactly this path.
     #[must_use]
     pub fn contains(&self, conn: ConnId, path: &str, kind: WatcherType) -> bool {
         let has = |watch_table: &WatchTable, modes: u8| {
@@ -409,7 +420,9 @@ impl WatchManager {
             })
     }
 
-    /// Removes the connection's watches of this type at exactly this path; false if there was none.
+    /// Removes the connection's watches of type `kind` on exactly this path.
+    ///
+    /// Returns `false` if there were none.
     pub fn remove(&mut self, conn: ConnId, path: &str, kind: WatcherType) -> bool {
         let mut found = false;
         for (table, modes) in modes_for_type(kind) {
@@ -422,19 +435,21 @@ impl WatchManager {
         found
     }
 
-    /// How many watches there are.
+    /// Returns the current watch statistics.
     #[must_use]
     pub fn counts(&self) -> WatchCounts {
         self.counts
     }
 
-    /// How many paths are watched in the data table.
+    /// Returns the number of distinct paths in the data watch table.
     #[must_use]
     pub fn path_count(&self) -> usize {
         self.data.len
     }
 
-    /// Registrations of the data table, in order of connection, then of path: those that come after `last`, or all.
+    /// Returns all data watch registrations, ordered by connection and then by path.
+    ///
+    /// If `last` is given, iteration resumes after that entry.
     pub fn registered(&self, last: Option<(ConnId, &str)>) -> impl Iterator<Item = (ConnId, &str)> {
         let (conn, path) = last.unwrap_or((ConnId(0), ""));
         let rest = self
@@ -456,14 +471,14 @@ impl WatchManager {
     }
 }
 
-/// Where a connection stands among receivers that are sorted.
+/// Returns the index of `conn` in `receivers`, which must be sorted by connection id.
 fn find_receiver(receivers: &[EventReceiver], conn: ConnId) -> Option<usize> {
     receivers
         .binary_search_by_key(&conn, |receiver| receiver.conn)
         .ok()
 }
 
-/// What a watcher type stands for: tables, and modes in them.
+/// Returns the tables and mode masks that a watcher type covers.
 fn modes_for_type(kind: WatcherType) -> &'static [(TableKind, u8)] {
     match kind {
         WatcherType::CHILDREN => &[(TableKind::Child, 1)],
@@ -500,7 +515,7 @@ mod tests {
         assert_eq!(fired(&mut watches, TableKind::Data, "/a"), [2]);
         assert_eq!(fired(&mut watches, TableKind::Child, "/a"), [2]);
         watches.remove_conn(ConnId(2));
-        // Nobody is told any more, whatever is left to be forgotten.
+        // The connection is removed immediately, even though its watches still await cleanup.
         assert!(watches.is_empty() && watches.has_stale());
         while watches.remove_next_stale() {}
         assert!(!watches.has_stale());
@@ -523,7 +538,7 @@ mod tests {
         assert_eq!(fired(&mut watches, TableKind::Child, "/a"), []);
     }
 
-    /// If each ancestor were looked up by itself, this would take minutes.
+    /// Hashing each ancestor separately would make this test take minutes.
     #[test]
     fn ancestor_lookup_is_linear_in_path_depth() {
         let mut watches = WatchManager::default();

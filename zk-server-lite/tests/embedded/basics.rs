@@ -1,4 +1,5 @@
-//! A server inside the process: starts, serves over a port and over a pipe, stops, starts again.
+//! Basic embedded server tests: startup, TCP and in-process connections, fault injection, shutdown
+//! and restart.
 
 use testkit::raw::{self, RawConnection, four_letter};
 use testkit::wait::wait_until;
@@ -81,13 +82,17 @@ fn restart_reuses_port_and_keeps_memory_data_unless_crashed() {
             .attach(5000, session.session_id, session.passwd.as_bytes())
             .unwrap()
             .is_some(),
-        "the session lives on"
+        "the session should survive a restart"
     );
     assert_eq!(client.get("/kept").as_deref(), Some(&b"x"[..]));
     let stopped = runtime.block_on(server.crash());
     let server = runtime.block_on(stopped.restart()).unwrap();
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 5000).unwrap();
-    assert_eq!(client.get("/kept"), None, "memory does not survive a crash");
+    assert_eq!(
+        client.get("/kept"),
+        None,
+        "in-memory data should not survive a crash"
+    );
 }
 
 #[test]
@@ -118,7 +123,7 @@ fn servers_in_one_process_are_isolated_and_drop_frees_port() {
 #[test]
 fn duplex_connection_works_without_port_under_paused_time() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    // The user's time is paused: the server's is not.
+    // Pausing the caller's clock does not pause the server's.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)
@@ -136,7 +141,8 @@ fn duplex_connection_works_without_port_under_paused_time() {
     });
 }
 
-/// Also when the writes are forced in several groups, and some are answered while others are stored.
+/// This must hold even when the requests span several fsync batches, so that some replies are sent
+/// while later requests are still being persisted.
 #[test]
 fn duplex_write_under_paused_time_returns_once_all_replies_are_ready() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -164,14 +170,19 @@ fn duplex_write_under_paused_time_returns_once_all_replies_are_ready() {
                 let create = raw::create(&path, b"", 0);
                 frames.unsplit(raw::request(Xid(number + 1), OpCode::CREATE, &create));
             }
-            // As much as the pipe takes at once.
+            // The batch is sized to fit into the pipe in a single write.
             let written = pipe.write(&frames).await.unwrap();
             assert_eq!(written, frames.len());
             let read = tokio::time::timeout(std::time::Duration::ZERO, pipe.read(&mut buffer));
-            let read = read.await.expect("the answers are there").unwrap();
+            let read = read
+                .await
+                .expect("the replies should be ready without waiting")
+                .unwrap();
             let mut replies = &buffer[..read];
             for number in 0..900 {
-                let (length, rest) = replies.split_first_chunk().expect("all answers are there");
+                let (length, rest) = replies
+                    .split_first_chunk()
+                    .expect("every request should have a reply");
                 let (reply, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);
                 assert_eq!(reply[..4], i32::to_be_bytes(number + 1));
                 assert_eq!(reply[12..16], [0; 4]);
@@ -233,14 +244,15 @@ fn replies_blocked_on_full_socket_resume_when_client_reads() {
         path: "/big".into(),
         watch: false,
     };
-    // 20 MB of replies: more than sockets hold, and than may wait before requests are no longer read.
+    // 20 MB of replies exceeds both the socket buffers and the threshold at which the server stops
+    // reading requests.
     for xid in 100..100 + REQUESTS {
         client
             .send_bytes(&raw::request(Xid(xid), OpCode::GET_DATA, &get))
             .unwrap();
     }
     for xid in 100..100 + REQUESTS {
-        let reply = client.reply().expect("a reply");
+        let reply = client.reply().expect("every request should get a reply");
         assert_eq!((reply.header.xid.0, reply.header.err), (xid, ErrorCode::OK));
     }
     assert_eq!(client.create("/more", b"", 0), ErrorCode::OK);
@@ -253,14 +265,14 @@ fn fault_hooks_inject_documented_faults() {
     let (mut client, session) = RawConnection::session(address, 5000).unwrap();
     let (mut other, _) = RawConnection::session(address, 5000).unwrap();
 
-    // Swallowed, and cut: the write happened, nobody was told.
+    // Dropped reply: the write is applied, but the connection closes without a reply.
     let dropped_reply = server.drop_next_reply(Operation::Create, AfterDrop::Close);
     client
-        .send(OpCode::CREATE, &raw::create("/swallowed", b"", 0))
+        .send(OpCode::CREATE, &raw::create("/reply-dropped", b"", 0))
         .unwrap();
     assert!(client.reply().is_none());
     assert!(dropped_reply.triggered());
-    assert!(other.get("/swallowed").is_some());
+    assert!(other.get("/reply-dropped").is_some());
     let mut client = RawConnection::open(address).unwrap();
     assert!(
         client
@@ -269,10 +281,10 @@ fn fault_hooks_inject_documented_faults() {
             .is_some()
     );
 
-    // Cut: the session lives on.
+    // Dropped connection: the session survives.
     assert!(server.drop_connection(session.session_id));
     client.expect_closed();
-    wait_until("the connection is forgotten", || {
+    wait_until("the server removes the connection", || {
         !server.drop_connection(session.session_id)
     });
     let mut client = RawConnection::open(address).unwrap();
@@ -283,7 +295,7 @@ fn fault_hooks_inject_documented_faults() {
             .is_some()
     );
 
-    // Expired: its ephemerals go and it cannot come back.
+    // Expired session: its ephemeral nodes are deleted and the client cannot reconnect to it.
     assert_eq!(client.create("/e", b"", 1), ErrorCode::OK);
     assert!(server.expire_session(session.session_id));
     assert!(!server.expire_session(SessionId(7)));
@@ -297,14 +309,14 @@ fn fault_hooks_inject_documented_faults() {
             .is_none()
     );
 
-    // Refused, and no longer.
+    // Connections are refused until the fault is cleared.
     let refusing = server.refuse_connections();
     RawConnection::open(address).unwrap().expect_closed();
     assert!(refusing.triggered());
     refusing.clear();
     assert_eq!(four_letter(address, "ruok").unwrap(), "imok");
 
-    // Delayed.
+    // Delayed replies.
     let delay = std::time::Duration::from_millis(80);
     let delayed = server.delay_replies(Operation::GetData, delay);
     other.ping();
@@ -314,15 +326,18 @@ fn fault_hooks_inject_documented_faults() {
     assert!(sent_at.elapsed() >= delay && delayed.triggered());
     server.clear_faults();
 
-    // Frozen: nothing is heard, and all of it later.
+    // Paused server: requests are processed only after it resumes.
     let paused = server.pause();
     runtime().block_on(paused.wait());
     other.send(OpCode::PING, &Request::Empty).unwrap();
-    assert!(other.is_silent().unwrap(), "a frozen server answered");
+    assert!(
+        other.is_silent().unwrap(),
+        "a paused server should not reply"
+    );
     server.resume();
     assert!(other.reply().is_some());
 
-    // Silence: open, and deaf.
+    // Blackhole: the connection stays open but gets no replies.
     server.drop_next_reply(Operation::GetData, AfterDrop::Blackhole);
     other
         .send(
@@ -333,7 +348,10 @@ fn fault_hooks_inject_documented_faults() {
             },
         )
         .unwrap();
-    assert!(other.is_silent().unwrap(), "neither closed nor answered");
+    assert!(
+        other.is_silent().unwrap(),
+        "the server should neither reply nor close the connection"
+    );
 }
 
 fn start_with_short_ticks() -> ZkServer {
@@ -343,7 +361,8 @@ fn start_with_short_ticks() -> ZkServer {
     runtime().block_on(builder.start()).unwrap()
 }
 
-/// A broken network between the server and one client: the server ends the session in time, and the client hears nothing of it.
+/// Simulates a partition between the server and one client. The session expires on schedule, but
+/// the client is not notified until the partition heals.
 #[test]
 fn pause_session_and_refuse_session_affect_only_target_session() {
     let server = start_with_short_ticks();
@@ -367,7 +386,7 @@ fn pause_session_and_refuse_session_affect_only_target_session() {
     assert!(reconnecting.recv_attach().unwrap().is_none());
     assert_eq!(server.sessions().len(), 1);
 
-    // One session is turned away, and nobody else.
+    // Refusing one session does not affect the others.
     let (client, session) = RawConnection::session(address, 10_000).unwrap();
     drop(client);
     let refused = server.refuse_session(session.session_id);
@@ -393,7 +412,9 @@ fn idle_session_expires_while_active_session_survives() {
     let (mut idle, _) = RawConnection::session(address, 2000).unwrap();
     let (mut active, session) = RawConnection::session(address, 10_000).unwrap();
     assert_eq!(idle.create("/e", b"", 1), ErrorCode::OK);
-    wait_until("the silent one's node goes", || active.get("/e").is_none());
+    wait_until("the idle session's ephemeral node is deleted", || {
+        active.get("/e").is_none()
+    });
     idle.expect_closed();
     assert_eq!(server.sessions(), [session.session_id]);
 }

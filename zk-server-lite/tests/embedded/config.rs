@@ -1,4 +1,5 @@
-//! What each key of `zoo.cfg` changes, from the file's text to what a client, a directory or the system sees.
+//! End-to-end tests that each `zoo.cfg` key has an observable effect on clients, the data directory
+//! or the operating system.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::path::Path;
@@ -17,7 +18,8 @@ use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid};
 use zk_server_lite::storage::Disk;
 use zk_server_lite::{StartError, ZkServer, ZkServerBuilder, zoo_cfg};
 
-/// A server of these lines, with its directory, which may be on a disk of the test's.
+/// A server started from `zoo.cfg` lines, with a temporary data directory and an optional
+/// fault-injecting disk.
 struct TestServer {
     inner: Option<ZkServer>,
     dir: tempfile::TempDir,
@@ -53,7 +55,7 @@ impl TestServer {
         );
         let parsed = zoo_cfg::parse(&text);
         let mut warnings = parsed.warnings.iter();
-        // A test may set again what stands above.
+        // Tests may override the defaults above.
         let is_duplicate_key =
             |warning| matches!(warning, &zoo_cfg::ConfigWarning::DuplicateKey { .. });
         assert!(warnings.all(is_duplicate_key), "{:?}", parsed.warnings);
@@ -77,11 +79,11 @@ impl TestServer {
         RawConnection::session(self.address(), 10_000).unwrap().0
     }
 
-    /// Sizes of the files whose names begin so.
+    /// Returns the names and sizes of the data files whose names start with `prefix`.
     fn file_sizes(&self, prefix: &str) -> Vec<(String, u64)> {
         let dir = self.dir.path().join("version-2");
         let size = |name: String| {
-            // It may go away meanwhile.
+            // The server may have deleted the file since it was listed.
             let data = std::fs::metadata(dir.join(&name)).ok()?;
             Some((name, data.len()))
         };
@@ -98,7 +100,6 @@ impl TestServer {
     }
 }
 
-/// Thirty writes of a kibibyte.
 fn write_30_kib(server: &TestServer) {
     let mut client = server.client();
     for number in 0..30 {
@@ -119,12 +120,12 @@ fn add_digest_auth(client: &mut RawConnection, credentials: &str) -> Option<Erro
     client.reply().map(|reply| reply.header.err)
 }
 
-/// A node that only somebody else may read.
+/// Creates a node that only another user may read.
 fn create_protected_node(client: &mut RawConnection, path: &str) {
     let mut request = create(path, b"secret", 0);
     let id = Id {
         scheme: "digest".into(),
-        id: "somebody:else".into(),
+        id: "other:user".into(),
     };
     let perms = Perms::READ;
     request.acl = Some(vec![Acl { perms, id }]);
@@ -155,7 +156,7 @@ fn session_timeout_bounds_follow_tick_time_unless_configured() {
     assert_eq!(
         negotiated_timeouts(&TestServer::new("")),
         [1000, 10_000],
-        "2 and 20 ticks"
+        "the defaults should be 2 and 20 ticks"
     );
     assert_eq!(
         negotiated_timeouts(&TestServer::new("tickTime=200")),
@@ -171,7 +172,7 @@ fn session_timeout_bounds_follow_tick_time_unless_configured() {
 
 #[test]
 fn server_binds_only_to_configured_client_port_and_address() {
-    // A port that was free a moment ago.
+    // Start and drop a server to find a free port.
     let port = TestServer::new("").address().port();
     let server = TestServer::new(&format!("clientPort={port}\nclientPortAddress=127.0.0.9"));
     assert_eq!(server.address().to_string(), format!("127.0.0.9:{port}"));
@@ -179,7 +180,7 @@ fn server_binds_only_to_configured_client_port_and_address() {
     assert_eq!(four_letter(server.address(), "ruok").unwrap(), "imok");
 }
 
-/// As Apache ZooKeeper, whose sockets are those of Java.
+/// Matches Apache ZooKeeper, because Java sockets are dual-stack by default.
 #[test]
 fn wildcard_address_accepts_ipv4_and_ipv6_clients() {
     let server = TestServer::new("clientPortAddress=0.0.0.0");
@@ -187,7 +188,7 @@ fn wildcard_address_accepts_ipv4_and_ipv6_clients() {
     let loopbacks: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     for loopback in loopbacks {
         if std::net::TcpListener::bind((loopback, 0)).is_err() {
-            eprintln!("!!! NOT RUN for {loopback}: this machine does not have it");
+            eprintln!("skipping {loopback}: address is not available on this machine");
             continue;
         }
         assert_eq!(
@@ -195,7 +196,7 @@ fn wildcard_address_accepts_ipv4_and_ipv6_clients() {
             "imok"
         );
     }
-    // By its own address, not by the one that IPv6 has for it.
+    // An IPv4 client is reported by its IPv4 address, not the IPv4-mapped IPv6 address.
     let address = SocketAddr::new(loopbacks[0], port);
     assert!(
         four_letter(address, "cons")
@@ -209,7 +210,9 @@ fn client_port_listen_backlog_limits_pending_connections() {
     let count_connected = |lines: &str| {
         let server = TestServer::new(lines);
         let paused = server.inner.as_ref().unwrap().pause();
-        wait_until("nobody accepts", || paused.triggered());
+        wait_until("the server stops accepting connections", || {
+            paused.triggered()
+        });
         let connect = |_| {
             let timeout = Duration::from_millis(100);
             TcpStream::connect_timeout(&server.address(), timeout).ok()
@@ -218,7 +221,7 @@ fn client_port_listen_backlog_limits_pending_connections() {
         streams.iter().flatten().count()
     };
     assert_eq!(count_connected(""), 12);
-    // The kernel has room for one more.
+    // The kernel may queue slightly more connections than the configured backlog.
     assert!((2..=5).contains(&count_connected("clientPortListenBacklog=2")));
 }
 
@@ -231,7 +234,7 @@ fn per_ip_and_global_connection_limits_reject_excess_connections() {
             .unwrap()
             .expect_closed();
         drop(clients);
-        wait_until("room again", || {
+        wait_until("the server accepts connections again", || {
             four_letter(server.address(), "ruok").unwrap() == "imok"
         });
     }
@@ -243,7 +246,7 @@ fn sessionless_timeout_closes_connection_without_handshake() {
     RawConnection::open(server.address())
         .unwrap()
         .expect_closed();
-    // The same timeout applies to the `mntr` connection, which then counts as well.
+    // The timeout also applies to the `mntr` connection, which may expire and add to the count.
     wait_until("mntr counts the expired connection", || {
         let report = four_letter(server.address(), "mntr").unwrap_or_default();
         let mut lines = report.lines();
@@ -271,7 +274,8 @@ fn jute_maxbuffer_limits_request_size() {
 
 #[test]
 fn jute_maxbuffer_extrasize_limits_transaction_size() {
-    // Five identities, of which each create of the multi is logged with all.
+    // The `auth` ACL of each create expands to all five identities, which makes the transaction
+    // much larger than the request.
     let run_multi = |lines: &str| {
         let server = TestServer::new(&format!("jute.maxbuffer=1000\n{lines}"));
         let mut client = server.client();
@@ -315,7 +319,7 @@ fn client_tcp_keep_alive_enables_keepalive_on_client_sockets() {
             .map(|line| line.split_whitespace().collect::<Vec<_>>())
             .find(|fields| fields[1] == server_addr && fields[2] == client_addr)
             .unwrap();
-        // The kind of the timer that runs: 2 is keep-alive.
+        // Field 5 starts with the type of the active timer; 2 is keepalive.
         fields[5].starts_with("02:")
     };
     assert!(has_keepalive_timer("clientTcpKeepAlive=true"));
@@ -350,9 +354,9 @@ fn pre_alloc_size_controls_log_preallocation() {
     let server = TestServer::new("preAllocSize=64");
     let is_preallocated =
         || server.file_sizes("next-log.spare") == [("next-log.spare".to_owned(), 65_536)];
-    wait_until("a segment of 64 KiB", is_preallocated);
+    wait_until("a 64 KiB segment is preallocated", is_preallocated);
     let mut client = server.client();
-    wait_until("a log takes it", || {
+    wait_until("the log uses the preallocated segment", || {
         client.set("/", b"x");
         server
             .file_sizes("log.")
@@ -370,7 +374,7 @@ fn txn_log_size_limit_rolls_log() {
     let server = TestServer::new("txnLogSizeLimitInKb=10");
     write_30_kib(&server);
     let logs = server.file_sizes("log.");
-    // Preallocated or not, none goes on behind the entry that passes the limit.
+    // With or without preallocation, the log rolls over after the entry that exceeds the limit.
     assert!(logs.len() >= 3, "{logs:?}");
 }
 
@@ -432,7 +436,7 @@ fn autopurge_retains_configured_number_of_snapshots() {
     let mut server = TestServer::new("snapCount=4");
     let mut client = server.client();
     let mut created = 0;
-    wait_until("many snapshots", || {
+    wait_until("at least 8 snapshots exist", || {
         created += 1;
         let path = format!("/n{created}");
         assert_eq!(client.create(&path, b"", 0), ErrorCode::OK);
@@ -440,7 +444,9 @@ fn autopurge_retains_configured_number_of_snapshots() {
     });
     let lines = "autopurge.purgeInterval=1\nautopurge.snapRetainCount=5";
     server.start(lines).unwrap();
-    wait_until("a purge", || server.file_sizes("snapshot.").len() == 5);
+    wait_until("old snapshots are purged", || {
+        server.file_sizes("snapshot.").len() == 5
+    });
     assert!(server.client().get("/n1").is_some());
 }
 
@@ -487,7 +493,7 @@ fn enforce_quota_rejects_create_over_hard_limit() {
 }
 
 impl TestServer {
-    /// With a client of it.
+    /// Connects a client and returns it along with the server, which must be kept alive.
     fn into_client(self) -> (Self, RawConnection) {
         let client = self.client();
         (self, client)
@@ -496,7 +502,7 @@ impl TestServer {
 
 #[test]
 fn super_digest_and_skip_acl_bypass_acls_and_digest_auth_can_be_disabled() {
-    // super:secret
+    // The digest of `super:secret`.
     let super_user = "DigestAuthenticationProvider.superDigest=super:lK75jTNcA+U9vtVEw5vB51mj/w4=";
     let (_server, mut client) = TestServer::new(super_user).into_client();
     create_protected_node(&mut client, "/s");
@@ -540,15 +546,17 @@ fn global_outstanding_limit_throttles_writes() {
             }
             writer.send_bytes(&frames).unwrap();
             if round == 0 {
-                wait_until("the first ones are in process", || {
+                wait_until("the first batch is outstanding", || {
                     server.mntr("outstanding_requests") == outstanding.min(20)
                 });
             }
         }
-        // Long enough for more to be read, were it read.
+        // Give the server time to read more requests, in case it ignores the limit.
         (0..100).for_each(|_| bystander.ping());
         if outstanding == 40 {
-            wait_until("all are", || server.mntr("outstanding_requests") == 40);
+            wait_until("all requests are outstanding", || {
+                server.mntr("outstanding_requests") == 40
+            });
         }
         assert_eq!(server.mntr("outstanding_requests"), outstanding, "{line}");
         disk.resume();
@@ -576,7 +584,7 @@ fn max_unsent_bytes_disconnects_watcher_that_does_not_read() {
     );
     let path = format!("/{}", "x".repeat(100_000));
     assert_eq!(writer.create(&path, b"", 0), ErrorCode::OK);
-    wait_until("it is closed unread", || {
+    wait_until("the server closes the non-reading connection", || {
         assert_eq!(writer.set(&path, b""), ErrorCode::OK);
         server.mntr("num_alive_connections") == 2
     });
@@ -605,18 +613,22 @@ fn container_settings_control_cleanup_of_empty_containers() {
             ErrorCode::OK
         );
     };
-    // Those that were used go; the one that never was stays.
+    // By default, an empty container is deleted only if it once had a child.
     let (_server, mut client) = start_with("");
     create_container(&mut client, "/used");
     create_container(&mut client, "/never");
     create_and_delete_child(&mut client, "/used");
-    wait_until("the used one goes", || client.get("/used").is_none());
+    wait_until("the used container is deleted", || {
+        client.get("/used").is_none()
+    });
     assert!(client.get("/never").is_some());
-    // Or goes too.
+    // With this setting, a container that never had a child is deleted too.
     let (_server, mut client) = start_with("znode.container.maxNeverUsedIntervalMs=50");
     create_container(&mut client, "/never");
-    wait_until("it goes", || client.get("/never").is_none());
-    // Two a minute: after the first there is half a minute's pause.
+    wait_until("the unused container is deleted", || {
+        client.get("/never").is_none()
+    });
+    // At two deletions per minute, the second comes 30 seconds after the first.
     let (_server, mut client) = start_with("znode.container.maxPerMinute=2");
     let paths = ["/one", "/two"];
     for path in paths {
@@ -629,7 +641,7 @@ fn container_settings_control_cleanup_of_empty_containers() {
             .filter(|path| client.get(path).is_some())
             .count()
     };
-    wait_until("one goes", || remaining(&mut client) == 1);
+    wait_until("one container is deleted", || remaining(&mut client) == 1);
     (0..200).for_each(|_| client.ping());
     assert_eq!(remaining(&mut client), 1);
 }

@@ -1,5 +1,7 @@
-//! A whole server on a disk that fails, is full, or is slow (scenarios D7 to D9): what was not forced is not acknowledged,
-//! what was acknowledged is there again, and nothing is there by half.
+//! Tests of a server on a failing, full or slow disk (fault scenarios D7 to D10).
+//!
+//! Writes must not be acknowledged before they are fsynced, acknowledged writes must survive a
+//! restart, and transactions must be atomic.
 
 use std::error::Error as _;
 use std::io;
@@ -18,7 +20,8 @@ use zk_server_lite::storage::Disk;
 use zk_server_lite::storage::memory::CrashMode;
 use zk_server_lite::{Failure, ServerConfig, StartError, ZkServer};
 
-/// A server's directory on a disk that fails. Its lock is a real file.
+/// A data directory for servers that run on a [`FailingDisk`]. Only its lock file is on the real
+/// file system.
 struct TestDataDir {
     runtime: Runtime,
     dir: tempfile::TempDir,
@@ -41,7 +44,7 @@ impl TestDataDir {
     ) -> Result<ZkServer, StartError> {
         let builder = ZkServer::builder()
             .data_dir(self.dir.path())
-            // Zero-filling ahead would fail or be held in the log's stead.
+            // Disable preallocation, which would trigger the faults intended for the log.
             .configure(|config| config.pre_alloc_kb = 0)
             .configure(configure)
             .on_disk(Arc::new(disk.clone()));
@@ -52,17 +55,17 @@ impl TestDataDir {
         self.try_start(disk, |_| ()).unwrap()
     }
 
-    /// Waits until the server ends by itself; says why, and that it is really gone.
+    /// Waits for the server to fail, asserts that its port is closed and returns the failure.
     fn wait_for_failure(&self, server: ZkServer) -> Failure {
         let address = server.addr().unwrap();
         let failure = self.runtime.block_on(async {
             let failed = tokio::time::timeout(WAIT_TIMEOUT, server.failed()).await;
-            failed.expect("it ends by itself")
+            failed.expect("the server should fail before the timeout")
         });
         let stopped = self.runtime.block_on(server.stop());
         assert_eq!(stopped.failure(), failure.as_ref());
         assert!(std::net::TcpStream::connect(address).is_err());
-        failure.expect("a reason")
+        failure.expect("the server should report a failure")
     }
 
     fn file_names(&self, disk: &FailingDisk, prefix: &str) -> Vec<String> {
@@ -71,7 +74,7 @@ impl TestDataDir {
         file_names
     }
 
-    /// Starts on what each crash left, and asks.
+    /// Starts a server on each post-crash disk and runs `check` against it.
     fn check_after_crashes(
         &self,
         crashes: Vec<(CrashMode, FailingDisk)>,
@@ -85,7 +88,8 @@ impl TestDataDir {
     }
 }
 
-/// What every crash of this moment leaves.
+/// Returns the disk states that a crash at this point could leave: all unsynced data lost, all
+/// kept, and twelve torn variants.
 fn crash_states(disk: &FailingDisk) -> Vec<(CrashMode, FailingDisk)> {
     let crashes = [CrashMode::LoseAll, CrashMode::KeepAll].into_iter();
     let crashes = crashes.chain((0..12).map(CrashMode::Tear));
@@ -99,7 +103,7 @@ fn get(path: &str) -> PathWatchRequest<'_> {
     }
 }
 
-/// Two nodes or none.
+/// Returns a multi request that atomically creates two nodes.
 fn create_pair() -> MultiRequest<'static> {
     MultiRequest {
         ops: vec![
@@ -109,15 +113,18 @@ fn create_pair() -> MultiRequest<'static> {
     }
 }
 
-/// Sends writes that cannot become durable; nothing but the end of the connection may come back.
+/// Sends writes that cannot become durable and asserts that the connection closes without a reply.
 fn assert_writes_unacknowledged(client: &mut RawConnection) {
-    // At once: the server may be gone before a second piece arrives.
+    // Send everything in one write, because the server may shut down before a second one.
     let mut frames = raw::request(Xid(101), OpCode::CREATE, &create("/lost", b"x", 0));
     frames.unsplit(raw::request(Xid(102), OpCode::MULTI, &create_pair()));
-    // Waits behind them, as it must see them.
+    // This read must observe the preceding writes, so it is queued after them.
     frames.unsplit(raw::request(Xid(103), OpCode::GET_DATA, &get("/kept")));
     client.send_bytes(&frames).unwrap();
-    assert!(client.reply().is_none(), "an unforced write was answered");
+    assert!(
+        client.reply().is_none(),
+        "the server acknowledged a write that was not fsynced"
+    );
 }
 
 fn mntr(address: SocketAddr, key: &str) -> u64 {
@@ -127,7 +134,8 @@ fn mntr(address: SocketAddr, key: &str) -> u64 {
     value.expect(key).parse().unwrap()
 }
 
-/// A failing call of the log: from the client's success before it to what is found after every way to come back.
+/// Injects `error` into the log operation `op`. Checks that the server stops without acknowledging
+/// the write, and that it recovers correctly from a restart or crash.
 fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
     let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
@@ -139,7 +147,7 @@ fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
     assert_eq!(client.create("/kept", b"one", 0), ErrorCode::OK);
     assert_eq!(client.set("/kept", b"two"), ErrorCode::OK);
     let (mut reader, _) = RawConnection::session(address, 10_000).unwrap();
-    // Reads that were asked for before the write that fails are answered, and right.
+    // Reads sent before the failing write get correct replies.
     for _ in 0..10 {
         reader.send(OpCode::GET_DATA, &get("/kept")).unwrap();
         reader.send(OpCode::EXISTS, &get("/lost")).unwrap();
@@ -160,11 +168,16 @@ fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
     let reason = io::Error::from(error).to_string();
     assert!(
         text.contains("version-2/log.1") && text.contains(&reason),
-        "it says what, where and why: {text}"
+        "the failure should name the file and the cause: {text}"
     );
-    assert_eq!(disk.failure_count(), 1, "and nothing was tried again");
+    assert_eq!(
+        disk.failure_count(),
+        1,
+        "the failed operation should not be retried"
+    );
 
-    // What a crash finds: all that was acknowledged, and of the rest whole transactions.
+    // After a crash, all acknowledged writes are present, and unacknowledged transactions are
+    // either complete or absent.
     if force_sync {
         data_dir.check_after_crashes(crash_states(&disk), |crash, client| {
             assert_eq!(
@@ -180,7 +193,7 @@ fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
             );
         });
     }
-    // The same directory, as the next process finds it.
+    // Restart on the same disk without a crash.
     let server = data_dir.start(&disk);
     let address = server.addr().unwrap();
     let mut client = RawConnection::open(address).unwrap();
@@ -189,7 +202,7 @@ fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
             .attach(10_000, session.session_id, session.passwd.as_bytes())
             .unwrap()
             .is_some(),
-        "the session was acknowledged too"
+        "the acknowledged session should survive the restart"
     );
     assert_eq!(client.get("/kept").as_deref(), Some(&b"two"[..]));
     assert_eq!(
@@ -199,7 +212,8 @@ fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
     let was_recovered = client.get("/lost").is_some();
     assert_eq!(client.create("/after", b"", 0), ErrorCode::OK);
     drop(server);
-    // What it has shown and acknowledged since rests on nothing that was never forced.
+    // Everything that the restarted server has exposed or acknowledged must be durable, including
+    // any recovered data whose fsync failed earlier.
     data_dir.check_after_crashes(crash_states(&disk), |crash, client| {
         assert_eq!(
             client.get("/kept").as_deref(),
@@ -263,7 +277,8 @@ fn fs_d8_acknowledged_writes_are_recovered_after_log_fills_disk() {
     let server = data_dir.start(&disk);
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
     assert_eq!(client.create("/n", b"", 0), ErrorCode::OK);
-    // Room for some writes, not for all: where it ends is wherever an entry happens to be.
+    // Leave room for only some of the writes. The disk fills at an arbitrary offset within an
+    // entry.
     let used: usize = data_dir
         .file_names(&disk, "")
         .iter()
@@ -294,7 +309,8 @@ fn fs_d8_acknowledged_writes_are_recovered_after_log_fills_disk() {
         assert!(has_all(client), "{crash:?}")
     });
 
-    // Still full: a start that has to write (here the session of its first client) ends the same way.
+    // While the disk is still full, the restarted server fails on its first write, which is the
+    // first client's session creation.
     disk.memory.set_capacity(Some(0));
     let server = data_dir.start(&disk);
     let mut client = RawConnection::open(server.addr().unwrap()).unwrap();
@@ -304,9 +320,12 @@ fn fs_d8_acknowledged_writes_are_recovered_after_log_fills_disk() {
             ..Default::default()
         }))
         .unwrap();
-    assert!(client.reply().is_none(), "no session without a log entry");
+    assert!(
+        client.reply().is_none(),
+        "the server created a session without logging it"
+    );
     data_dir.wait_for_failure(server);
-    // Room again.
+    // The server recovers once space is available.
     disk.memory.set_capacity(None);
     let server = data_dir.start(&disk);
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
@@ -337,7 +356,10 @@ fn fs_d8_first_start_fails_on_full_disk_and_succeeds_once_space_is_free() {
             text.contains(&disk_full) && text.contains("version-2"),
             "{text}"
         );
-        assert!(error.source().is_none(), "the text has it all");
+        assert!(
+            error.source().is_none(),
+            "the message already includes the cause, so there should be no source"
+        );
         for disk in [disk.crash(CrashMode::LoseAll), disk] {
             let server = data_dir.start(&disk);
             let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
@@ -378,7 +400,7 @@ fn fs_d8_failed_snapshot_is_reported_and_retried_without_data_loss() {
         assert_eq!(data_dir.file_names(&disk, "next-snapshot"), [""; 0]);
         let (before_snapshot, created_before_snapshot) = (crash_states(&disk), created);
         disk.clear_failures();
-        wait_until("the next one succeeds", || {
+        wait_until("a later snapshot succeeds", || {
             let path = format!("/n{created}");
             assert_eq!(client.create(&path, b"x", 0), ErrorCode::OK);
             created += 1;
@@ -419,14 +441,14 @@ fn fs_d9_slow_fsync_does_not_block_other_readers_or_expire_sessions() {
         .send(OpCode::CREATE, &create("/slow", b"", 1))
         .unwrap();
     disk.wait_until_stalled();
-    // Longer than both sessions may be silent; that it lasts is what is tested.
+    // Keep the disk stalled for longer than the session timeout of both clients.
     let started_at = std::time::Instant::now();
     let mut pings = 0;
     while started_at.elapsed() < Duration::from_millis(4500) {
         reader.ping();
         assert_eq!(reader.get("/e").as_deref(), Some(&b"one"[..]));
         assert_eq!(reader.get("/slow"), None);
-        // Its answer waits behind the write; the ping itself counts.
+        // The ping's reply is queued after the write, but the ping still keeps the session alive.
         if started_at.elapsed() > Duration::from_millis(50) * pings {
             writer.send_bytes(&raw::ping()).unwrap();
             pings += 1;
@@ -462,14 +484,15 @@ fn fs_d9_session_throttled_by_slow_disk_does_not_expire() {
     assert_eq!(writer.create("/e", b"", 1), ErrorCode::OK);
     idle.ping();
     disk.stall(FileKind::Log, FileOp::Fsync);
-    // More than may be in process: nothing of this connection is read any more, its pings included.
+    // Exceed the outstanding request limit so that the server stops reading from this connection,
+    // including its pings.
     let mut frames = bytes::BytesMut::new();
     for number in 0..20 {
         let request = create("/n-", b"", 2);
         frames.unsplit(raw::request(Xid(number + 100), OpCode::CREATE, &request));
     }
     writer.send_bytes(&frames).unwrap();
-    wait_until("as many as may be are in process", || {
+    wait_until("the outstanding request limit is reached", || {
         mntr(address, "outstanding_requests") == 11
     });
     let started_at = std::time::Instant::now();
@@ -487,8 +510,8 @@ fn fs_d9_session_throttled_by_slow_disk_does_not_expire() {
         assert_eq!(reply.header.xid.0, number + 100);
         assert_eq!(reply.header.err, ErrorCode::OK);
     }
-    // One that is read and says nothing ends as ever.
-    wait_until("the idle one ends", || {
+    // An idle session that is not throttled still expires.
+    wait_until("the idle session expires", || {
         reader.ping();
         writer.send_bytes(&raw::ping()).unwrap();
         writer.reply().unwrap();
@@ -501,8 +524,10 @@ fn fs_d9_session_throttled_by_slow_disk_does_not_expire() {
     assert!(reader.get("/e").is_some());
 }
 
-/// Two groups of writes. The force of the first stands still, and the others wait for the log thread. Both connections have a read
-/// behind their write.
+/// A server with two pending write batches.
+///
+/// The first batch is stalled in fsync, and the second is waiting for the log thread. Each
+/// connection has pipelined a read after its write.
 struct PendingBatches {
     server: ZkServer,
     first: RawConnection,
@@ -527,7 +552,7 @@ impl PendingBatches {
             frames.unsplit(raw::request(Xid(102), OpCode::GET_DATA, &get("/n")));
             let before = mntr(address, "outstanding_requests");
             client.send_bytes(&frames).unwrap();
-            wait_until("the write is with the log", || {
+            wait_until("the write is submitted to the log", || {
                 mntr(address, "outstanding_requests") > before
             });
             disk.wait_until_stalled();
@@ -540,11 +565,11 @@ impl PendingBatches {
     }
 }
 
-/// Both answers, which have to show this data.
+/// Asserts that the pipelined write and read both succeed and that the read returns `data`.
 #[track_caller]
 fn expect_replies(client: &mut RawConnection, data: &[u8]) {
     for xid in [101, 102] {
-        let reply = client.reply().expect("an answer");
+        let reply = client.reply().expect("both requests should get a reply");
         assert_eq!(
             (reply.header.xid, reply.header.err),
             (Xid(xid), ErrorCode::OK)
@@ -568,7 +593,8 @@ fn fs_d9_fsynced_batch_is_acknowledged_while_next_batch_is_stalled() {
         }
         expect_replies(&mut batches.first, b"one");
         disk.wait_until_stalled();
-        // Nothing is said or shown of what is not forced yet, and a crash loses nothing else.
+        // The second write is neither acknowledged nor visible before its fsync, and it is the only
+        // write that a crash can lose.
         assert!(batches.second.is_silent().unwrap());
         assert_eq!(batches.first.get("/n").as_deref(), Some(&b"one"[..]));
         let crashes = crash_states(&disk);
@@ -587,7 +613,7 @@ fn fs_d9_fsynced_batch_is_acknowledged_while_next_batch_is_stalled() {
 
 #[test]
 fn fs_d7_fsynced_batch_is_acknowledged_when_next_batch_fails() {
-    // Whoever answers them and whoever ends the server run at the same time.
+    // Repeat to exercise the race between sending the replies and shutting down.
     for _ in 0..30 {
         let data_dir = TestDataDir::new();
         let disk = FailingDisk::default();
@@ -597,7 +623,7 @@ fn fs_d7_fsynced_batch_is_acknowledged_when_next_batch_fails() {
         expect_replies(&mut batches.first, b"one");
         assert!(
             batches.second.reply().is_none(),
-            "an unforced write was answered"
+            "the server acknowledged a write that was not fsynced"
         );
         data_dir.wait_for_failure(batches.server);
     }
@@ -627,8 +653,14 @@ fn fs_d9_paused_server_replies_to_fsynced_writes_on_resume_not_on_crash() {
         assert!(batches.first.is_silent().unwrap());
         if crash {
             data_dir.runtime.block_on(batches.server.crash());
-            assert!(batches.first.reply().is_none(), "answered after the crash");
-            assert!(batches.second.reply().is_none(), "answered after the crash");
+            assert!(
+                batches.first.reply().is_none(),
+                "got a reply after the crash"
+            );
+            assert!(
+                batches.second.reply().is_none(),
+                "got a reply after the crash"
+            );
             let server = data_dir.start(&disk);
             let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
             assert_eq!(client.get("/n").as_deref(), Some(&b"one"[..]));
@@ -656,7 +688,7 @@ fn fs_d9_slow_snapshot_does_not_block_writes() {
     disk.wait_until_stalled();
     assert_eq!(data_dir.file_names(&disk, "snapshot."), ["snapshot.0"]);
     disk.resume();
-    wait_until("it is written", || {
+    wait_until("the snapshot is written", || {
         data_dir.file_names(&disk, "snapshot.").len() == 2
     });
 }

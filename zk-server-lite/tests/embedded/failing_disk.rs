@@ -1,6 +1,6 @@
-//! A disk in memory that fails or stands still when asked to, by kind of file and of call.
+//! Disk fault injection by file kind and operation.
 //!
-//! What it holds, and what a power cut leaves of it, is [`MemoryDisk`]'s business.
+//! Storage and crash simulation are delegated to [`MemoryDisk`].
 
 use std::io;
 use std::path::Path;
@@ -11,12 +11,12 @@ use zk_server_lite::storage::{Disk, DiskFile};
 
 use testkit::wait::WAIT_TIMEOUT;
 
-/// What a file is for, by its name when it is opened.
+/// The kind of a file, determined from its name when it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileKind {
     Log,
     Snapshot,
-    /// The session secret.
+    /// The file that stores the session secret.
     Secret,
 }
 
@@ -35,13 +35,14 @@ impl FileKind {
     }
 }
 
-/// What is done to a file.
+/// A file operation that can be made to fail or stall.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileOp {
     Create,
-    /// Half of the bytes arrive.
+    /// A failed write stores only the first half of its bytes.
     Write,
-    /// What it covers is lost for good, though the next one succeeds: as on Linux.
+    /// As on Linux, a failed fsync permanently loses the pending writes, even if the next fsync
+    /// succeeds.
     Fsync,
     Rename,
     Remove,
@@ -52,7 +53,7 @@ struct FailureRule {
     kind: FileKind,
     op: FileOp,
     error: io::ErrorKind,
-    /// How many calls fail; then the disk works again.
+    /// The number of failures left to inject.
     times: usize,
 }
 
@@ -60,11 +61,11 @@ struct FailureRule {
 struct FaultState {
     failure_rules: Vec<FailureRule>,
     stall_on: Option<(FileKind, FileOp)>,
-    /// Calls of that kind that still pass.
+    /// The number of matching operations to let through before stalling.
     skip: usize,
-    /// Calls that stand still now.
+    /// The number of operations that are currently stalled.
     stalled: usize,
-    /// How many of them go on all the same.
+    /// The number of stalled operations that may proceed even though the stall is still active.
     permits: usize,
     failure_count: usize,
 }
@@ -75,7 +76,7 @@ struct Shared {
     changed: Condvar,
 }
 
-/// See the [module page](self). Clones are the same disk.
+/// An in-memory disk whose operations fail or stall on demand. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FailingDisk {
     pub(crate) memory: MemoryDisk,
@@ -83,7 +84,7 @@ pub(crate) struct FailingDisk {
 }
 
 impl FailingDisk {
-    /// The next so many calls of this kind fail.
+    /// Makes the next `times` matching operations fail with `error`.
     pub(crate) fn fail(&self, kind: FileKind, op: FileOp, error: io::ErrorKind, times: usize) {
         self.shared.state().failure_rules.push(FailureRule {
             kind,
@@ -93,30 +94,29 @@ impl FailingDisk {
         });
     }
 
-    /// The disk works again.
     pub(crate) fn clear_failures(&self) {
         self.shared.state().failure_rules.clear();
     }
 
-    /// Calls of this kind stand still until [`resume`](Self::resume).
+    /// Stalls matching operations until [`resume`](Self::resume) is called.
     pub(crate) fn stall(&self, kind: FileKind, op: FileOp) {
         self.stall_after(0, kind, op);
     }
 
-    /// As [`stall`](Self::stall), after so many have passed.
+    /// Like [`stall`](Self::stall), but lets the first `skip` matching operations through.
     pub(crate) fn stall_after(&self, skip: usize, kind: FileKind, op: FileOp) {
         let mut state = self.shared.state();
         state.stall_on = Some((kind, op));
         state.skip = skip;
     }
 
-    /// Lets the calls go on that stand still, and holds those of another kind.
+    /// Resumes the stalled operations and stalls a different kind of operation instead.
     pub(crate) fn switch_stall(&self, kind: FileKind, op: FileOp) {
         self.stall(kind, op);
         self.shared.changed.notify_all();
     }
 
-    /// Lets the one call go on that stands still, and holds the next of its kind.
+    /// Resumes the stalled operation and stalls the next matching one.
     pub(crate) fn stall_next(&self, kind: FileKind, op: FileOp) {
         let mut state = self.shared.state();
         state.permits = state.stalled;
@@ -129,7 +129,7 @@ impl FailingDisk {
         self.shared.changed.notify_all();
     }
 
-    /// Waits until a call stands still.
+    /// Blocks until an operation is stalled.
     pub(crate) fn wait_until_stalled(&self) {
         let state = self.shared.state();
         let waited = self
@@ -137,15 +137,18 @@ impl FailingDisk {
             .changed
             .wait_timeout_while(state, WAIT_TIMEOUT, |state| state.stalled == 0)
             .unwrap();
-        assert!(!waited.1.timed_out(), "nothing reached the disk");
+        assert!(
+            !waited.1.timed_out(),
+            "timed out waiting for a disk operation to stall"
+        );
     }
 
-    /// How many calls failed.
+    /// Returns the number of failures injected so far.
     pub(crate) fn failure_count(&self) -> usize {
         self.shared.state().failure_count
     }
 
-    /// What a crash leaves, on a disk that works.
+    /// Returns a fault-free disk with the contents that a crash at this point would leave.
     pub(crate) fn crash(&self, crash: CrashMode) -> Self {
         Self {
             memory: self.memory.crash(crash),
@@ -167,7 +170,7 @@ impl Shared {
         self.state.lock().unwrap()
     }
 
-    /// Stands still if it is to; then says whether to fail.
+    /// Blocks while the operation is stalled, then returns the injected error, if any.
     fn check(&self, kind: Option<FileKind>, op: FileOp) -> io::Result<()> {
         let Some(kind) = kind else { return Ok(()) };
         let mut state = self.state();
@@ -176,7 +179,7 @@ impl Shared {
         } else if state.stall_on == Some((kind, op)) {
             state.stalled += 1;
             self.changed.notify_all();
-            // Not for ever: a test that failed meanwhile has to end too.
+            // Use a timeout so that a test that fails during the stall does not hang.
             state = self
                 .changed
                 .wait_timeout_while(state, WAIT_TIMEOUT, |state| {
@@ -270,7 +273,7 @@ impl DiskFile for FailingFile {
     fn sync(&self) -> io::Result<()> {
         if let Err(error) = self.disk.shared.check(self.kind, FileOp::Fsync) {
             self.disk.memory.fail_sync_after(0);
-            // Drops what it covered.
+            // Make the underlying fsync fail too, so that it discards the pending writes.
             let _ = self.file.sync();
             return Err(error);
         }

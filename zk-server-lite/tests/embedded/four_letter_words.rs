@@ -1,4 +1,4 @@
-//! Four-letter words, as scripts see them.
+//! Tests for the output of four-letter words, which scripts parse.
 
 use std::io::Read;
 
@@ -48,7 +48,8 @@ fn four_letter_words_return_expected_output() {
             "Node count"
         ]
     );
-    // Five of the start, as Apache ZooKeeper counts them, and ours; two transactions: the session and the node.
+    // Six nodes: the five initial ones, as Apache ZooKeeper counts them, plus `/e`. Two
+    // transactions: createSession and create.
     assert!(
         srvr.contains("Zxid: 0x2\nMode: standalone\nNode count: 6\n"),
         "{srvr}"
@@ -133,7 +134,7 @@ fn four_letter_words_return_expected_output() {
     ] {
         assert!(
             mntr.lines().any(|found| found == line),
-            "{line} is not in\n{mntr}"
+            "{line} is missing from:\n{mntr}"
         );
     }
     let size = |stat_name: &str| -> i64 {
@@ -141,7 +142,7 @@ fn four_letter_words_return_expected_output() {
         let line = mntr.lines().find_map(|line| line.strip_prefix(&prefix));
         line.unwrap().parse().unwrap()
     };
-    // A reply's header alone is 16 bytes.
+    // The reply header alone is 16 bytes.
     assert!(size("min") >= 16 && size("last") >= size("min") && size("max") >= size("last"));
     assert_eq!(
         four_letter(address, "crst").unwrap(),
@@ -164,7 +165,8 @@ fn four_letter_words_return_expected_output() {
     client.ping();
 }
 
-/// Lists are copied some hundred rows at a time, so that nobody waits for a script that asks.
+/// Listings are copied a few hundred rows at a time so that they do not block clients. No row may
+/// be lost between batches.
 #[test]
 fn long_listings_are_complete() {
     const COUNT: usize = 1234;
@@ -230,7 +232,7 @@ fn only_whitelisted_commands_are_executed() {
             .unwrap()
             .starts_with("Zookeeper version: ")
     );
-    // Not a word: a length of 2 GB.
+    // An unknown four-letter word is parsed as a frame length of almost 2 GB.
     assert_eq!(four_letter(address, "abcd").unwrap(), "");
 }
 

@@ -1,5 +1,7 @@
-//! Hostile input and exhaustion (scenarios M1 to M11): whatever comes in, the server lives, what it holds is bounded, and
-//! other sessions are served.
+//! Tests with malicious input and resource exhaustion (fault scenarios M1 to M11).
+//!
+//! Whatever a client sends, the server must stay up, keep its resource usage bounded and continue
+//! to serve other sessions.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -23,7 +25,7 @@ fn start(configure: impl FnOnce(&mut ServerConfig)) -> ZkServer {
         .unwrap()
 }
 
-/// A session that must notice nothing.
+/// A well-behaved session that must be unaffected by the hostile clients.
 struct Bystander {
     client: RawConnection,
     count: u32,
@@ -37,7 +39,7 @@ impl Bystander {
 
     fn assert_served(&mut self) {
         self.count += 1;
-        let path = format!("/witness{}", self.count);
+        let path = format!("/bystander{}", self.count);
         assert_eq!(self.client.create(&path, b"fine", 1), ErrorCode::OK);
         assert_eq!(self.client.get(&path).as_deref(), Some(&b"fine"[..]));
     }
@@ -58,7 +60,7 @@ fn fs_m1_invalid_frame_length_closes_connection() {
             after_handshake.expect_closed();
         }
     }
-    // The largest allowed is allowed.
+    // A frame of exactly the maximum length is accepted.
     let (mut client, _) = RawConnection::session(address, 5000).unwrap();
     let xid = 7_i32;
     let mut frame = BytesMut::new();
@@ -80,7 +82,7 @@ fn fs_m1_server_survives_random_bytes_before_and_after_handshake() {
     for _ in 0..200 {
         let bytes: Vec<u8> = (0..rng.usize(1..600)).map(|_| rng.u8(..)).collect();
         let mut raw = RawConnection::open(address).unwrap();
-        // The server may close before all of it is written.
+        // The server may close the connection before the write completes.
         let _ = raw.stream.write_all(&bytes);
         let _ = raw.stream.shutdown(std::net::Shutdown::Write);
         raw.expect_closed();
@@ -106,7 +108,7 @@ fn fs_m3_server_survives_truncated_body_for_every_opcode() {
     let mut body = BytesMut::new();
     create("/m3", b"data", 0).encode(&mut body);
     for op in -128..=127 {
-        // Closing is an answer too: then the rest goes on a new connection.
+        // The server may close the connection instead of replying. If so, reconnect and continue.
         let mut client = None;
         for len in 0..=body.len() {
             let raw =
@@ -114,13 +116,13 @@ fn fs_m3_server_survives_truncated_body_for_every_opcode() {
             let frame = raw::request(Xid(len as i32 + 1), OpCode(op), &Body(&body[..len]));
             if raw.stream.write_all(&frame).is_err() || raw.reply().is_none() {
                 client = None;
-                // An opcode that always closes is seen often enough.
+                // Do not try every length for opcodes that always close the connection.
                 if len > 3 {
                     break;
                 }
             }
         }
-        // Whatever was made goes away.
+        // Delete the node in case one of the requests created it.
         let delete = zk_proto::session::DeleteRequest {
             path: "/m3".into(),
             version: -1,
@@ -142,7 +144,8 @@ fn fs_m9_idle_and_partial_handshake_connections_are_limited_and_expire() {
         .map(|_| TcpStream::connect(address).unwrap())
         .collect();
     for (number, stream) in flood.iter_mut().enumerate() {
-        // Silent, or a handshake that never ends. Those above the limit may be closed by now.
+        // Half of the connections stay idle and half send a partial handshake. Connections over the
+        // limit may already be closed.
         if number % 2 == 0 {
             let _ = stream.write_all(&[0, 0, 0, 45, 0]);
         }
@@ -169,7 +172,7 @@ fn fs_m9_idle_and_partial_handshake_connections_are_limited_and_expire() {
     assert_eq!(
         value("connection_rejected"),
         51,
-        "150 in all, one of them the witness"
+        "the limit of 150 includes the bystander, so 51 of 200 should be rejected"
     );
     assert_eq!(value("sessionless_connections_expired"), 149);
     assert_eq!(value("num_alive_connections"), 2);
@@ -195,17 +198,21 @@ fn fs_m10_client_that_never_reads_is_throttled_and_expires() {
             watch: false,
         },
     );
-    // 40 bytes ask for 900,000: without a bound this is what fills a server.
+    // Each 40-byte request produces a 900 KB reply, which would exhaust the server's memory without
+    // backpressure.
     let mut sent = 0;
-    wait_until("the server stops reading it or gives it up", || {
-        match non_reader.stream.write(&get) {
-            Ok(n) => sent += n / get.len(),
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return true,
-            Err(_) => return true,
-        }
-        !server.sessions().contains(&session.session_id) || sent > 5_000_000
-    });
-    wait_until("its session ends", || {
+    wait_until(
+        "the server stops reading from the client or disconnects it",
+        || {
+            match non_reader.stream.write(&get) {
+                Ok(n) => sent += n / get.len(),
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return true,
+                Err(_) => return true,
+            }
+            !server.sessions().contains(&session.session_id) || sent > 5_000_000
+        },
+    );
+    wait_until("the non-reading client's session expires", || {
         bystander.client.ping();
         !server.sessions().contains(&session.session_id)
     });
@@ -240,7 +247,7 @@ fn pipelined_large_reads_and_writes_all_complete_in_order() {
     }
     client.send_bytes(&frames).unwrap();
     for xid in 0..200 {
-        let reply = client.reply().expect("all are answered");
+        let reply = client.reply().expect("every request should get a reply");
         assert_eq!((reply.header.xid.0, reply.header.err), (xid, ErrorCode::OK));
         if xid % 20 == 0 {
             bystander.assert_served();
@@ -272,8 +279,8 @@ fn slow_reader_keeps_session_while_non_reader_expires() {
         slow.send(OpCode::GET_DATA, &big).unwrap();
         non_reader.send(OpCode::GET_DATA, &big).unwrap();
     }
-    // One takes 1 MB a second, less than the server lets wait in the time that its session has. It pings as it should,
-    // behind its requests.
+    // The slow client reads 1 MB/s, too slowly to drain the server's output buffer within one
+    // session timeout. It pings regularly, but the pings are queued after its requests.
     let ping = raw::ping();
     let started_at = std::time::Instant::now();
     let mut bytes = vec![0; 100_000];
@@ -289,7 +296,8 @@ fn slow_reader_keeps_session_while_non_reader_expires() {
     non_reader.expect_closed();
 }
 
-/// A client that has taken nothing of what it asked for until its socket was full. The server still reads it.
+/// Connects a client and sends requests without reading the replies until its socket is full. The
+/// server is still reading from the connection on return.
 fn connect_non_reader(address: SocketAddr) -> (RawConnection, ConnectResponse) {
     let (mut client, session) = RawConnection::session(address, 10_000).unwrap();
     let port = client.stream.local_addr().unwrap().port();
@@ -297,9 +305,9 @@ fn connect_non_reader(address: SocketAddr) -> (RawConnection, ConnectResponse) {
         path: "/big".into(),
         watch: false,
     };
-    // 4 stands for output that waits for room, 1 for being read.
+    // The interest bits in `cons` output: 4 (waiting to write) | 1 (reading).
     let full_marker = format!(":{port}[5]");
-    wait_until("its socket is full", || {
+    wait_until("the client's socket is full", || {
         client.send(OpCode::GET_DATA, &big).unwrap();
         four_letter(address, "cons").unwrap().contains(&full_marker)
     });
@@ -320,9 +328,9 @@ fn fs_m10_non_reading_client_cannot_keep_closing_connection_open() {
         frame(OpCode::CLOSE_SESSION.0, &[]),
         frame(99, &[]),
         frame(OpCode::AUTH.0, &auth),
-        // Too short for a header.
+        // A frame that is too short for a request header.
         BytesMut::from(&[0, 0, 0, 1, 0][..]),
-        // A length that no frame has.
+        // A frame length over the limit.
         BytesMut::from(&[0x7f; 4][..]),
     ] {
         let (mut client, _) = connect_non_reader(address);
@@ -339,7 +347,7 @@ fn fs_m10_non_reading_client_cannot_keep_closing_connection_open() {
         .unwrap();
     assert!(moved.is_some());
     non_readers.push(client);
-    // A word whose answer fills the socket: some 10 MB of paths.
+    // Make the response to `wchp` large enough (about 10 MB of paths) to fill the socket.
     let (mut watcher, _) = RawConnection::session(address, 10_000).unwrap();
     for number in 0..200 {
         let path = format!("/{number:050000}");
@@ -355,14 +363,15 @@ fn fs_m10_non_reading_client_cannot_keep_closing_connection_open() {
             .find_map(|line| line.strip_prefix("zk_num_alive_connections\t"));
         line.unwrap().parse::<u32>().unwrap()
     };
-    // The witness, the watcher, whoever took a session over, and the question itself.
-    wait_until("all of them are gone", || {
+    // Four connections remain: the bystander, the watcher, the reconnected session and `mntr`
+    // itself.
+    wait_until("all non-reading connections are closed", || {
         bystander.client.ping();
         watcher.ping();
         reconnected.ping();
         alive_connections() == 4
     });
-    // Nor do they keep a server that stops.
+    // A non-reading client does not block shutdown either.
     let (_non_reader, _) = connect_non_reader(address);
     drop(server);
     reconnected.expect_closed();
@@ -435,7 +444,7 @@ fn fs_m11_four_letter_word_flood_does_not_affect_sessions() {
             bystander.assert_served();
         }
     });
-    // Split, then silent: it ends with the deadline, not before.
+    // A partial command stays pending and can be completed before the timeout.
     let mut partial = RawConnection::open(address).unwrap();
     partial.send_bytes(b"ru").unwrap();
     bystander.assert_served();
@@ -454,7 +463,7 @@ fn max_cnxns_limits_total_connections() {
         .collect();
     RawConnection::open(address).unwrap().expect_closed();
     drop(clients);
-    wait_until("room again", || {
+    wait_until("the server accepts connections again", || {
         four_letter(address, "ruok").unwrap() == "imok"
     });
 }

@@ -1,6 +1,8 @@
-//! A whole server in this process, and raw connections to it. What measures the process is in `exhaustion`.
+//! Tests that run an embedded server and exercise it over raw connections.
+//!
+//! Tests that measure process-wide resource usage are in the `exhaustion` target.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+#![allow(clippy::unwrap_used, reason = "tests may panic on failure")]
 
 mod basics;
 mod config;

@@ -1,4 +1,4 @@
-//! Every figure that a four-letter word reports is a measurement: some action changes it.
+//! Tests that every metric in `mntr` is a live measurement that some action changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,9 +12,9 @@ use zk_server_lite::{ServerConfig, ZkEnsemble, ZkServer};
 
 const MAX_CONNECTIONS: usize = 12;
 
-/// Keys that [`exercise`] does not change, by the test that does.
+/// Keys that [`exercise`] does not change, grouped by the test that covers them.
 const TESTED_ELSEWHERE: &[&str] = &[
-    // A constant, not a figure.
+    // A constant, not a metric.
     "version",
     // `leader_reports_learner_counts_lag_and_sync_modes`
     "quorum_size",
@@ -30,7 +30,7 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "looking_count",
     // `follower_reports_forwarded_writes_as_outstanding`, and `config.rs`
     "outstanding_requests",
-    // `standalone_server_counts_digest_mismatch_during_replay`, and `ensemble_differs.rs`
+    // `standalone_server_counts_digest_mismatch_during_replay`, and the ensemble divergence tests
     "digest_mismatches_count",
     // `fs_d8_failed_snapshot_is_reported_and_retried_without_data_loss`
     "snapshot_error_count",
@@ -41,7 +41,7 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "non_mtls_remote_conn_count",
 ];
 
-/// The figures of one server. Remembers which of them were seen to change.
+/// Reads a server's `mntr` metrics and records which of them were seen to change.
 struct Monitor {
     addr: SocketAddr,
     changed: BTreeSet<&'static str>,
@@ -55,7 +55,9 @@ impl Monitor {
         }
     }
 
-    /// Returns the keys without `zk_`. Waits while the server refuses connections or has no leader.
+    /// Returns the metrics, keyed without the `zk_` prefix.
+    ///
+    /// Retries while the server refuses connections or has no leader.
     fn read(&self) -> BTreeMap<String, String> {
         let mut metrics = BTreeMap::new();
         wait_until("a reply to mntr", || {
@@ -77,12 +79,12 @@ impl Monitor {
         wait_until(&format!("{key} is {value}"), || self.get(key) == value);
     }
 
-    /// Runs `action`, and waits until each of the keys is greater than before.
+    /// Runs `action`, then waits until the value of every key in `keys` has increased.
     fn assert_increases<T>(&mut self, keys: &[&'static str], action: impl FnOnce() -> T) -> T {
         let before: Vec<_> = keys.iter().map(|key| self.get(key)).collect();
         let result = action();
         for (key, before) in keys.iter().zip(before) {
-            wait_until(&format!("{key} rises"), || self.get(key) > before);
+            wait_until(&format!("{key} increases"), || self.get(key) > before);
         }
         self.changed.extend(keys);
         result
@@ -101,7 +103,10 @@ fn connect(addr: SocketAddr) -> RawConnection {
     RawConnection::session(addr, 60_000).unwrap().0
 }
 
-/// Changes every key that the server prints. Only leaders and standalone servers expire sessions.
+/// Changes every metric not in [`TESTED_ELSEWHERE`], and fails if the server reports any other.
+///
+/// Session expiry is not checked on followers, because only leaders and standalone servers expire
+/// sessions.
 fn exercise(server: &ZkServer, mode: &str) {
     let mut monitor = Monitor::new(server);
     let addr = monitor.addr;
@@ -141,7 +146,7 @@ fn exercise(server: &ZkServer, mode: &str) {
     four_letter(addr, "srst").unwrap();
     assert_eq!(monitor.get("cnt_dbinittime"), 0.0);
     monitor.assert_increases(&["min_latency", "avg_latency", "max_latency"], || {
-        // Latency is counted in milliseconds, so the request has to be a large one.
+        // Latency is measured in milliseconds, so only a large request takes long enough.
         let ops = vec![MultiOp::Create(create("/m", b"", 2)); 3000];
         let reply = client.call(OpCode::MULTI, &MultiRequest { ops });
         assert_eq!(reply.unwrap().header.err, ErrorCode::OK);
@@ -167,7 +172,7 @@ fn exercise(server: &ZkServer, mode: &str) {
         let mut conns: Vec<_> = open(MAX_CONNECTIONS + 1).collect();
         conns.last_mut().unwrap().expect_closed();
     });
-    // Only the connection that carries `mntr` remains.
+    // Wait until the `mntr` connection is the only one left.
     monitor.wait_for("num_alive_connections", 1.0);
     let expired = monitor.get("stale_sessions_expired");
     let _silent = RawConnection::session(addr, 1000).unwrap();
@@ -183,7 +188,8 @@ fn exercise(server: &ZkServer, mode: &str) {
 
     let mut untested: Vec<_> = monitor.read().into_keys().collect();
     untested.retain(|key| {
-        // A summary has one set of samples; see `summary_metrics_reflect_samples_and_reset`.
+        // All keys of a summary derive from the same samples, so a changed count covers them. See
+        // `summary_metrics_reflect_samples_and_reset`.
         let mut prefixes = ["avg_", "min_", "max_", "sum_"].iter();
         let summary = prefixes.find_map(|prefix| key.strip_prefix(prefix));
         let count = summary.map(|name| format!("cnt_{name}"));
@@ -203,7 +209,10 @@ async fn every_mntr_key_changes_on_standalone_server() {
     exercise(&server, "standalone");
     let metrics = Monitor::new(&server).read();
     for key in ["peer_state", "looking_count", "diff_count", "snap_count"] {
-        assert!(!metrics.contains_key(key), "{key} needs an ensemble");
+        assert!(
+            !metrics.contains_key(key),
+            "a standalone server must not report {key}"
+        );
     }
 }
 
@@ -265,7 +274,7 @@ async fn leader_reports_learner_counts_lag_and_sync_modes() {
     assert!(monitor.get("diff_count") > diffs);
     assert_eq!(monitor.get("snap_count"), snaps);
 
-    // The leader sends a snapshot when that is smaller than the log that a learner lacks.
+    // The leader uses SNAP when the snapshot is smaller than the transactions a learner is missing.
     (0..700).for_each(|_| assert_eq!(client.set("/a", &[7; 16_000]), ErrorCode::OK));
     ensemble.wipe(observer).await.unwrap();
     ensemble.restart(observer).await.unwrap();
@@ -285,10 +294,12 @@ async fn looking_count_increases_after_leader_loss() {
     });
     ensemble.kill(old_leader).await;
     for (monitor, before) in monitors.iter().zip(before) {
-        assert!(before >= 1.0, "the first election counts");
-        wait_until("another election", || monitor.get("looking_count") > before);
+        assert!(before >= 1.0, "the initial election must be counted");
+        wait_until("another election starts", || {
+            monitor.get("looking_count") > before
+        });
     }
-    wait_until("one of them leads", || {
+    wait_until("a surviving member becomes leader", || {
         monitors.iter().map(Monitor::read).any(|metrics| {
             metrics["peer_state"] == "leading - broadcast" && metrics["quorum_size"] == "3"
         })
@@ -345,7 +356,8 @@ async fn standalone_server_counts_digest_mismatch_during_replay() {
     let server = builder.configure(configure).start().await.unwrap();
     let monitor = Monitor::new(&server);
     let mut client = connect(monitor.addr);
-    // Digests are compared only after a snapshot that has one, and the initial one has none.
+    // Digests are only compared after a snapshot that contains one, which the initial snapshot does
+    // not.
     wait_until("a snapshot is written", || {
         assert_eq!(client.create("/n", b"", 2), ErrorCode::OK);
         monitor.get("cnt_snapshottime") > 0.0

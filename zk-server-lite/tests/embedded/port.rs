@@ -1,4 +1,4 @@
-//! The port of a server that is stopped and started again belongs to it in between.
+//! Tests that a server's port stays reserved between stop and restart.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
@@ -13,7 +13,7 @@ fn runtime() -> tokio::runtime::Runtime {
         .unwrap()
 }
 
-/// What the system does when it looks for a free port.
+/// Binds `address` without `SO_REUSEADDR`, which fails unless the OS considers the port free.
 fn try_bind(address: SocketAddr) -> std::io::Result<()> {
     Socket::new(Domain::for_address(address), Type::STREAM, None)?.bind(&address.into())
 }

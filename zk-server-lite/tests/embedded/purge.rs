@@ -1,5 +1,5 @@
-//! `autopurge` of a whole server: what it keeps is enough, whatever happens to the newest snapshots and whenever the power
-//! fails.
+//! Tests that `autopurge` keeps enough to recover from losing the newest snapshots, or from a power
+//! failure at any point.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,9 @@ use zk_server_lite::ZkServer;
 use zk_server_lite::storage::Disk;
 use zk_server_lite::storage::memory::CrashMode;
 
-/// Starts on a directory of two folders, with a purge at the start and many snapshots.
+/// Starts a server with separate data and log directories that takes frequent snapshots.
+///
+/// The server purges at startup unless `interval_hours` is 0.
 fn start(dir: &Path, disk: &FailingDisk, interval_hours: u64, retain: usize) -> ZkServer {
     let builder = ZkServer::builder()
         .data_dir(dir.join("data"))
@@ -31,7 +33,7 @@ fn start(dir: &Path, disk: &FailingDisk, interval_hours: u64, retain: usize) -> 
     runtime.block_on(builder.start()).unwrap()
 }
 
-/// The zxids in the names of a kind, in order.
+/// Returns the sorted zxids of the files whose names start with `prefix`.
 fn zxids(dir: &Path, disk: &FailingDisk, prefix: &str) -> Vec<i64> {
     let subdir = if prefix == "log." { "logs" } else { "data" };
     let names = disk.list(&dir.join(subdir).join("version-2")).unwrap();
@@ -44,11 +46,11 @@ fn zxids(dir: &Path, disk: &FailingDisk, prefix: &str) -> Vec<i64> {
     zxids
 }
 
-/// Makes nodes until there are so many snapshots; says how many nodes there are.
+/// Creates nodes until at least `snapshots` snapshots exist, and returns the total node count.
 fn fill(dir: &Path, disk: &FailingDisk, server: &ZkServer, from: usize, snapshots: usize) -> usize {
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
     let mut created = from;
-    wait_until("enough snapshots", || {
+    wait_until("enough snapshots exist", || {
         assert_eq!(
             client.create(&format!("/n{created}"), b"x", 0),
             ErrorCode::OK
@@ -69,7 +71,7 @@ fn assert_nodes_exist(server: &ZkServer, count: usize) {
 fn setup() -> (tempfile::TempDir, FailingDisk) {
     let dir = tempfile::tempdir().unwrap();
     for subdir in ["data", "logs"] {
-        // For the locks, which are real.
+        // The directory locks use the real file system.
         std::fs::create_dir(dir.path().join(subdir)).unwrap();
     }
     (dir, FailingDisk::default())
@@ -80,7 +82,7 @@ fn startup_purge_keeps_retained_snapshots_and_required_logs() {
     let (temp_dir, disk) = setup();
     let dir = temp_dir.path();
     let mut created = 0;
-    // Too few are asked for, and more than three.
+    // One retain count below the minimum of 3, and one above it.
     for (retain, kept) in [(1, 3), (4, 4)] {
         let server = start(dir, &disk, 0, retain);
         created = fill(dir, &disk, &server, created, 12);
@@ -89,20 +91,25 @@ fn startup_purge_keeps_retained_snapshots_and_required_logs() {
         let snapshots = zxids(dir, &disk, "snapshot.");
 
         let server = start(dir, &disk, 1, retain);
-        wait_until("the purge", || zxids(dir, &disk, "snapshot.").len() == kept);
+        wait_until("old snapshots are purged", || {
+            zxids(dir, &disk, "snapshot.").len() == kept
+        });
         let remaining = zxids(dir, &disk, "snapshot.");
         assert_eq!(remaining, snapshots[snapshots.len() - kept..]);
         let first_needed = logs
             .iter()
             .rposition(|first| *first <= remaining[0])
             .unwrap();
-        assert!(first_needed > 0, "there was something to remove");
-        wait_until("the logs follow", || {
+        assert!(
+            first_needed > 0,
+            "the test needs at least one obsolete log file"
+        );
+        wait_until("old log files are purged", || {
             zxids(dir, &disk, "log.").starts_with(&logs[first_needed..])
         });
         assert_nodes_exist(&server, created);
         drop(server);
-        // Each of those kept is enough by itself.
+        // Each retained snapshot must be enough to recover without the newer ones.
         let damaged = disk.crash(CrashMode::KeepAll);
         for lost in remaining.iter().rev().take(kept - 1) {
             let path = dir.join(format!("data/version-2/snapshot.{lost:x}"));
@@ -122,12 +129,14 @@ fn fs_d11_power_failure_during_purge_loses_no_data() {
     let count = |disk: &FailingDisk, prefix| zxids(dir, disk, prefix).len();
     let purged = disk.crash(CrashMode::KeepAll);
     let server = start(dir, &purged, 1, 3);
-    wait_until("a whole purge", || count(&purged, "snapshot.") == 3);
-    // It does not end in the middle of one.
+    wait_until("a complete purge finishes", || {
+        count(&purged, "snapshot.") == 3
+    });
+    // Shutdown waits for a purge in progress.
     drop(server);
     for (role, prefix) in [(FileKind::Snapshot, "snapshot."), (FileKind::Log, "log.")] {
         let removed = count(&disk, prefix) - count(&purged, prefix);
-        assert!(removed >= 4, "{removed} of {prefix}");
+        assert!(removed >= 4, "only {removed} {prefix}* files were removed");
         for completed in 0..removed {
             let disk = disk.crash(CrashMode::KeepAll);
             disk.stall_after(completed, role, FileOp::Remove);
@@ -157,12 +166,13 @@ fn purge_runs_concurrently_with_writes_and_snapshots() {
     disk.stall(FileKind::Snapshot, FileOp::Remove);
     let server = start(dir, &disk, 1, 3);
     disk.wait_until_stalled();
-    // New snapshots and logs appear while it stands in the middle.
+    // Write new snapshots and logs while the purge is paused midway.
     let created = fill(dir, &disk, &server, created, 13);
     disk.resume();
-    wait_until("it removes what was old when it began", || {
-        zxids(dir, &disk, "snapshot.")[0] == oldest_kept
-    });
+    wait_until(
+        "the purge removes the snapshots that were obsolete when it started",
+        || zxids(dir, &disk, "snapshot.")[0] == oldest_kept,
+    );
     assert_nodes_exist(&server, created);
     drop(server);
     assert_nodes_exist(&start(dir, &disk.crash(CrashMode::LoseAll), 0, 3), created);

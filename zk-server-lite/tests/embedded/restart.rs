@@ -1,5 +1,7 @@
-//! What a whole server makes of the directory that it finds: snapshots that know more than the log, nodes that nobody may have
-//! any more, histories from elsewhere.
+//! Tests for starting a server on an existing data directory.
+//!
+//! Covers snapshots that are ahead of the log, nodes that are dropped at startup, zxid limits and
+//! snapshot scheduling.
 
 use std::path::PathBuf;
 
@@ -12,7 +14,7 @@ use zk_server_lite::pipeline::Database;
 use zk_server_lite::storage::{RealDisk, RecoverOptions, StorageError, recover};
 use zk_server_lite::{ServerConfig, StartError, ZkServer};
 
-/// A directory that servers are started on, one after another.
+/// A data directory shared by successive server runs.
 struct DataDirectory(tempfile::TempDir);
 
 impl DataDirectory {
@@ -42,7 +44,7 @@ impl DataDirectory {
         (server, client)
     }
 
-    /// The files of a kind with the zxids in their names, in order.
+    /// Returns the zxid and path of every file whose name starts with `prefix`, sorted by zxid.
     fn files(&self, prefix: &str) -> Vec<(i64, PathBuf)> {
         let entries = std::fs::read_dir(self.0.path().join("version-2")).unwrap();
         let files = entries.filter_map(|entry| {
@@ -55,8 +57,9 @@ impl DataDirectory {
         files
     }
 
-    /// Leaves nothing but the newest snapshot, under the name of an earlier transaction: what a snapshot is that was taken
-    /// under writes, and whose log is lost.
+    /// Deletes all logs and all snapshots but the newest, which is renamed to the earlier `zxid`.
+    ///
+    /// This simulates a fuzzy snapshot whose log has been lost.
     fn keep_only_newest_snapshot_as(&self, zxid: i64) {
         let snapshots = self.files("snapshot.");
         let (newest, others) = snapshots.split_last().unwrap();
@@ -74,7 +77,7 @@ fn zxids_resume_above_fuzzy_snapshot_contents_when_log_is_lost() {
     let dir = DataDirectory::new();
     let (server, mut client) = dir.start_with(|config| config.snap_count = 2);
     let mut created = 0;
-    wait_until("a snapshot with ten nodes", || {
+    wait_until("a snapshot contains ten nodes", || {
         assert_eq!(
             client.create(&format!("/n{created}"), b"old", 0),
             ErrorCode::OK
@@ -98,7 +101,7 @@ fn zxids_resume_above_fuzzy_snapshot_contents_when_log_is_lost() {
         assert_eq!(reply.header.err, ErrorCode::OK);
         assert!(
             reply.header.zxid.0 > newest,
-            "{:?} after {newest:#x}",
+            "zxid of {:?} is not above {newest:#x}",
             reply.header
         );
         newest = reply.header.zxid.0;
@@ -110,7 +113,7 @@ fn zxids_resume_above_fuzzy_snapshot_contents_when_log_is_lost() {
     };
     assert_all_updated(&mut client);
     drop(server);
-    // There is no gap in what it left, and none after that.
+    // The log must have no zxid gap, either now or after another restart.
     for _ in 0..2 {
         let (_server, mut client) = dir.start();
         assert_all_updated(&mut client);
@@ -118,8 +121,8 @@ fn zxids_resume_above_fuzzy_snapshot_contents_when_log_is_lost() {
     }
 }
 
-/// Without `extendedTypesEnabled` a node with a time to live looks like the ephemeral node of a session that is gone, to us as
-/// to Java.
+/// Without `extendedTypesEnabled`, a TTL node looks like an ephemeral node of an expired session,
+/// so it is dropped at startup. Apache ZooKeeper interprets the node the same way.
 #[test]
 fn node_created_over_dropped_ttl_node_survives_restart() {
     let dir = DataDirectory::new();
@@ -142,7 +145,7 @@ fn node_created_over_dropped_ttl_node_survives_restart() {
     drop(server);
     let (_server, mut client) = dir.start();
     assert_eq!(&client.get("/place").unwrap()[..], b"mine");
-    // Whoever replays the log from before would find the old node in the way.
+    // A new snapshot is required, because replaying the whole log would conflict with the old node.
     assert!(dir.files("snapshot.").last().unwrap().0 > 0);
 }
 
@@ -161,7 +164,7 @@ fn log_without_snapshot_requires_trust_empty_on_first_start_only() {
     assert!(client.get("/a").is_some());
 }
 
-/// Such a server has no epochs: the number goes on past what would be the end of one.
+/// A standalone server has no epochs, so the counter simply carries into the upper 32 bits.
 #[test]
 fn standalone_zxid_continues_past_32_bit_counter_overflow() {
     let dir = DataDirectory::new();
@@ -203,14 +206,15 @@ fn startup_fails_when_zxids_are_exhausted() {
     );
 }
 
-/// With a few writes in each life the log would grow without end, and every start take longer than the one before.
+/// Otherwise, with only a few writes per run, the log and the startup time would grow without
+/// bound.
 #[test]
 fn frequently_restarted_server_still_takes_snapshots() {
     let by_count = |config: &mut ServerConfig| config.snap_count = 60;
     let by_size = |config: &mut ServerConfig| config.snap_size_limit_kb = 60;
     for configure in [by_count, by_size] {
         let dir = DataDirectory::new();
-        // Together more than makes a snapshot due, and in no life a tenth of it.
+        // Together the runs exceed the snapshot threshold, but no single run reaches a tenth of it.
         for run in 0..40 {
             let (server, mut client) = dir.start_with(configure);
             let name = format!("/n{run}");
@@ -219,13 +223,13 @@ fn frequently_restarted_server_still_takes_snapshots() {
         }
         let (_server, mut client) = dir.start_with(configure);
         assert_eq!(client.set("/n0", b""), ErrorCode::OK);
-        wait_until("a snapshot", || {
+        wait_until("a snapshot is written", || {
             dir.files("snapshot.").last().unwrap().0 > 0
         });
     }
 }
 
-/// Otherwise a server with a large tree and many writes writes little else than snapshots.
+/// Otherwise a write-heavy server with a large tree would spend most of its I/O on snapshots.
 #[test]
 fn large_tree_defers_snapshot_until_log_reaches_snapshot_size() {
     let dir = DataDirectory::new();
@@ -236,26 +240,28 @@ fn large_tree_defers_snapshot_until_log_reaches_snapshot_size() {
         assert_eq!(client.create(&path, &[7; 700_000], 0), ErrorCode::OK);
     }
     assert_eq!(client.create("/small", b"", 0), ErrorCode::OK);
-    wait_until("a snapshot with all of them", || {
+    wait_until("a snapshot contains all the large nodes", || {
         assert_eq!(client.set("/small", b""), ErrorCode::OK);
         dir.files("snapshot.").last().unwrap().0 > 5
     });
     drop(server);
 
-    // The length counts after a restart, too. A new log file is begun with each snapshot.
+    // The snapshot size also applies after a restart. Every snapshot rolls the log, so the number
+    // of log files shows whether one was started.
     let (_server, mut client) = dir.start_with(by_count);
     let (snapshots, logs) = (dir.files("snapshot."), dir.files("log.").len());
     for _ in 0..100 {
         assert_eq!(client.set("/small", b""), ErrorCode::OK);
     }
     assert!(dir.files("log.").len() <= logs + 1);
-    wait_until("the next one", || {
+    wait_until("the next snapshot is written", || {
         assert_eq!(client.set("/large0", &[8; 700_000]), ErrorCode::OK);
         dir.files("snapshot.").len() > snapshots.len()
     });
 }
 
-/// Each notes the digest that the tree had when it was complete; the log must lead there from what it holds.
+/// Each fuzzy snapshot records the tree digest at its completion. Replaying the log on top of the
+/// snapshot must reproduce that digest.
 #[test]
 fn snapshots_taken_under_load_recover_to_same_state() {
     let dir = DataDirectory::new();
@@ -265,12 +271,12 @@ fn snapshots_taken_under_load_recover_to_same_state() {
         for worker in 0..4 {
             scope.spawn(move || {
                 let (mut client, _) = RawConnection::session(address, 10_000).unwrap();
-                // So many that a snapshot takes several turns.
+                // Create enough nodes that a snapshot takes several batches.
                 for number in 0..200 {
                     client.create(&format!("/{worker}-{number}"), b"", 0);
                 }
                 for number in 0..300 {
-                    // Nodes come, change and go again under the same few names.
+                    // Repeatedly create, update and delete the same few paths.
                     let path = format!("/{}", (number * 7 + worker) % 20);
                     match number % 3 {
                         0 => client.create(&path, b"x", number / 3 % 2),

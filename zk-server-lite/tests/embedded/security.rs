@@ -1,4 +1,4 @@
-//! Secrets in `Debug` output, file modes, and the CVEs that need a whole server.
+//! Tests for secrets in `Debug` output, file permissions, and CVEs that need a running server.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -63,14 +63,15 @@ async fn debug_output_has_no_secrets_or_node_data() {
     assert_eq!(client.create("/hunter2", b"hunter2", 0), ErrorCode::OK);
     outputs.push(format!("{ensemble:?}"));
     for text in outputs {
-        // The last two are a byte array under a field of that name, and "hunter2" as numbers.
+        // The last two patterns match a `secret` field printed as a byte array, and the first bytes
+        // of "hunter2" in decimal.
         for secret in ["hunter2", SUPER_HASH, "secret: Some([", "104, 117, 110"] {
             assert!(!text.contains(secret), "{secret} in {text:.2000}");
         }
     }
 }
 
-/// Asserts the mode of `path` and of everything below it, and returns the names of the files.
+/// Asserts that only the owner can access `path` and its contents, and returns the file names.
 fn assert_private(path: &Path) -> Vec<String> {
     let metadata = fs::metadata(path).unwrap();
     let mode = format!("{:o}", metadata.permissions().mode() & 0o777);
@@ -104,7 +105,7 @@ async fn new_directories_and_files_are_private() {
     ensemble.kill(0).await;
     let names = assert_private(&root).join(" ");
     for kind in ["log.", "snapshot.", "Epoch", "session-secret", ".lock"] {
-        assert!(names.contains(kind), "{kind} is not in {names}");
+        assert!(names.contains(kind), "no {kind} file among {names}");
     }
 }
 
@@ -123,7 +124,7 @@ async fn cve_2017_5637_watch_listings_are_disabled_by_default() {
 async fn cve_2017_5637_unread_watch_listings_do_not_stall_other_clients() {
     let server = ZkServer::start().await.unwrap();
     let (addr, mut client) = (server.addr().unwrap(), connect(&server));
-    // Each listing has 8 MB, which is more than the socket buffers hold.
+    // Each listing is 8 MB, which is more than the socket buffers can hold.
     for batch in 0..10 {
         let paths = (0..100).map(|number| format!("/{batch}-{number:08000}"));
         watch_missing(&mut client, paths);
@@ -163,7 +164,7 @@ async fn cve_2026_100300_malformed_quota_nodes_do_not_break_server_or_restart() 
         overflow.as_bytes(),
         negative.as_bytes(),
     ];
-    // What follows `/zookeeper/quota`, parents first. The last two are not below it.
+    // Suffixes for `/zookeeper/quota`, parents first. The last two lead outside the quota subtree.
     let suffixes = [
         "",
         "/a",

@@ -1,9 +1,13 @@
-//! Applying is total: whatever transactions decode, in whatever order, no start panics on them, and the tree's accounts stay
-//! right. A transaction is in the log before it is applied, so one that panics would do so at every start from then on.
+//! Property test that any sequence of decodable transactions applies without a panic and keeps the
+//! tree's bookkeeping consistent.
 //!
-//! Logs here hold what no honest server writes: paths that are none, nodes without parents, nodes that are deleted with their
-//! children, ZooKeeper's own nodes gone, numbers at the ends of their ranges, zxids in any order. Each log is applied, saved as
-//! a snapshot, loaded again and applied once more; then an engine serves from what came of it, and its own log is replayed.
+//! A transaction is logged before it is applied, so one that panics would do so again on every
+//! restart.
+//!
+//! The generated logs contain transactions that no correct server writes: invalid paths, nodes
+//! without parents, deletes of non-empty nodes and of the `/zookeeper` nodes, extreme numbers, and
+//! out-of-order zxids. Each log is applied, snapshotted, restored and applied again. An engine then
+//! serves requests from the result, and the log it writes is replayed as well.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +61,7 @@ const DATA: [&str; 9] = [
     "=;,=;count",
 ];
 const INTS: [i32; 7] = [0, 1, 2, -1, i32::MAX, i32::MAX - 1, i32::MIN];
-/// A session, a container's mark, a time to live, and what is at the ends.
+/// Ephemeral owner values: session ids, the container and TTL markers, and extremes.
 const OWNERS: [i64; 8] = [
     0,
     1,
@@ -68,7 +72,7 @@ const OWNERS: [i64; 8] = [
     0xff << 56,
     (0xff << 56) | 5,
 ];
-/// A server ends long before the last zxid; recovery refuses what is near it.
+/// Zxids near the maximum are excluded: a server stops long before them, and recovery rejects them.
 const ZXIDS: [i64; 7] = [0, 1, -1, i64::MIN, 0xffff_ffff, 0x1_0000_0000, 1 << 61];
 
 fn path() -> impl Strategy<Value = zk_proto::jute::Ustring<'static>> {
@@ -101,7 +105,7 @@ fn acl() -> impl Strategy<Value = Option<Vec<Acl>>> {
     ])
 }
 
-/// What may stand in a multi, and by itself.
+/// Generates a transaction that can appear either on its own or inside a multi.
 fn single_txn() -> impl Strategy<Value = Txn<'static>> {
     let int = || select(&INTS[..]);
     prop_oneof![
@@ -140,7 +144,7 @@ fn txn() -> impl Strategy<Value = Txn<'static>> {
     ]
 }
 
-/// Transactions as a log holds them. Some do not decode: a start refuses those, and none of them is here.
+/// Generates encoded transactions, omitting those that do not decode because startup rejects them.
 fn log() -> impl Strategy<Value = Vec<Bytes>> {
     let zxid = prop_oneof![3 => 1..50_i64, 1 => select(&ZXIDS[..])];
     let entry =
@@ -162,7 +166,8 @@ fn log() -> impl Strategy<Value = Vec<Bytes>> {
     )
 }
 
-/// What a client asks for: a kind, where, with what data and number.
+/// A client action: its kind, an index into [`PATHS`], an index into [`DATA`], and a numeric
+/// argument.
 type Action = (u8, usize, usize, i32);
 
 fn actions() -> impl Strategy<Value = Vec<Action>> {
@@ -191,7 +196,10 @@ fn take_snapshot(tree: &DataTree, sessions: &BTreeMap<SessionId, i32>) -> Snapsh
     snapshot
 }
 
-/// What two ways of applying must agree on. Usage is counted anew at each start, whatever a client wrote there.
+/// Returns the part of the tree that must be identical after live apply and after replay.
+///
+/// Quota stats nodes are excluded, because startup recomputes them regardless of what clients
+/// wrote.
 fn comparable_nodes(tree: &DataTree) -> BTreeMap<String, String> {
     let mut nodes = dump_tree(tree);
     nodes.retain(|path, _| {
@@ -257,7 +265,8 @@ fn request((kind, path, data, number): Action) -> (OpCode, Request<'static>) {
     }
 }
 
-/// Serves from what a log left, with the log of its own now and then behind; that one then leads to the same tree.
+/// Serves `actions` from `database` while the log occasionally lags, then checks that replaying the
+/// new log yields the same tree.
 fn serve(database: Database, actions: &[Action], extended_types: bool, enforce_quota: bool) {
     let mut harness = Harness::with_database(
         zk_server_lite::pipeline::EngineConfig {

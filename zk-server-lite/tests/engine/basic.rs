@@ -1,4 +1,5 @@
-//! The engine end to end: sessions, nodes, watches and order, with the log as a step of its own.
+//! End-to-end engine tests for sessions, nodes, watches and ordering, with log persistence as an
+//! explicit step.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +60,7 @@ fn node_can_be_created_read_updated_and_deleted() {
         harness.code(&mut client, OpCode::EXISTS, &get),
         ErrorCode::NO_NODE
     );
-    // The failed write took a zxid too.
+    // The failed write also consumed a zxid.
     assert_eq!(harness.engine.tree().last_zxid(), Zxid(5));
 }
 
@@ -84,7 +85,7 @@ fn pipelined_replies_wait_for_log_and_keep_request_order() {
     );
     let fourth = harness.send(&mut writer, OpCode::GET_DATA, &get);
     assert_eq!(harness.received(&mut writer), []);
-    // Another connection does not wait, and sees the state before.
+    // Another connection is served immediately and sees the state before the writes.
     harness.send(&mut reader, OpCode::GET_DATA, &get);
     assert!(
         matches!(&harness.received(&mut reader)[..], [Received::Reply(header, _)] if header.err == ErrorCode::NO_NODE)
@@ -99,7 +100,7 @@ fn pipelined_replies_wait_for_log_and_keep_request_order() {
         })
         .collect();
     let ok = ErrorCode::OK;
-    // The read between the writes sees the first and not the second.
+    // The read between the two writes sees only the first.
     assert_eq!(
         lengths,
         [
@@ -178,7 +179,8 @@ fn session_expiry_deletes_ephemeral_nodes() {
     );
 }
 
-/// The list of a closeSession is what the session will own when it is applied, not what it owns now.
+/// The closeSession transaction must list the nodes that the session will own when it is applied,
+/// not those it owns when it is prepared.
 #[test]
 fn close_session_accounts_for_in_flight_creates_and_deletes() {
     let mut harness = Harness::new(config());
@@ -206,8 +208,8 @@ fn close_session_accounts_for_in_flight_creates_and_deletes() {
         &crate::support::Raw(vec![]),
     );
     harness.commit();
-    let last = harness.log.last().expect("the session's end is logged");
-    let (_, txn, _) = decode_txn(&last.payload).expect("it decodes");
+    let last = harness.log.last().expect("closeSession was logged");
+    let (_, txn, _) = decode_txn(&last.payload).expect("logged transactions decode");
     let paths = ["/kept", "/late"].map(Into::into).to_vec();
     assert_eq!(txn, Txn::CloseSession { paths: Some(paths) });
     let remaining: Vec<_> = harness.engine.tree().ephemerals(other.session).collect();
@@ -231,7 +233,7 @@ fn reconnect_requires_correct_password_and_known_zxid() {
     assert_eq!(
         harness.close_reason(&client),
         None,
-        "a wrong password must not cut the rightful client"
+        "a wrong password must not disconnect the session's owner"
     );
     let mut reconnected = harness.attach();
     (reconnected.session, reconnected.passwd) = (client.session, client.passwd.clone());
@@ -252,8 +254,8 @@ fn reconnect_requires_correct_password_and_known_zxid() {
     assert_eq!(harness.close_reason(&ahead), Some(CloseReason::ClientAhead));
 }
 
-/// Whoever starts the server draws where ids begin. Should it be the same place twice, nobody gets what others had: neither
-/// the sessions that live nor those that are over, whose clients may still come back.
+/// The starting point for session ids is random. Even if it repeats, no id may be reused, including
+/// those of closed sessions, whose clients may still try to reconnect.
 #[test]
 fn session_ids_are_not_reused_after_restart_with_same_seed() {
     let mut log = Vec::new();
@@ -269,14 +271,18 @@ fn session_ids_are_not_reused_after_restart_with_same_seed() {
         for number in 0..6 {
             let mut client = harness.connect();
             let previous = issued.insert(client.session, client.passwd.clone());
-            assert_eq!(previous, None, "{} in life {run}", client.session);
+            assert_eq!(
+                previous, None,
+                "session id {} was reused in run {run}",
+                client.session
+            );
             if number % 2 == 1 {
                 harness.call(&mut client, OpCode::CLOSE_SESSION, &Request::Empty);
             }
         }
         log.append(&mut harness.log);
     }
-    // What the top byte says stays: one server, one range.
+    // The top byte identifies the server and must not change.
     assert!(issued.keys().all(|id| id.0 >> 56 == 1));
 }
 
@@ -289,8 +295,8 @@ fn fs_i9_session_reads_its_own_writes_across_reconnects() {
         watch: false,
     };
     harness.send(&mut client, OpCode::CREATE, &create("/a", "", 0));
-    // The log is slow, the client gives the connection up and comes again, three times. The server hears of the end of the
-    // second connection before it sees the third.
+    // While the log is stalled, the client reconnects three times. The server sees the second of
+    // these connections close before the third one opens.
     let mut reconnects: Vec<Client> = Vec::new();
     for _ in 0..3 {
         if let [_, second] = &reconnects[..] {
@@ -306,14 +312,21 @@ fn fs_i9_session_reads_its_own_writes_across_reconnects() {
         }
         .encode(&mut connect_request);
         harness.send_frame(&next, connect_request.freeze());
-        assert!(harness.next_frame(&mut next).is_some(), "attached at once");
+        assert!(
+            harness.next_frame(&mut next).is_some(),
+            "the handshake must not wait for the log"
+        );
         reconnects.push(next);
     }
-    let mut last = reconnects.pop().expect("three were made");
+    let mut last = reconnects.pop().expect("three connections were opened");
     let read = harness.send(&mut last, OpCode::GET_DATA, &get);
     let second = harness.send(&mut last, OpCode::CREATE, &create("/b", "", 0));
     let after = harness.send(&mut last, OpCode::GET_DATA, &get);
-    assert_eq!(harness.received(&mut last), [], "the write comes first");
+    assert_eq!(
+        harness.received(&mut last),
+        [],
+        "replies must wait for the earlier write"
+    );
     harness.commit();
     let replies: Vec<_> = harness
         .received(&mut last)
@@ -328,7 +341,7 @@ fn fs_i9_session_reads_its_own_writes_across_reconnects() {
     assert_eq!(
         harness.received(&mut reconnects[0]),
         [],
-        "it lost the session"
+        "a superseded connection must receive nothing"
     );
 }
 

@@ -1,5 +1,7 @@
-//! How much the engine does in one go: a piece, whatever there is to do, and the same comes of it. Work is counted, never
-//! timed.
+//! Tests that each engine call does a bounded batch of work, and that batching does not change the
+//! result.
+//!
+//! Work is counted, never timed.
 
 use std::time::Duration;
 
@@ -34,7 +36,7 @@ fn set(path: &str, data: Bytes) -> SetDataRequest<'_> {
     }
 }
 
-/// Creates many nodes, a thousand in a transaction.
+/// Creates the nodes at `paths`, 1000 per multi.
 fn create_all(harness: &mut Harness, client: &mut Client, paths: &[String], flags: i32) {
     for paths in paths.chunks(1000) {
         let ops = paths
@@ -45,7 +47,9 @@ fn create_all(harness: &mut Harness, client: &mut Client, paths: &[String], flag
     }
 }
 
-/// A call of the engine is a piece: the step that spends the budget may go beyond it by `slack` items, and as many kilobytes.
+/// Runs `call` and asserts that the engine stays within its work budget.
+///
+/// The step that exhausts the budget may overshoot it by `slack` items and `slack` KiB.
 #[track_caller]
 fn within_budget<T>(harness: &mut Harness, slack: u64, call: impl FnOnce(&mut Harness) -> T) -> T {
     let before = harness.engine.work();
@@ -53,17 +57,19 @@ fn within_budget<T>(harness: &mut Harness, slack: u64, call: impl FnOnce(&mut Ha
     let work = harness.engine.work().since(before);
     assert!(
         work.items <= Budget::DEFAULT_LIMIT.items + slack,
-        "{work:?} in one piece"
+        "one batch exceeded the item budget: {work:?}"
     );
     assert!(
         work.bytes <= Budget::DEFAULT_LIMIT.bytes + (slack << 10),
-        "{work:?} in one piece"
+        "one batch exceeded the byte budget: {work:?}"
     );
     result
 }
 
-/// Lets the log force everything and the engine do all that follows, each call a piece. `between` has the lock in between.
-/// Returns how many pieces it took.
+/// Persists the log and runs the engine until it is idle, checking the budget of each call.
+///
+/// `between` stands in for other threads that take the engine lock between batches. Returns the
+/// number of batches.
 #[track_caller]
 fn run_until_idle(
     harness: &mut Harness,
@@ -85,7 +91,7 @@ fn run_until_idle(
     }
 }
 
-/// Begins sessions that have ten ephemeral nodes each.
+/// Opens `sessions` sessions with ten ephemeral nodes each.
 fn open_sessions(harness: &mut Harness, sessions: usize) -> Vec<Client> {
     let open_session = |number| {
         let mut client = harness.connect_with_timeout(1000);
@@ -112,7 +118,7 @@ fn mass_session_expiry_does_not_block_other_clients() {
         harness.engine.tick(harness.now(), harness.wall());
     });
     assert!(harness.engine.session_count() > SESSIONS / 2);
-    // Nobody is saved by having to wait for the end.
+    // A ping cannot revive a session whose expiry is still queued.
     let last = clients.last_mut().unwrap();
     harness.send(last, OpCode::PING, &crate::support::Raw(vec![]));
     assert!(matches!(
@@ -127,7 +133,7 @@ fn mass_session_expiry_does_not_block_other_clients() {
     });
     assert!(
         batches > 100 && served >= batches / 2,
-        "{served} of {batches}"
+        "served {served} requests in {batches} batches"
     );
     assert_eq!(harness.engine.tree().node_count(), nodes);
     assert_eq!(harness.engine.session_count(), 1);
@@ -147,7 +153,7 @@ fn large_group_commit_is_applied_in_batches_and_in_order() {
     });
     let mut clients = [harness.connect(), harness.connect()];
     harness.call(&mut clients[0], OpCode::CREATE, &create("/a", 0));
-    // Each client reads after each write, and sees its own.
+    // Each client follows every write with a read, which must see exactly that write.
     for number in 0..WRITES {
         let client = &mut clients[number % 2];
         let data = Bytes::from(number.to_string());
@@ -168,7 +174,10 @@ fn large_group_commit_is_applied_in_batches_and_in_order() {
                 let Response::Data(reply) = reply else {
                     panic!("{reply:?}");
                 };
-                assert_eq!(reply.stat.mzxid, write.zxid, "no later write is seen");
+                assert_eq!(
+                    reply.stat.mzxid, write.zxid,
+                    "a read must not see a later write"
+                );
             });
         }
     }
@@ -186,10 +195,15 @@ fn event_for_many_watchers_is_delivered_in_batches_and_in_order() {
     }
     harness.send(&mut writer, OpCode::SET_DATA, &set("/a", Bytes::new()));
     within_budget(&mut harness, 50, Harness::fsync);
-    assert_eq!(harness.received(&mut writer).len(), 1, "it need not wait");
+    assert_eq!(
+        harness.received(&mut writer).len(),
+        1,
+        "the writer must not wait for event delivery"
+    );
     let changed = harness.engine.tree().last_zxid();
     let event = Received::Event(3, "/a".to_owned(), changed);
-    // Whoever asks is told first; and a watch that is left now is not that event's.
+    // A watcher that sends a request gets the event before the reply. The watch that this request
+    // sets must not fire for the same change.
     let (early, late) = (0, WATCHERS - 1);
     for number in [early, late] {
         let watcher = &mut watchers[number];
@@ -198,7 +212,7 @@ fn event_for_many_watchers_is_delivered_in_batches_and_in_order() {
         assert_eq!(received[0], event);
         assert!(matches!(&received[1..], [Received::Reply(..)]));
     }
-    // A later change may not come before it either.
+    // The event for a later change must not overtake it either.
     harness.send(&mut writer, OpCode::SET_DATA, &set("/a", Bytes::new()));
     let batches = run_until_idle(&mut harness, 50, |_| ());
     assert!(batches >= WATCHERS / 1000, "{batches}");
@@ -234,7 +248,7 @@ fn watches_of_closed_connection_are_removed_in_batches() {
     harness.call(&mut other, OpCode::CREATE, &create(&last, 0));
     let batches = run_until_idle(&mut harness, 10, |_| ());
     assert_eq!(harness.engine.watch_count(), 0);
-    println!("{batches} pieces");
+    println!("{batches} batches");
 }
 
 #[test]
@@ -265,13 +279,13 @@ fn large_set_watches_runs_in_batches_without_blocking_other_writers() {
     let set_watches_xid = within_budget(&mut harness, 2000, |harness| {
         harness.send(&mut reconnected, OpCode::SET_WATCHES2, &request)
     });
-    // Another's write does not wait, and is seen by what is registered after it.
+    // Another client's write is not blocked, and is visible to the watches registered after it.
     let last = paths.last().unwrap();
     harness.send(&mut other, OpCode::CREATE, &create(last, 0));
     within_budget(&mut harness, 300, Harness::fsync);
     assert_eq!(harness.received(&mut other).len(), 1);
     assert!(harness.engine.watch_count() < WATCHES / 2);
-    // Its own does.
+    // A write from the same client has to wait for setWatches.
     let create_xid = harness.send(&mut reconnected, OpCode::CREATE, &create("/own", 0));
     run_until_idle(&mut harness, 300, |_| ());
     let received = harness.received(&mut reconnected);
@@ -306,7 +320,8 @@ fn connections_paused_by_slow_log_resume_in_batches() {
     });
     let clients: Vec<_> = (0..CONNECTIONS).map(|_| harness.connect()).collect();
     harness.engine.take_dirty(&mut Vec::new());
-    // The log is slow. One request of each connection is taken; the next waits, but for those who came first.
+    // While the log is stalled, every connection gets one request accepted. Only the first few get
+    // a second one in before the limit is reached.
     let frame = frame(OpCode::CREATE, &create("/a", 0));
     let (now, wall) = (harness.now(), harness.wall());
     let mut accepted = 0;
@@ -350,7 +365,7 @@ fn container_sweep_runs_in_batches() {
         &paths,
         CreateMode::Container.flags(),
     );
-    // Every other one had a child.
+    // Every other container has had a child, which makes it eligible for deletion.
     for path in paths.iter().step_by(2) {
         let child = format!("{path}/child");
         harness.call(&mut client, OpCode::CREATE, &create(&child, 0));
@@ -365,7 +380,7 @@ fn container_sweep_runs_in_batches() {
         harness.engine.tick(harness.now(), harness.wall());
     });
     let mut batches = run_until_idle(&mut harness, 10, |_| ());
-    // It deletes at its pace, so time has to pass.
+    // Deletions are rate limited, so the clock has to advance.
     while harness.engine.next_deadline().unwrap().since(harness.now()) < Duration::from_millis(1) {
         harness.now_ms += 5;
         within_budget(&mut harness, 10, |harness| {
@@ -384,7 +399,7 @@ fn frame(op: OpCode, body: &impl Encode) -> Bytes {
     frame.freeze()
 }
 
-/// A client that never pauses has its turn: the engine takes a piece of its requests, or as many as it wants.
+/// Submits `frame` repeatedly until the work budget is spent or the engine stops accepting it.
 fn flood(harness: &mut Harness, client: &Client, frame: &Bytes) {
     let budget = Budget::new(harness.engine.work());
     let (now, wall) = (harness.now(), harness.wall());
@@ -393,7 +408,8 @@ fn flood(harness: &mut Harness, client: &Client, frame: &Bytes) {
     {}
 }
 
-/// Writers that never pause leave always something that is safe and not applied. All else must get its turn beside that.
+/// Under continuous writes there are always durable transactions waiting to be applied. Other work
+/// must still make progress.
 #[test]
 fn continuous_writes_do_not_starve_events_or_session_expiry() {
     const WATCHERS: usize = 40;
@@ -420,7 +436,8 @@ fn continuous_writes_do_not_starve_events_or_session_expiry() {
     let request = frame(OpCode::MULTI, &MultiRequest { ops: ops.collect() });
     let mut notified = vec![false; WATCHERS];
     for round in 0..ROUNDS {
-        // As the threads of a server that is never idle take the lock in turns: a connection, the log, the rest.
+        // Mimic the threads of a busy server taking turns on the engine lock: a connection, the
+        // log, then background work.
         let writer = &writers[round as usize % 4];
         flood(&mut harness, writer, &request);
         harness.fsync();
@@ -446,7 +463,8 @@ fn continuous_writes_do_not_starve_events_or_session_expiry() {
         }
     }
     panic!(
-        "{} told, silent {:?}, {} outstanding, {} watches",
+        "starved: {} watchers notified, silent client's close reason {:?}, {} outstanding \
+         requests, {} watches",
         notified.iter().filter(|notified| **notified).count(),
         harness.close_reason(&silent),
         harness.engine.outstanding(),
@@ -454,7 +472,7 @@ fn continuous_writes_do_not_starve_events_or_session_expiry() {
     );
 }
 
-/// Who reads behind a write of its own, and never pauses, has always a request that waits for its turn.
+/// A client that continuously pipelines reads after its own write always has a request queued.
 #[test]
 fn continuous_reads_do_not_starve_writes() {
     let mut harness = Harness::new(config());
@@ -478,7 +496,7 @@ fn continuous_reads_do_not_starve_writes() {
             harness.send(&mut writer, OpCode::SET_DATA, &set("/", Bytes::new()));
         }
     }
-    assert!(completed > 20, "{completed} answers");
+    assert!(completed > 20, "only {completed} writes completed");
 }
 
 #[test]
@@ -518,7 +536,7 @@ fn snapshot_serializes_acls_and_nodes_in_bounded_batches() {
         out.clear();
         batches += 1;
     }
-    // The one of ZooKeeper's own configuration, and the one that closes a node.
+    // The two extra entries are the ACL of `/zookeeper/config` and the deny-all ACL.
     assert_eq!(cursor.acl_count(), CHILDREN / 10 + 2);
     assert!(batches >= CHILDREN / 10 / 400, "{batches}");
     let (mut bytes, mut batches) = (0, 0);
@@ -530,11 +548,12 @@ fn snapshot_serializes_acls_and_nodes_in_bounded_batches() {
         batches += 1;
     }
     assert!(bytes > CHILDREN / 1000 * large.len());
-    // Each child is noted, and each is written.
+    // Each child costs two items: one to enqueue it and one to write it.
     assert!(batches >= 2 * CHILDREN / 400, "{batches}");
 }
 
-/// An access list of `auth` is logged with all identities of its client: five bytes that become sixty thousand.
+/// An `auth` ACL expands to all of the client's identities when it is logged, here from a few bytes
+/// to about 60 KB.
 #[test]
 fn small_requests_with_large_txns_are_prepared_in_batches() {
     let mut harness = Harness::new(config());
@@ -564,12 +583,13 @@ fn small_requests_with_large_txns_are_prepared_in_batches() {
     let bytes: usize = records.iter().map(|record| record.payload.len()).sum();
     assert!(
         records.len() > 1 && bytes < 2 << 20,
-        "{} records of {bytes} bytes",
+        "{} records totaling {bytes} bytes",
         records.len()
     );
 }
 
-/// Whether its client ends it or it expires, a session with very many nodes keeps nobody waiting.
+/// A session with many ephemeral nodes must not block other clients, whether it is closed or
+/// expires.
 #[test]
 fn ephemerals_of_closed_or_expired_session_are_deleted_in_batches() {
     const NODES: usize = 20_000;
@@ -580,7 +600,7 @@ fn ephemerals_of_closed_or_expired_session_are_deleted_in_batches() {
         let mut other = harness.connect_with_timeout(10_000);
         let mut client = harness.connect_with_timeout(1000);
         create_all(&mut harness, &mut client, &paths, 1);
-        // Something is on its way when the end comes.
+        // Leave writes in flight when the session ends.
         harness.send(&mut client, OpCode::CREATE, &create("/last", 1));
         harness.send(&mut other, OpCode::SET_DATA, &set("/node-0", Bytes::new()));
         if explicit_close {
@@ -616,7 +636,8 @@ fn ephemerals_of_closed_or_expired_session_are_deleted_in_batches() {
     }
 }
 
-/// What deletes the nodes of a session is no longer than a log takes, however long their paths are.
+/// The transactions that delete a session's ephemeral nodes must respect the log's size limit,
+/// however long the paths are.
 #[test]
 fn close_session_with_long_ephemeral_paths_keeps_txns_bounded() {
     let mut harness = Harness::new(config());

@@ -1,5 +1,7 @@
-//! Which check fails first: each row is one request that breaks two rules or more, and the code of the rule that comes
-//! first (client-protocol, 6.2).
+//! Tests for the order of request validation (client-protocol, 6.2).
+//!
+//! Each table row is a request that violates several rules, with the error code of the rule that is
+//! checked first.
 
 use std::time::Duration;
 
@@ -63,7 +65,9 @@ fn set_acl(path: &str, acl: Option<Vec<Acl>>, version: i32) -> Request<'_> {
     })
 }
 
-/// Nodes that most rows need: `/p` with a child, `/locked` that nobody may touch with a child, `/e` ephemeral.
+/// Creates the nodes that most rows need.
+///
+/// These are `/p` and its child, the inaccessible `/locked` and its child, and the ephemeral `/e`.
 fn setup(config: EngineConfig) -> (Harness, Client) {
     let mut harness = Harness::new(config);
     let mut client = harness.connect();
@@ -90,7 +94,8 @@ fn setup(config: EngineConfig) -> (Harness, Client) {
     (harness, client)
 }
 
-/// Each row must answer its code, take one zxid, and change nothing else.
+/// Asserts that each request fails with its error code, consumes one zxid and leaves the tree
+/// unchanged.
 fn assert_rejected(rows: &[(OpCode, Request<'_>, ErrorCode)], config: EngineConfig) {
     let (mut harness, mut client) = setup(config);
     for (op, request, code) in rows {
@@ -187,7 +192,8 @@ fn create_validation_order_matches_apache() {
                 create(Some("/e/x"), open_acl(), 0),
                 E::NO_CHILDREN_FOR_EPHEMERALS,
             ),
-            // A container is one whatever the flags say, and 7 says nothing.
+            // createContainer does not require the container mode, but 7 is not a valid mode at
+            // all.
             (
                 OpCode::CREATE_CONTAINER,
                 create(Some("/x"), open_acl(), 7),
@@ -213,7 +219,7 @@ fn ttl_is_validated_before_path() {
                 create(Some("bad"), open_acl(), 6),
                 E::UNIMPLEMENTED,
             ),
-            // What kills a Java server: a time to live without a mode that has one.
+            // A createTTL request with a non-TTL mode crashes Apache ZooKeeper.
             (op, create_ttl("/x", 0, -1), E::BAD_ARGUMENTS),
         ],
         ttl_disabled,
@@ -287,7 +293,7 @@ fn delete_set_data_and_set_acl_validation_order_matches_apache() {
                 Request::Reconfig(ReconfigRequest::default()),
                 E::RECONFIG_DISABLED,
             ),
-            // Java 3.9 would delete for anyone.
+            // Apache ZooKeeper 3.9 would perform this delete for any client.
             (
                 OpCode::DELETE_CONTAINER,
                 Request::Path(PathRequest {
@@ -350,7 +356,7 @@ fn quota_is_checked_last_for_create_and_before_version_for_set_data() {
     assert_eq!(code(OpCode::SET_DATA, set("", 0)), E::OK);
     assert_eq!(code(OpCode::DELETE, delete("/q/b", -1)), E::OK);
     assert_eq!(usage(&harness), "count=2,bytes=5");
-    // Without its limits a path has no quota.
+    // Deleting the limits node removes the quota.
     let delete_limits = delete("/zookeeper/quota/q/zookeeper_limits", -1);
     assert_eq!(
         harness.code(&mut client, OpCode::DELETE, &delete_limits),
@@ -449,7 +455,10 @@ fn malformed_body_returns_marshalling_error_and_keeps_connection() {
         let (_, header, _) = harness.call(&mut client, op, &Raw(vec![0x7f, 0xff, 0xff, 0xff]));
         assert_eq!(header.err, E::MARSHALLING_ERROR, "{op:?}");
         let expected = if op == OpCode::AUTH { Zxid(0) } else { zxid };
-        assert_eq!(header.zxid, expected, "{op:?}: only a multi spends a zxid");
+        assert_eq!(
+            header.zxid, expected,
+            "{op:?}: only a malformed multi consumes a zxid"
+        );
     }
     let (_, header, _) = harness.call(&mut client, OpCode::MULTI, &Raw(vec![1, 2]));
     assert_eq!(
@@ -498,7 +507,7 @@ fn sequence_numbers_follow_parent_create_counter() {
             other => panic!("{other:?}"),
         })
     };
-    // One child was created below /p before.
+    // `/p` already has one child, so the counter starts at 1.
     assert_eq!(created_path("/p/a", OpCode::CREATE, 2), "/p/a0000000001");
     assert_eq!(created_path("/p/", OpCode::CREATE2, 2), "/p/0000000002");
     assert_eq!(created_path("/p/.", OpCode::CREATE, 3), "/p/.0000000003");
@@ -513,7 +522,7 @@ fn sequence_numbers_follow_parent_create_counter() {
         tree.stat(tree.find("/p").unwrap())
     };
     assert_eq!((stat.cversion + stat.num_children) / 2, 7);
-    // A failed create and a delete move nothing.
+    // Neither a failed create nor a delete advances the counter.
     assert_eq!(
         harness.code(
             &mut client,
@@ -575,7 +584,7 @@ fn sweep_deletes_emptied_containers_and_expired_ttl_nodes() {
         ["/used", "/new", "/plain", "/ttl", "/kept"]
             .map(|path| harness.engine.tree().find(path).is_some())
     };
-    // Its owner is not shown.
+    // The TTL marker is not exposed as the ephemeral owner.
     let stat = harness
         .engine
         .tree()
@@ -587,7 +596,7 @@ fn sweep_deletes_emptied_containers_and_expired_ttl_nodes() {
         harness.code(&mut client, OpCode::DELETE, &delete("/used/child", -1)),
         E::OK
     );
-    // Setting the data counts as life; having children keeps.
+    // setData restarts the TTL, and a TTL node with children never expires.
     assert_eq!(
         harness.code(&mut client, OpCode::SET_DATA, &set_data("/ttl", -1)),
         E::OK
@@ -598,7 +607,8 @@ fn sweep_deletes_emptied_containers_and_expired_ttl_nodes() {
     assert_eq!(present(&harness), [false, true, true, false, true]);
 }
 
-/// Two a minute are half a minute apart, also if the second was not there yet when the server looked for the first.
+/// A limit of two per minute spaces deletions 30 s apart, even if the second container did not
+/// exist yet during the sweep that deleted the first.
 #[test]
 fn container_deletion_rate_limit_applies_across_sweeps() {
     let mut harness = Harness::new(EngineConfig {
@@ -630,8 +640,8 @@ fn container_deletion_rate_limit_applies_across_sweeps() {
     assert!(!exists(&harness, "/two"));
 }
 
-/// Section 7.2: the stored count only grows, so it stays at the end of its range, and the last number is given again.
-/// Creates that are still on their way see a count beyond it.
+/// The stored counter never decreases, so it sticks at `i32::MAX` and the last suffix is reused.
+/// Only pipelined creates see it wrap around (client-protocol, 7.2).
 #[test]
 fn sequence_number_overflow_matches_apache() {
     let harness_with_cversion = |cversion| {

@@ -1,4 +1,4 @@
-//! Regression tests for the CVEs of Apache ZooKeeper that concern request processing.
+//! Regression tests for Apache ZooKeeper CVEs in request processing.
 
 use bytes::Bytes;
 use zk_proto::jute::Ustring;
@@ -10,7 +10,7 @@ use crate::support::{Client, Harness, Raw, Received, config, create, response};
 
 const BOB: &str = "bob:ikIaKsbtGweaHnb/jKn7OHqbunM=";
 
-/// Returns a standalone server and the leader of an ensemble.
+/// Returns a standalone server and an ensemble leader.
 fn servers() -> [Harness; 2] {
     [Harness::new(config()), Harness::leader(config())]
 }
@@ -26,7 +26,7 @@ fn connect_as_bob(harness: &mut Harness) -> Client {
     client
 }
 
-/// Returns an ACL that gives Bob every permission, and everyone else `others`.
+/// Returns an ACL that grants Bob all permissions and everyone else `others`.
 fn owned_by_bob(others: Perms) -> Option<Vec<Acl>> {
     let entry = |perms, id| Acl { perms, id };
     Some(vec![
@@ -112,7 +112,8 @@ fn cve_2019_0201_get_acl_checks_permissions_and_masks_hashes() {
 
 #[test]
 fn cve_2024_23944_watch_events_require_read_permission() {
-    // Events for more than eight connections are queued instead of sent at once.
+    // An event for more than eight connections is queued instead of sent immediately, so test both
+    // paths.
     for (mut harness, count) in [1, 20].into_iter().flat_map(|n| servers().map(|s| (s, n))) {
         let mut bob = connect_as_bob(&mut harness);
         assert_ok(&mut harness, &mut bob, OpCode::CREATE, &create("/p", "", 0));
@@ -151,7 +152,8 @@ fn cve_2024_23944_watch_events_require_read_permission() {
     }
 }
 
-/// Watches `path` in all three one-shot lists as of zxid 0, and returns the types of the events.
+/// Restores every kind of watch on `path` as of zxid 0, and returns the types of the events that
+/// fire.
 fn replay_watches(harness: &mut Harness, client: &mut Client, op: OpCode, path: &str) -> Vec<i32> {
     let list = || Some(vec![Ustring::from(path)]);
     let request = match op {
@@ -261,7 +263,7 @@ fn cve_2026_79993_internal_opcodes_are_rejected() {
     }
 }
 
-/// An Apache ZooKeeper 3.9 leader would execute it without checking any ACL.
+/// An Apache ZooKeeper 3.9 leader would execute a forwarded deleteContainer without any ACL check.
 #[test]
 fn cve_2026_79993_members_do_not_forward_delete_container() {
     let mut harness = Harness::leader(config());
@@ -270,7 +272,7 @@ fn cve_2026_79993_members_do_not_forward_delete_container() {
     let request = PathRequest { path: "/a".into() };
     let code = harness.code(&mut client, OpCode::DELETE_CONTAINER, &request);
     assert_eq!(code, ErrorCode::BAD_ARGUMENTS);
-    // Every request that reaches the leader becomes a transaction, even a refused one.
+    // Every request that reaches the leader is logged as a transaction, even if it is rejected.
     assert_eq!(harness.log.len(), logged);
 }
 

@@ -1,4 +1,5 @@
-//! Every transaction of an ensemble has the digest of the tree after it, whatever is on its way when it is proposed.
+//! Property test that each transaction in an ensemble carries the digest of the tree it produces,
+//! regardless of what is in flight when it is proposed.
 
 use proptest::prelude::*;
 use zk_proto::OpCode;
@@ -29,7 +30,8 @@ fn run(steps: &[(Step, FsyncProgress)]) -> Result<(), TestCaseError> {
             }
             (None, _) => {}
         }
-        // What was written first is known to be there later than what was written next, or with it.
+        // A write may be reported as persisted late, or only implicitly by the report for a later
+        // write.
         let last = harness.take_writes();
         let persisted = match pace {
             FsyncProgress::Stalled => None,
@@ -43,10 +45,10 @@ fn run(steps: &[(Step, FsyncProgress)]) -> Result<(), TestCaseError> {
                 .on_peer_event(PeerEvent::Persisted(persisted), now, wall);
         }
     }
-    // The last write speaks for all before it.
+    // Persisting the last write implies that all earlier ones are persisted.
     harness.send(&mut clients[0], OpCode::CLOSE_SESSION, &Raw(vec![]));
     harness.commit();
-    // Containers and TTL nodes go, and so does a session that says nothing more.
+    // Let containers, TTL nodes and the idle session expire.
     for _ in 0..20 {
         harness.advance(10_000);
     }

@@ -1,5 +1,8 @@
-//! What waits, and what is cut off, when a client asks for more than it takes: replies wait and requests with them, events
-//! cannot, and a client that takes something lives.
+//! Flow control tests for clients that request more than they read.
+//!
+//! Unsent replies apply backpressure to requests. Watch events cannot be throttled, so too many
+//! unsent events close the connection. A client that keeps reading, however slowly, keeps its
+//! session.
 
 use std::collections::VecDeque;
 
@@ -11,7 +14,7 @@ use zk_proto::session::*;
 use zk_proto::{ErrorCode, OpCode, Xid};
 use zk_server_lite::pipeline::{CloseReason, EngineConfig};
 
-/// Room for three of the replies below, and a bit.
+/// The limit on unsent output, which fits three replies of [`DATA_BYTES`] but not four.
 const WINDOW_BYTES: usize = 100_000;
 const DATA_BYTES: usize = 30_000;
 
@@ -47,7 +50,7 @@ fn set(xid: i32, path: &'static str, length: usize) -> Bytes {
     frame(xid, OpCode::SET_DATA, &request)
 }
 
-/// Offers frames as a driver does: the first that is not taken stays, with all behind it.
+/// Submits frames like the driver does, stopping at the first one that the engine does not accept.
 fn offer(harness: &mut Harness, client: &Client, frames: &mut VecDeque<Bytes>) {
     let (now, wall) = (harness.now(), harness.wall());
     while let Some(next) = frames.front()
@@ -57,7 +60,7 @@ fn offer(harness: &mut Harness, client: &Client, frames: &mut VecDeque<Bytes>) {
     }
 }
 
-/// Xids and sizes of replies that have arrived.
+/// Returns the xid and body length of each reply received since the last call.
 fn replies(harness: &mut Harness, client: &mut Client) -> Vec<(i32, usize)> {
     let received = harness.received(client).into_iter();
     received
@@ -80,7 +83,7 @@ fn burst_exceeding_output_window_gets_all_replies_in_order() {
         harness.code(&mut client, OpCode::CREATE, &create_request),
         ErrorCode::OK
     );
-    // Reads, a write that makes the node small, reads of that.
+    // Reads of the large node, a write that shrinks it, then reads of the small node.
     let mut frames: VecDeque<_> = (0..50).map(|xid| get(xid, "/a")).collect();
     frames.push_back(set(50, "/a", 1));
     frames.extend((51..100).map(|xid| get(xid, "/a")));
@@ -92,7 +95,10 @@ fn burst_exceeding_output_window_gets_all_replies_in_order() {
         );
         harness.commit();
         let arrived = replies(&mut harness, &mut client);
-        assert!(!arrived.is_empty(), "it goes on once there is room");
+        assert!(
+            !arrived.is_empty(),
+            "processing must resume once the output is drained"
+        );
         assert!(frames.is_empty() || arrived.len() <= 50);
         all_replies.extend(arrived);
     }
@@ -101,7 +107,7 @@ fn burst_exceeding_output_window_gets_all_replies_in_order() {
         assert_eq!(
             length > DATA_BYTES,
             xid < 50,
-            "{xid}: each read sees the writes before it"
+            "{xid}: a read must see exactly the writes that precede it"
         );
     }
     assert_eq!(harness.close_reason(&client), None);
@@ -109,7 +115,8 @@ fn burst_exceeding_output_window_gets_all_replies_in_order() {
 
 #[test]
 fn reads_after_pending_write_are_accepted_only_while_replies_fit() {
-    // The node is small, but will not be when the reads are served, whatever it becomes after that.
+    // The node is small now, but it will be large when the reads are served, even though a later
+    // write shrinks it again.
     let mut harness = harness();
     let (mut client, mut other) = (harness.connect(), harness.connect());
     assert_eq!(
@@ -130,19 +137,23 @@ fn reads_after_pending_write_are_accepted_only_while_replies_fit() {
     frames.extend((1..9).map(|xid| get(xid, "/a")));
     frames.push_back(set(9, "/a", 1));
     offer(&mut harness, &client, &mut frames);
-    assert_eq!(frames.len(), 5, "three replies fit, and one is over");
+    assert_eq!(
+        frames.len(),
+        5,
+        "three replies fit, and a fourth may exceed the limit"
+    );
     assert!(!harness.engine.can_read(client.conn));
     harness.commit();
     let arrived = replies(&mut harness, &mut client);
     assert_eq!(arrived.len(), 5);
     assert!(arrived[1..].iter().all(|(_, length)| *length > DATA_BYTES));
-    // Nothing is in process any more: the rest comes.
+    // With nothing left in flight, the remaining requests are accepted.
     assert!(harness.engine.can_read(client.conn));
     offer(&mut harness, &client, &mut frames);
     harness.commit();
     assert_eq!(replies(&mut harness, &mut client).len(), 5);
 
-    // Where it is not known how long a reply will be, what follows waits for it.
+    // If the size of a reply cannot be predicted, later requests wait for that reply.
     let children = PathWatchRequest {
         path: "/".into(),
         watch: false,
@@ -186,7 +197,7 @@ fn oversized_reply_is_rejected_before_it_is_fully_built() {
         let written = harness.engine.work().since(before).bytes;
         (header.err, body.len(), written)
     };
-    // A few kilobytes that ask for a hundred megabytes.
+    // A request of about 35 KB whose reply would exceed 100 MB.
     for (count, expected) in [(3, ErrorCode::OK), (2200, ErrorCode::MARSHALLING_ERROR)] {
         let ops = vec![MultiOp::GetData(read("/a", false)); count];
         let request = Request::Multi(MultiRequest { ops });
@@ -194,7 +205,8 @@ fn oversized_reply_is_rejected_before_it_is_fully_built() {
         assert_eq!(err, expected, "{count}");
         assert!(written < 300_000, "{written}");
     }
-    // A listing is whole or refused, and leaves no watch then. The session's own ephemeral nodes are listed as well.
+    // A listing is either complete or rejected, and a rejected one sets no watch. The same limit
+    // applies to getEphemerals.
     let name = "x".repeat(50_000);
     for number in 0..5 {
         let fits = number < 4;
@@ -215,8 +227,8 @@ fn oversized_reply_is_rejected_before_it_is_fully_built() {
             let (err, length, _) = call(&mut harness, op, &|| body.clone());
             let rejected = (ErrorCode::MARSHALLING_ERROR, 0);
             match fits {
-                true => assert_eq!(err, ErrorCode::OK, "{op:?} of {number}"),
-                false => assert_eq!((err, length), rejected, "{op:?} of {number}"),
+                true => assert_eq!(err, ErrorCode::OK, "{op:?} with {number} nodes"),
+                false => assert_eq!((err, length), rejected, "{op:?} with {number} nodes"),
             }
         }
         let path = format!("/{number}{name}");
@@ -248,7 +260,7 @@ fn slow_client_is_disconnected_by_unread_events_but_not_replies() {
         harness.code(&mut slow, OpCode::ADD_WATCH, &watch),
         ErrorCode::OK
     );
-    // Its window is full of replies; that leaves the events theirs.
+    // Fill the window with replies. Events have a separate allowance.
     let mut frames: VecDeque<_> = (0..50).map(|xid| get(xid, "/a")).collect();
     offer(&mut harness, &slow, &mut frames);
     assert!(!frames.is_empty());
@@ -281,7 +293,7 @@ fn outstanding_limit_pauses_only_clients_with_requests_in_flight() {
         );
     }
     assert!(!harness.engine.can_read(busy.conn));
-    // Who has nothing in process is read and served.
+    // A connection with nothing in flight is still read and served.
     assert!(harness.engine.can_read(other.conn));
     assert_eq!(harness.engine.outstanding(), 11);
     let get = PathWatchRequest {
@@ -299,7 +311,8 @@ fn outstanding_limit_pauses_only_clients_with_requests_in_flight() {
     assert_eq!(harness.received(&mut busy).len(), 11);
 }
 
-/// Whether a session of 1000 ms is there after so many steps of 300 ms, in each of which something happens.
+/// Advances the clock 20 times by 300 ms, calling `step` each time, and returns whether the client
+/// is still connected.
 fn survives(
     harness: &mut Harness,
     client: &Client,
@@ -315,10 +328,10 @@ fn survives(
 
 #[test]
 fn paused_client_keeps_session_while_it_drains_output() {
-    // What its peer left in the driver's hands at each step, and whether it lives.
+    // Each case gives the number of unsent bytes that the driver holds at each step.
     let never_reads = |_| 2 * WINDOW_BYTES;
     let reads_slowly = |step: usize| 20 * WINDOW_BYTES - step;
-    // It took some at first, and then no more.
+    // This client reads a little at first and then stops.
     let stops_reading = |step: usize| 20 * WINDOW_BYTES - step.min(3);
     let cases: [fn(usize) -> usize; 3] = [never_reads, reads_slowly, stops_reading];
     for (number, (unsent, expected)) in cases.into_iter().zip([false, true, false]).enumerate() {
@@ -335,7 +348,7 @@ fn paused_client_keeps_session_while_it_drains_output() {
         });
         assert_eq!(survived, expected, "case {number}");
     }
-    // While it is read, its pings are what counts.
+    // While the connection is not paused, draining output does not replace pings.
     let mut harness = harness();
     let client = harness.connect_with_timeout(1000);
     let survived = survives(&mut harness, &client, |harness, step| {
@@ -375,7 +388,7 @@ fn slow_log_defers_expiry_only_for_sessions_waiting_on_it() {
         .find(|append| append.payload.windows(5).any(|part| part == b"/dead"));
     let first = first.unwrap().zxid;
     let survived = survives(&mut harness, &waiting, |harness, step| {
-        // The log gets as far as the first of them, and no further. The server stays loaded.
+        // Persist only the write from `dead`, so that the server stays over its limit.
         if step == 5 {
             assert_eq!(harness.close_reason(&dead), None);
             let now = harness.now();
@@ -386,28 +399,33 @@ fn slow_log_defers_expiry_only_for_sessions_waiting_on_it() {
             assert!(!harness.engine.can_read(waiting.conn));
         }
     });
-    assert!(survived, "its pings wait behind its unanswered write");
+    assert!(
+        survived,
+        "a session must survive while its pings are queued after a pending write"
+    );
     assert_eq!(
         harness.close_reason(&dead),
         Some(CloseReason::SessionExpired)
     );
 }
 
-/// A connection as a driver has it: it asks again only when the engine says that something changed, or when output was taken.
+/// The driver's view of a connection.
+///
+/// It is polled again only when the engine marks it dirty or its output is drained.
 struct DriverConn {
     client: Client,
     frames: VecDeque<Bytes>,
     can_read: bool,
-    /// The peer's socket is full.
+    /// Whether the socket's send buffer is full.
     blocked: bool,
-    /// What was taken from the engine while it was not, and is not sent.
+    /// The number of bytes taken from the engine but not yet sent.
     unsent: usize,
     next_xid: i32,
     last_write_xid: i32,
 }
 
 impl DriverConn {
-    /// As the driver does for every connection that the engine names.
+    /// Services the connection the way the driver does when it is dirty.
     fn service(&mut self, harness: &mut Harness) {
         assert_eq!(harness.close_reason(&self.client), None);
         if !self.blocked {
@@ -416,7 +434,8 @@ impl DriverConn {
         self.can_read = harness.engine.can_read(self.client.conn);
     }
 
-    /// Takes what there is. Replies come in the order of requests, and a read sees what was written before it.
+    /// Drains the output, checking that replies are in request order and that each read sees the
+    /// preceding write.
     fn drain_output(&mut self, harness: &mut Harness) {
         let out = harness.engine.output(self.client.conn).unwrap().split();
         let mut unread = out;
@@ -426,7 +445,7 @@ impl DriverConn {
             assert_eq!((header.xid.0, header.err), (self.next_xid, ErrorCode::OK));
             self.next_xid += 1;
             match frame.len() {
-                // A write: its Stat.
+                // A setData reply consists of a header and a `Stat`.
                 84 => self.last_write_xid = header.xid.0,
                 _ => {
                     let data = reader.buffer("data").unwrap().unwrap();
@@ -485,9 +504,9 @@ fn all_replies_arrive_in_order_despite_socket_and_log_stalls() {
         harness.engine.take_dirty(&mut dirty);
         dirty.clear();
         let mut idle_steps = 0;
-        // In the end nothing stalls any more, and all comes to rest.
+        // Stalls stop after 3000 steps. The loop ends once no more replies arrive.
         for step in 0.. {
-            assert!(step < 200_000, "seed {seed} never ends");
+            assert!(step < 200_000, "seed {seed} did not terminate");
             let stalling = step < 3000;
             let index = rng.usize(0..3);
             let (now, wall) = (harness.now(), harness.wall());
@@ -557,7 +576,7 @@ fn all_replies_arrive_in_order_despite_socket_and_log_stalls() {
             assert_eq!(
                 state.next_xid,
                 REQUESTS,
-                "seed {seed}: {} wait",
+                "seed {seed}: {} requests were never accepted",
                 state.frames.len()
             );
         }

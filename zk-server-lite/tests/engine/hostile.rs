@@ -1,5 +1,7 @@
-//! What a client may send to do harm: every frame becomes an answer, a wait or the end of its own connection, and nobody
-//! else notices (fault scenarios, M).
+//! Malformed and abusive client requests (fault scenarios, M).
+//!
+//! Every frame must be replied to, deferred, or close its own connection. Other clients must not be
+//! affected.
 
 use crate::support::{Harness, Raw, Received, config, create};
 use bytes::{Bytes, BytesMut};
@@ -10,7 +12,7 @@ use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid, Zxid};
 use zk_server_lite::pipeline::{CloseReason, Database, EngineConfig};
 use zk_server_lite::tree::DataTree;
 
-/// One request of each shape, with lists and texts in it.
+/// Returns one request of each shape, including ones with lists and strings.
 fn sample_requests() -> Vec<Request<'static>> {
     let acl = || Some(vec![Acl::open_unsafe()]);
     let paths = || Some(vec!["/a".into(), "/b".into()]);
@@ -87,7 +89,10 @@ fn fs_m3_truncated_request_of_any_opcode_gets_reply_or_close() {
                 harness.commit();
                 let replied = !harness.received(&mut client).is_empty();
                 let closed = harness.close_reason(&client).is_some();
-                assert!(replied || closed, "{op:?} cut at {len}: silence");
+                assert!(
+                    replied || closed,
+                    "no reply or close for {op:?} truncated to {len} bytes"
+                );
                 if closed {
                     harness.engine.detach(client.conn);
                     client = harness.connect();
@@ -144,7 +149,7 @@ fn fs_m4_create_rejects_invalid_paths_and_allows_deep_nesting() {
             "{prefix}"
         );
     }
-    // As deep as one likes, step by step; and down again.
+    // Nesting depth is not limited if the parents exist.
     for depth in 1..=600 {
         let path = "/d".repeat(depth);
         assert_eq!(
@@ -179,7 +184,7 @@ fn fs_m7_huge_acl_is_accepted_but_auth_expansion_is_bounded() {
         harness.code(&mut client, OpCode::CREATE, &request("/many", &many)),
         ErrorCode::OK
     );
-    // Identities are bounded.
+    // The number of identities per connection is bounded.
     let mut first_rejected = None;
     for index in 0..1000 {
         let packet = AuthPacket {
@@ -197,7 +202,7 @@ fn fs_m7_huge_acl_is_accepted_but_auth_expansion_is_bounded() {
         "{first_rejected:?}"
     );
     assert_eq!(harness.close_reason(&client), Some(CloseReason::AuthFailed));
-    // And what they expand to.
+    // So is the ACL that results from expanding `auth` entries to those identities.
     let mut client = harness.connect();
     for index in 0..100 {
         let packet = AuthPacket {
@@ -262,7 +267,7 @@ fn fs_m7_multi_that_expands_past_log_entry_limit_is_rejected() {
     assert_eq!(harness.engine.tree().node_count(), nodes);
     assert!(harness.log.last().unwrap().payload.len() < 100);
     assert!(harness.engine.work().since(before).bytes < 1 << 20);
-    // What is on its way is as if it had not been asked, and what fits is done.
+    // The rejected multi left no outstanding changes, so a smaller one on the same paths succeeds.
     assert_eq!(
         harness.code(&mut client, OpCode::MULTI, &multi(34)),
         ErrorCode::OK
@@ -346,12 +351,12 @@ fn requests_pipelined_after_handshake_get_replies_in_order() {
     harness.send(&mut client, OpCode::CREATE, &create_with_auth_acl);
     harness.send(&mut client, OpCode::SASL, &SaslRequest::default());
     harness.send(&mut client, OpCode::AUTH, &auth("nonsense"));
-    // Behind what ends the connection.
+    // The failed auth closes the connection, so this request must never run.
     harness.send(&mut client, OpCode::CREATE, &create("/never", "", 0));
     assert!(harness.engine.output(client.conn).unwrap().is_empty());
     harness.commit();
     let response = harness.next_frame(&mut client).unwrap();
-    assert_eq!(response.len(), 36, "the handshake is answered first");
+    assert_eq!(response.len(), 36, "the connect response must come first");
     let replies: Vec<_> = harness
         .received(&mut client)
         .into_iter()
@@ -385,7 +390,8 @@ fn requests_pipelined_after_handshake_get_replies_in_order() {
 
 #[test]
 fn outstanding_set_acl_on_root_applies_to_child_create() {
-    // The parent of /a is the root; what is on its way for the one holds for the other.
+    // The root is both `"/"` and, as the parent of `/a`, `""`. An outstanding change to it must be
+    // visible under both names.
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let set_read_only = SetAclRequest {
@@ -410,7 +416,8 @@ fn outstanding_set_acl_on_root_applies_to_child_create() {
     assert_eq!(errors, [ErrorCode::OK, ErrorCode::NO_AUTH]);
 }
 
-/// Usage lies in a node that clients may write. Java counts on from there and wraps.
+/// Clients can overwrite the quota stats node. Java keeps counting from the written value and wraps
+/// on overflow.
 #[test]
 fn quota_usage_wraps_on_overflow_when_serving_and_replaying() {
     const STATS: &str = "/zookeeper/quota/a/zookeeper_stats";

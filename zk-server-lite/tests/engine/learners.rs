@@ -1,4 +1,4 @@
-//! What clients of a member wait for that does not lead.
+//! Backpressure tests for the clients of a learner, whose writes are forwarded to the leader.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +15,14 @@ use crate::support::{Client, Harness, config, create};
 const LEADER: usize = 0;
 const OBSERVER: usize = 1;
 
-/// A leader and an observer. What they say to each other arrives when [`deliver_all`](Self::deliver_all) is called.
+/// A leader and an observer whose messages are delivered by [`deliver_all`](Self::deliver_all).
 struct Pair {
     members: [Harness; 2],
-    /// The other end of each connection.
+    /// Maps a member's index and connection id to the peer's id for the same connection.
     peer_conn_ids: BTreeMap<(usize, QuorumConnId), QuorumConnId>,
-    /// Nothing becomes durable at the leader.
+    /// Whether the leader's disk is stalled, so that none of its writes become durable.
     leader_disk_stalled: bool,
-    /// What is to become durable when the leader's disk goes on.
+    /// The leader's latest write, to be reported as persisted when its disk resumes.
     pending_write: Option<Ticket>,
 }
 
@@ -44,7 +44,7 @@ impl Pair {
             }
             pair.advance(10);
         }
-        panic!("the observer finds no leader");
+        panic!("the observer did not find a leader");
     }
 
     fn send_event(&mut self, index: usize, event: PeerEvent) {
@@ -63,7 +63,7 @@ impl Pair {
         }
     }
 
-    /// Until nobody has anything to say.
+    /// Delivers messages in both directions until none are left.
     fn deliver_all(&mut self) {
         loop {
             let [leader, observer] = &mut self.members;
@@ -107,7 +107,7 @@ impl Pair {
                 let peer_conn_id = self.members[to]
                     .engine
                     .next_quorum_conn_id()
-                    .expect("it is a member");
+                    .expect("the engine is an ensemble member");
                 self.peer_conn_ids.extend([
                     ((from, conn_id), peer_conn_id),
                     ((to, peer_conn_id), conn_id),
@@ -120,11 +120,11 @@ impl Pair {
                 self.send_event(to, PeerEvent::Message(peer_conn_id, message));
             }
             Command::RoleChanged(_) => {}
-            command => panic!("neither has anything that the other lacks: {command:?}"),
+            command => panic!("unexpected command for members with identical logs: {command:?}"),
         }
     }
 
-    /// A client of the observer.
+    /// Opens a session on the observer.
     fn connect(&mut self, timeout: i32) -> Client {
         let mut client = self.members[OBSERVER].attach();
         let request = ConnectRequest {
@@ -136,7 +136,7 @@ impl Pair {
         self.members[OBSERVER].send_frame(&client, out.freeze());
         self.deliver_all();
         let response = self.members[OBSERVER].next_frame(&mut client);
-        assert!(response.is_some(), "the leader has begun the session");
+        assert!(response.is_some(), "the leader must create the session");
         client
     }
 }
@@ -148,7 +148,8 @@ fn small_limit_config() -> EngineConfig {
     }
 }
 
-/// Clients ask for so many nodes with so much data each. Says whether one that has asked for a node is read on before the leader answers.
+/// Returns whether a connection with a pending write is still read after `clients` other clients
+/// each submit a create of `length` bytes, before the leader replies.
 fn can_read_under_load(clients: usize, length: usize) -> bool {
     let mut pair = Pair::start(small_limit_config);
     let mut others: Vec<_> = (0..clients).map(|_| pair.connect(5000)).collect();
@@ -161,7 +162,10 @@ fn can_read_under_load(clients: usize, length: usize) -> bool {
         member.send(client, OpCode::CREATE, &create);
     }
     let can_read = member.engine.can_read(busy.conn);
-    assert!(member.engine.can_read(idle.conn), "it waits for nothing");
+    assert!(
+        member.engine.can_read(idle.conn),
+        "an idle connection must not be paused"
+    );
     let mut dirty = Vec::new();
     member.engine.take_dirty(&mut dirty);
     dirty.clear();
@@ -176,9 +180,15 @@ fn can_read_under_load(clients: usize, length: usize) -> bool {
 #[test]
 fn learner_pauses_waiting_clients_when_forwarded_backlog_is_full() {
     assert!(can_read_under_load(9, 0));
-    assert!(!can_read_under_load(10, 0), "by number");
+    assert!(
+        !can_read_under_load(10, 0),
+        "the request count limit must pause reads"
+    );
     assert!(can_read_under_load(8, 7 << 20));
-    assert!(!can_read_under_load(8, 9 << 20), "by length");
+    assert!(
+        !can_read_under_load(8, 9 << 20),
+        "the byte limit must pause reads"
+    );
 }
 
 #[test]
@@ -207,7 +217,7 @@ fn session_paused_by_slow_leader_does_not_expire() {
     assert_eq!(
         member.close_reason(&busy),
         None,
-        "its pings wait in its socket"
+        "a session must survive while its pings cannot be read"
     );
     assert_eq!(
         member.close_reason(&silent),

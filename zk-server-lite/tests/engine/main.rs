@@ -1,6 +1,6 @@
-//! The engine of the server, without sockets, disks or a clock: frames in, frames out.
+//! Tests that drive the server engine with frames directly, without sockets, disks or a real clock.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod arbitrary_logs;
 mod basic;

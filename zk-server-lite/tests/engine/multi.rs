@@ -1,4 +1,4 @@
-//! Multi and multiRead: their results to the byte, what they leave behind, and what they refuse (client-protocol, 5).
+//! Results, atomicity and validation of `multi` and `multiRead` (client-protocol, 5).
 
 use crate::support::{Harness, Raw, config, response};
 use bytes::{Bytes, BytesMut};
@@ -48,11 +48,15 @@ fn multi(ops: Vec<MultiOp<'static>>) -> Request<'static> {
     Request::Multi(MultiRequest { ops })
 }
 
-/// The codes of a multi's results; success is `None`.
+/// Runs a multi and returns the error code of each operation, or `None` where it succeeded.
 fn result_codes(harness: &mut Harness, ops: Vec<MultiOp<'static>>) -> Vec<Option<ErrorCode>> {
     let mut client = harness.connect();
     let (_, header, body) = harness.call(&mut client, OpCode::MULTI, &multi(ops));
-    assert_eq!(header.err, ErrorCode::OK, "failures are in the results");
+    assert_eq!(
+        header.err,
+        ErrorCode::OK,
+        "failures are reported per operation, not in the header"
+    );
     response(OpCode::MULTI, &body, |reply| match reply {
         Response::Multi(reply) => reply
             .results
@@ -90,7 +94,7 @@ fn multi_returns_one_result_per_operation() {
     assert_eq!(
         (header.err, header.zxid),
         (ErrorCode::OK, Zxid(2)),
-        "one zxid for all"
+        "all operations share one zxid"
     );
     response(OpCode::MULTI, &body, |reply| {
         let Response::Multi(reply) = reply else {
@@ -125,7 +129,8 @@ fn multi_returns_one_result_per_operation() {
     );
 }
 
-/// Found by the differential test: in a multi Java goes by the flags, alone by the operation.
+/// Java determines the node type from the flags inside a multi, but from the opcode otherwise.
+/// Found by the differential test.
 #[test]
 fn create_with_container_flags_makes_container_only_in_multi() {
     let mut harness = Harness::new(config());
@@ -201,7 +206,7 @@ fn failed_multi_identifies_failing_operation_and_has_no_effect() {
             vec![MultiOp::Create(create("/s-", 2)), delete("/zookeeper")],
             vec![some(E::OK), some(E::BAD_ARGUMENTS)],
         ),
-        // Gone and back within one transaction.
+        // Nodes that are created and deleted within one transaction.
         (
             vec![
                 MultiOp::Create(create("/a", 0)),
@@ -219,7 +224,8 @@ fn failed_multi_identifies_failing_operation_and_has_no_effect() {
         assert_eq!(result_codes(&mut harness, ops), expected, "{text}");
         assert_eq!(harness.engine.tree().node_count(), before);
     }
-    // No failed create moved the root's counter: two creates passed, and a number is the next.
+    // Failed multis must not advance the root's sequence counter. Only the one successful create of
+    // `/a` did.
     let mut client = harness.connect();
     let (_, _, body) = harness.call(
         &mut client,
@@ -278,10 +284,10 @@ fn multi_and_multi_read_reject_unsupported_operations() {
     assert_eq!((header.err, body.len()), (ErrorCode::MARSHALLING_ERROR, 0));
     let writes = multi(vec![MultiOp::Create(create("/a", 0)), delete("/a")]);
     let (_, header, body) = harness.call(&mut client, OpCode::MULTI_READ, &writes);
-    // The end of an empty list comes with it, as from Java.
+    // As in Java, the body of this error reply is the terminator of an empty result list.
     assert_eq!(header.err, ErrorCode::MARSHALLING_ERROR);
     assert_eq!(&body[..], [255, 255, 255, 255, 1, 255, 255, 255, 255]);
-    // Operations that no multi has.
+    // These opcodes are not allowed in either kind of multi.
     for op in [
         OpCode::EXISTS,
         OpCode::DELETE_CONTAINER,
@@ -339,7 +345,7 @@ fn multi_read_operations_succeed_or_fail_independently() {
     assert_eq!(
         harness.engine.watch_count(),
         0,
-        "watches in a multiRead count for nothing"
+        "multiRead must ignore the watch flag"
     );
 }
 

@@ -1,5 +1,7 @@
-//! Directories written by Apache ZooKeeper, loaded into the engine's database: the digests in snapshots and logs prove,
-//! transaction by transaction, that the tree is Java's.
+//! Loading of data directories written by Apache ZooKeeper into the engine's database.
+//!
+//! The digests in the snapshots and logs verify that the tree matches Java's after every
+//! transaction.
 
 use std::path::{Path, PathBuf};
 
@@ -56,7 +58,8 @@ fn java_data_directories_load_with_matching_digests() {
             load(&sample(name))
         };
         assert!(recovered.last_zxid > Zxid(0), "{name}");
-        // Serving begins from it without a change that is not a transaction, but for ephemeral nodes without a session.
+        // The only change that startup makes outside a transaction is to delete orphaned ephemeral
+        // nodes.
         let nodes = database.tree.node_count();
         let orphans: usize = database
             .tree

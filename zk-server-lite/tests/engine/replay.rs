@@ -1,8 +1,12 @@
-//! A snapshot may be taken while transactions go on, and replay then repeats some of what it holds. Random histories with a
-//! snapshot at every step, and one whose walk is spread over several steps, must all end in the tree that served.
+//! Property tests for recovery from a fuzzy snapshot and the log.
 //!
-//! While serving, a transaction is applied as it was prepared; recovery applies what the log has of it. Each snapshot here,
-//! the empty one at the start too, is brought up by the log alone, so all of this compares the two ways.
+//! A snapshot is taken while transactions are being applied, so replay may repeat changes that the
+//! snapshot already contains. These tests start a snapshot at every step of a random history and
+//! spread some of them over many steps. Each must recover to the live tree.
+//!
+//! A running server applies a transaction in its prepared form, whereas recovery applies the logged
+//! form. Every snapshot here, including the initial empty one, catches up from the log alone, so
+//! the tests also compare these two code paths.
 
 use std::collections::BTreeMap;
 
@@ -16,20 +20,20 @@ use zk_proto::{Acl, Id, OpCode, Perms, SessionId, Zxid};
 use zk_server_lite::pipeline::{Budget, Database, EngineConfig, Work};
 use zk_server_lite::tree::DataTree;
 
-/// What a client does, by small numbers, so that paths meet.
+/// A client operation. Paths come from a small set so that operations collide.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
     Create(usize, u8, i32),
     Delete(u8),
     SetData(u8, u8),
     SetAcl(u8, u8),
-    /// Kinds of operations and where.
+    /// The client index and a list of (operation kind, path id) pairs.
     Multi(usize, Vec<(u8, u8)>),
     Close(usize),
 }
 
 fn path(number: u8) -> String {
-    // Two levels of few names: parents are deleted and made again.
+    // With two levels and few names, parents are often deleted and recreated.
     match number % 13 {
         12 => "/".to_owned(),
         n @ 0..4 => format!("/{n}"),
@@ -173,7 +177,8 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
             }
             (None, _) => {}
         }
-        // Every other walk goes on by one node, so it sees the tree at many times; the rest see only its end.
+        // Every other snapshot advances by one node per step, so it sees many versions of the tree.
+        // The rest see only the final version.
         let tree = harness.engine.tree();
         for walk in walks.iter_mut().step_by(2) {
             walk.advance(tree, 1);
@@ -201,7 +206,7 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Whether what a snapshot and the log lead to is what served.
+/// Checks that the database recovered from the snapshot at `from` matches the live one.
 fn assert_matches_live_tree(
     restored: &Database,
     harness: &Harness,
@@ -228,7 +233,7 @@ fn assert_matches_live_tree(
     Ok(())
 }
 
-/// What the log does after a step.
+/// How much of the unsynced log is fsynced after a step.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum FsyncProgress {
     Stalled,
@@ -240,7 +245,7 @@ pub(crate) fn fsync_progress() -> impl Strategy<Value = FsyncProgress> {
     prop_oneof![3 => Just(FsyncProgress::Stalled), 1 => Just(FsyncProgress::Half), 1 => Just(FsyncProgress::All)]
 }
 
-/// Lets the log catch up with a part of what it was not told to be safe yet.
+/// Reports none, half or all of the unsynced transactions as durable.
 fn advance_fsync(harness: &mut Harness, progress: FsyncProgress) {
     harness.engine.take_appends(&mut harness.log);
     let durable = harness.engine.tree().last_zxid().0;
@@ -254,8 +259,10 @@ fn advance_fsync(harness: &mut Harness, progress: FsyncProgress) {
     harness.engine.on_persisted(Zxid(up_to), now);
 }
 
-/// Runs steps while the log keeps its pace and the engine does `limit` in each call. Returns all there was to see: the log,
-/// what each client received, and the events of those that watch.
+/// Runs the steps with the given fsync progress, limiting the engine to `limit` work per call.
+///
+/// Returns the harness with its log, and what each client received. For the watchers, only events
+/// are included.
 fn run_pipelined(steps: &[(Step, FsyncProgress)], limit: Work) -> (Harness, Vec<Vec<Received>>) {
     let mut harness = Harness::new(EngineConfig {
         work_limit: limit,
@@ -268,7 +275,7 @@ fn run_pipelined(steps: &[(Step, FsyncProgress)], limit: Work) -> (Harness, Vec<
             let path = "/".into();
             harness.call(watcher, OpCode::ADD_WATCH, &AddWatchRequest { path, mode });
         }
-        // One-shot watches, of which a step may use up several.
+        // Set one-shot watches too. A single step may trigger several of them.
         for number in 0..13 {
             let path = path(number).into();
             let request = PathWatchRequest { path, watch: true };
@@ -312,7 +319,7 @@ fn run_pipelined(steps: &[(Step, FsyncProgress)], limit: Work) -> (Harness, Vec<
     (harness, received)
 }
 
-/// The events in what a client received. Each comes before any reply that shows its change.
+/// Extracts the events, asserting that each one precedes any reply that reflects its change.
 fn events(received: Vec<Received>) -> Vec<Received> {
     let mut last_reply_zxid = Zxid(0);
     received
@@ -321,7 +328,8 @@ fn events(received: Vec<Received>) -> Vec<Received> {
             Received::Event(_, path, zxid) => {
                 assert!(
                     *zxid > last_reply_zxid,
-                    "{path} at {zxid} after a reply at {last_reply_zxid}"
+                    "event for {path} at zxid {zxid} arrived after a reply at zxid \
+                     {last_reply_zxid}"
                 );
                 true
             }
@@ -375,8 +383,8 @@ proptest! {
     }
 }
 
-/// A node that was deleted and made again, with a child by the time the walk meets it: the log's word on the first one must
-/// not reach the second.
+/// The node is deleted, recreated and given a child before the snapshot reaches it. Replaying the
+/// transactions of the original node must not affect the new one.
 #[test]
 fn replayed_transaction_does_not_affect_recreated_node() {
     let steps = [

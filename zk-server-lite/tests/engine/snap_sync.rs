@@ -1,4 +1,4 @@
-//! A leader makes the image for a member that cannot catch up otherwise while its clients go on.
+//! SNAP sync of a learner while the leader continues to serve clients.
 
 use bytes::Bytes;
 use zk_proto::quorum::{LearnerInfo, QuorumMessage, ServerId};
@@ -12,7 +12,7 @@ use crate::tree_checks::dump_tree;
 
 const NODES: usize = 10_000;
 
-/// Tells the engine something; says how much work that was.
+/// Delivers a peer event and returns the work that the engine did to handle it.
 fn deliver(harness: &mut Harness, event: PeerEvent) -> Work {
     let before = harness.engine.work();
     harness
@@ -23,7 +23,7 @@ fn deliver(harness: &mut Harness, event: PeerEvent) -> Work {
     work
 }
 
-/// Creates and changes nodes here and there, and ends sessions.
+/// Performs a random write, and periodically replaces the client's session.
 fn random_write(
     harness: &mut Harness,
     client: &mut Client,
@@ -67,13 +67,13 @@ fn snapshot_is_sent_in_chunks_while_clients_keep_writing() {
         let paths = (first..first + 500).map(|number| format!("/{number}"));
         let ops = paths.map(|path| match create(&path, "some data", 0) {
             Request::Create(create) => MultiOp::Create(create),
-            _ => unreachable!("that is what it makes"),
+            _ => unreachable!("`create` returns a create request"),
         });
         let multi = MultiRequest { ops: ops.collect() };
         harness.call(&mut client, OpCode::MULTI, &multi);
     }
 
-    // A member comes that has nothing.
+    // An observer with no data connects.
     let conn_id = harness.engine.next_quorum_conn_id().unwrap();
     let info = LearnerInfo {
         id: ServerId(2),
@@ -93,7 +93,7 @@ fn snapshot_is_sent_in_chunks_while_clients_keep_writing() {
     let mut is_complete = false;
     while !is_complete {
         let commands = std::mem::take(&mut harness.commands);
-        assert!(!commands.is_empty(), "nothing more comes");
+        assert!(!commands.is_empty(), "the sync stalled before NEWLEADER");
         for command in commands {
             match command {
                 Command::Send(_, QuorumMessage::Snap(zxid)) => {
@@ -109,7 +109,8 @@ fn snapshot_is_sent_in_chunks_while_clients_keep_writing() {
                     let work = deliver(&mut harness, PeerEvent::SnapshotProgress(conn_id));
                     assert!(work.items <= Budget::DEFAULT_LIMIT.items, "{work:?}");
                 }
-                // What was agreed on meanwhile is applied to what the image has, some of it again.
+                // Replay the transactions committed during the transfer. The fuzzy snapshot already
+                // contains some of them.
                 Command::Send(_, QuorumMessage::Proposal(_, bytes)) => {
                     let (header, txn, digest) = decode_txn(&bytes).unwrap();
                     state.as_mut().unwrap().replay(&header, &txn, digest);

@@ -1,4 +1,4 @@
-//! A client and a log in one thread: frames in, frames out, no clock, no socket.
+//! A single-threaded harness that drives the engine without sockets, disks or a real clock.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,29 +16,29 @@ use zk_server_lite::pipeline::{
 use zk_server_lite::time::Time;
 use zk_zab::{Member, QuorumConfig, Ticket, Timeouts, Write};
 
-/// Wall clock at the start of every test.
+/// The wall-clock time at the start of every test, in milliseconds since the Unix epoch.
 pub(crate) const START_WALL_MS: i64 = 1_700_000_000_000;
 
-/// An engine whose log is a vector.
+/// An engine with an in-memory log and a manual clock.
 pub(crate) struct Harness {
     pub(crate) engine: Engine,
     pub(crate) now_ms: u64,
     pub(crate) log: Vec<Append>,
-    /// What a member wants from others.
+    /// The commands other than disk writes that an ensemble member has issued.
     pub(crate) commands: Vec<Command>,
     last_conn_id: u64,
-    /// Frames that the engine has not taken yet.
+    /// Frames that the engine has not accepted yet.
     pending_frames: BTreeMap<ConnId, VecDeque<Bytes>>,
 }
 
-/// What a connection received.
+/// A message received by a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Received {
     Event(i32, String, Zxid),
     Reply(ReplyHeader, Bytes),
 }
 
-/// A connection's number and its request counter.
+/// The client side of a connection.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) conn: ConnId,
@@ -71,15 +71,15 @@ impl Harness {
         Self::from_engine(Engine::new(config, database, Time::default()))
     }
 
-    /// The only member of an ensemble, which leads.
+    /// Creates the leader of a single-member ensemble.
     pub(crate) fn leader(config: EngineConfig) -> Self {
         let mut harness = Self::member(config, ServerId(1));
         harness.commit();
-        assert!(harness.engine.is_serving(), "nobody else votes");
+        assert!(harness.engine.is_serving(), "the only voter elects itself");
         harness
     }
 
-    /// A member of an ensemble in which the first has the only vote.
+    /// Creates a member of an ensemble in which server 1 is the only voter.
     pub(crate) fn member(config: EngineConfig, id: ServerId) -> Self {
         let timeouts = Timeouts {
             tick_time: config.tick,
@@ -128,7 +128,7 @@ impl Harness {
         self.commit();
     }
 
-    /// The log forces all it is given, until nothing follows from that.
+    /// Persists all writes and runs pending work until the engine is idle.
     pub(crate) fn commit(&mut self) {
         loop {
             self.fsync();
@@ -144,7 +144,9 @@ impl Harness {
         }
     }
 
-    /// Takes what a member wants to have on disk. What is not told to be there is on its way.
+    /// Takes an ensemble member's disk writes and returns the ticket of the last one.
+    ///
+    /// The engine treats the writes as in flight until the caller reports the ticket as persisted.
     pub(crate) fn take_writes(&mut self) -> Option<Ticket> {
         let (mut commands, mut last) = (Vec::new(), None);
         self.engine.take_commands(&mut commands);
@@ -164,7 +166,7 @@ impl Harness {
         last
     }
 
-    /// The log forces all it was given.
+    /// Logs a standalone engine's pending transactions and reports them as durable.
     pub(crate) fn fsync(&mut self) {
         let mut appends = Vec::new();
         self.engine.take_appends(&mut appends);
@@ -197,12 +199,13 @@ impl Harness {
         let mut client = self.attach();
         let response = self
             .handshake(&mut client, timeout, Zxid(0))
-            .expect("the server answers");
+            .expect("the server replies to the handshake");
         assert!(response.timeout > 0);
         client
     }
 
-    /// Sends the connect request with the client's session; `None` when the server closes without a word.
+    /// Sends a connect request for the client's session. Returns `None` if the server does not
+    /// reply.
     pub(crate) fn handshake(
         &mut self,
         client: &mut Client,
@@ -222,15 +225,18 @@ impl Harness {
         self.send_frame(client, out.freeze());
         self.commit();
         let frame = self.next_frame(client)?;
-        let response =
-            ConnectResponse::decode(&mut Reader::new(&frame, "test")).expect("it decodes");
+        let response = ConnectResponse::decode(&mut Reader::new(&frame, "test"))
+            .expect("the connect response decodes");
         client.session = response.session_id;
         client.timeout = response.timeout;
         client.passwd = Bytes::copy_from_slice(response.passwd.as_bytes());
         Some(response)
     }
 
-    /// Hands a frame over as a driver does: one that the engine does not take waits, with all behind it.
+    /// Passes a frame to the engine as the driver would.
+    ///
+    /// If the engine does not accept the frame, it is queued along with all later frames of the
+    /// connection.
     pub(crate) fn send_frame(&mut self, client: &Client, frame: Bytes) {
         self.pending_frames
             .entry(client.conn)
@@ -239,7 +245,7 @@ impl Harness {
         self.offer_frames();
     }
 
-    /// Offers what waits again; says whether some of it was taken.
+    /// Retries the queued frames and returns whether the engine accepted any.
     pub(crate) fn offer_frames(&mut self) -> bool {
         let (now, wall) = (self.now(), self.wall());
         let mut accepted = false;
@@ -255,7 +261,7 @@ impl Harness {
         accepted
     }
 
-    /// Sends a request and does not commit it.
+    /// Sends a request without committing it.
     pub(crate) fn send(&mut self, client: &mut Client, op: OpCode, body: &impl Encode) -> Xid {
         client.xid += 1;
         let mut out = BytesMut::new();
@@ -278,17 +284,17 @@ impl Harness {
         }
         FrameDecoder::new(1 << 24)
             .decode(&mut client.unread)
-            .expect("a server's frame is sound")
+            .expect("the server sends valid frames")
     }
 
-    /// All that has arrived.
+    /// Drains the replies and events that the client has received.
     pub(crate) fn received(&mut self, client: &mut Client) -> Vec<Received> {
         let mut all = Vec::new();
         while let Some(frame) = self.next_frame(client) {
             let mut reader = Reader::new(&frame, "test");
-            let header = ReplyHeader::decode(&mut reader).expect("a header");
+            let header = ReplyHeader::decode(&mut reader).expect("the reply header decodes");
             if header.xid == Xid::NOTIFICATION {
-                let event = WatcherEvent::decode(&mut reader).expect("an event");
+                let event = WatcherEvent::decode(&mut reader).expect("the watch event decodes");
                 all.push(Received::Event(
                     event.event_type.0,
                     event.path.or_empty().to_owned(),
@@ -301,7 +307,8 @@ impl Harness {
         all
     }
 
-    /// Sends a request, commits, and returns the events before the reply, and the reply.
+    /// Sends and commits a request. Returns the events that precede the reply, and the reply's
+    /// header and body.
     pub(crate) fn call(
         &mut self,
         client: &mut Client,
@@ -329,7 +336,7 @@ impl Harness {
         );
     }
 
-    /// The error code of a request.
+    /// Sends and commits a request, and returns the reply's error code.
     pub(crate) fn code(
         &mut self,
         client: &mut Client,
@@ -344,12 +351,12 @@ impl Harness {
     }
 }
 
-/// Reads a reply's body.
+/// Decodes a reply body and passes it to `read`.
 pub(crate) fn response<T>(op: OpCode, body: &Bytes, read: impl FnOnce(Response<'_>) -> T) -> T {
     read(Response::decode(op, &mut Reader::new(body, "test")).expect("the body decodes"))
 }
 
-/// A request's body as bytes, for requests that no record can express.
+/// A raw request body, for requests that the typed records cannot express.
 pub(crate) struct Raw(pub(crate) Vec<u8>);
 
 impl Encode for Raw {
@@ -358,7 +365,7 @@ impl Encode for Raw {
     }
 }
 
-/// The plain create of most tests.
+/// Returns a create request with an open ACL.
 pub(crate) fn create(path: &str, data: &str, flags: i32) -> Request<'static> {
     Request::Create(zk_proto::session::CreateRequest {
         path: path.to_owned().into(),

@@ -1,4 +1,4 @@
-//! Trees as replay is judged by: written as a snapshot and read back, compared field by field, and counted anew.
+//! Helpers for verifying a data tree: snapshot round trips, field-by-field dumps, and recounts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use zk_proto::{EphemeralOwner, SessionId, StatPersisted, Zxid};
 use zk_server_lite::pipeline::{Append, Database, Work};
 use zk_server_lite::tree::{DataTree, SnapshotCursor};
 
-/// A snapshot under way.
+/// A snapshot in progress.
 pub(crate) struct SnapshotWalk {
     sessions: Vec<(SessionId, i32)>,
     acls: BytesMut,
@@ -48,7 +48,7 @@ impl SnapshotWalk {
         }
     }
 
-    /// Loads it, and replays what the log has above it.
+    /// Loads the snapshot and replays the later transactions in `log`.
     pub(crate) fn restore(&self, extended_types: bool, log: &[Append]) -> Database {
         let digest = self.digest.expect("the snapshot is complete");
         let mut database = Database::for_restore(extended_types);
@@ -64,7 +64,7 @@ impl SnapshotWalk {
         assert_eq!(reader.remaining(), 0);
         let nodes = self.nodes.clone().freeze();
         let mut reader = Reader::new(&nodes, "snapshot");
-        // The mark that ends the tree takes five bytes.
+        // The last five bytes are the end-of-tree marker.
         while reader.remaining() > 5 {
             let entry = NodeEntry::decode(&mut reader).unwrap();
             database.restore_node(&entry).unwrap();
@@ -77,8 +77,10 @@ impl SnapshotWalk {
     }
 }
 
-/// A snapshot under way as Java takes it: a node's children are noted with it and looked up by path when their turn comes, so
-/// that it may hold nodes that are newer than its name.
+/// A snapshot in progress, taken the way Java takes it.
+///
+/// Java records a node's child names when it visits the node and looks them up by path later. The
+/// snapshot may therefore contain nodes that are newer than its zxid.
 pub(crate) struct JavaSnapshotWalk {
     pub(crate) zxid: Zxid,
     database: Database,
@@ -129,7 +131,7 @@ impl JavaSnapshotWalk {
         }
     }
 
-    /// Loads it, and replays what the log has above it.
+    /// Loads the snapshot and replays the later transactions in `log`.
     pub(crate) fn restore(mut self, log: &[Append]) -> Database {
         assert!(self.todo.is_empty());
         self.database.on_snapshot_loaded(self.zxid, None);
@@ -145,7 +147,7 @@ fn replay(database: &mut Database, after: Zxid, log: &[Append]) {
     }
 }
 
-/// All there is to know of a tree: what the digest leaves out, too.
+/// Returns the data, stat and ACL of every node by path, which covers more than the digest does.
 pub(crate) fn dump_tree(tree: &DataTree) -> BTreeMap<String, String> {
     let mut dump = BTreeMap::new();
     let mut todo = vec![String::new()];
@@ -161,7 +163,8 @@ pub(crate) fn dump_tree(tree: &DataTree) -> BTreeMap<String, String> {
     dump
 }
 
-/// Counts everything that a tree keeps a running account of, and compares.
+/// Recomputes every counter and index that the tree maintains incrementally, and asserts that they
+/// match.
 pub(crate) fn audit(tree: &DataTree, extended_types: bool) {
     let (mut nodes, mut bytes, mut digest) = (0, 0, 0_u64);
     let mut ephemerals: BTreeMap<SessionId, BTreeSet<String>> = BTreeMap::new();
@@ -171,7 +174,7 @@ pub(crate) fn audit(tree: &DataTree, extended_types: bool) {
     while let Some(path) = todo.pop() {
         let id = tree
             .find(&path)
-            .unwrap_or_else(|| panic!("{path:?} is listed and not found"));
+            .unwrap_or_else(|| panic!("{path:?} is listed as a child but does not exist"));
         let node = tree.node(id);
         assert_eq!(tree.path(id), path);
         let children: Vec<_> = tree
@@ -214,7 +217,7 @@ pub(crate) fn audit(tree: &DataTree, extended_types: bool) {
         assert_eq!(
             tree.descendants(tree.find(&path).unwrap()),
             count,
-            "below {path:?}"
+            "descendants of {path:?}"
         );
     }
     let tracked: BTreeMap<_, _> = tree
@@ -233,7 +236,8 @@ pub(crate) fn audit(tree: &DataTree, extended_types: bool) {
     assert_eq!(swept, sweepable);
 }
 
-/// Counts what lies below each path with a quota, and compares it with the usage that a start has noted.
+/// Recomputes the usage of every subtree with a quota, and asserts that it matches the usage
+/// recorded at startup.
 pub(crate) fn audit_usage(tree: &DataTree) {
     for subject in tree.quotas().iter() {
         let stats = tree.find(&format!("/zookeeper/quota{subject}/zookeeper_stats"));
@@ -257,7 +261,7 @@ pub(crate) fn audit_usage(tree: &DataTree) {
     }
 }
 
-/// Version 2 of a node's digest (disk-formats, 4).
+/// Computes a node's version 2 digest (disk-formats, 4).
 fn node_digest(path: &str, node: &zk_server_lite::tree::Node) -> u32 {
     let stat = &node.stat;
     let mut crc = crc32fast::Hasher::new();

@@ -1,4 +1,4 @@
-//! What fires, for whom, in which order, and with which zxid (client-protocol, 8).
+//! Watch triggers, and the recipients, order and zxids of watch events (client-protocol, 8).
 
 use crate::support::{Client, Harness, Raw, Received, config, create};
 use bytes::Bytes;
@@ -55,7 +55,7 @@ fn assert_ok(harness: &mut Harness, client: &mut Client, op: OpCode, request: &R
     );
 }
 
-/// The events a connection has received, and no reply.
+/// Drains the client's events. Panics if it has received a reply.
 fn events(harness: &mut Harness, client: &mut Client) -> Vec<(i32, String)> {
     harness
         .received(client)
@@ -67,10 +67,10 @@ fn events(harness: &mut Harness, client: &mut Client) -> Vec<(i32, String)> {
         .collect()
 }
 
-/// A change, as the request that makes it.
+/// A write request and its opcode.
 type Change = (OpCode, Request<'static>);
 
-/// A registration, whether its node is there before, a change, and the events it fires.
+/// A watch registration, whether `/p/t` exists beforehand, a change, and the expected events.
 type Case = (
     OpCode,
     Request<'static>,
@@ -100,7 +100,8 @@ fn acl_changed() -> Change {
     (OpCode::SET_ACL, request)
 }
 
-/// Whoever waits for a lock hears that it is free before its last holder hears that it has let go, and comes back.
+/// A lock's waiters should learn that it is free before the previous holder gets its reply and
+/// contends again.
 #[test]
 fn other_watchers_are_notified_before_writer_gets_reply() {
     let mut harness = Harness::new(config());
@@ -133,7 +134,6 @@ fn other_watchers_are_notified_before_writer_gets_reply() {
 fn each_watch_type_fires_on_expected_changes() {
     let t = |kind| vec![(kind, "/p/t")];
     let p = |kind| vec![(kind, "/p")];
-    // Registration, whether the node is there before, change, events.
     let cases: Vec<Case> = vec![
         (
             OpCode::EXISTS,
@@ -350,7 +350,7 @@ fn duplicate_watch_fires_once_and_failed_read_sets_no_watch() {
         events(&mut harness, &mut watcher),
         [(DATA, "/a".to_owned())]
     );
-    // A read with its watch, before a multiRead, whose watches count for nothing.
+    // A multiRead ignores the watch flag.
     let multi = Request::Multi(MultiRequest {
         ops: vec![MultiOp::GetData(PathWatchRequest {
             path: "/a".into(),
@@ -414,7 +414,8 @@ fn watch_modes_coexist_and_multi_fires_events_in_order() {
             event(CHILDREN, "/p"),
         ]
     );
-    // The standard watch on the data is still there, beside the others; one event answers all.
+    // The one-shot data watch is still set alongside the persistent ones. A single event covers all
+    // of them.
     for _ in 0..2 {
         assert_ok(&mut harness, &mut writer, OpCode::SET_DATA, &set_data("/p"));
     }
@@ -423,7 +424,8 @@ fn watch_modes_coexist_and_multi_fires_events_in_order() {
         [event(DATA, "/p"), event(DATA, "/p")]
     );
     assert_ok(&mut harness, &mut writer, OpCode::DELETE, &delete("/p"));
-    // Data and child table both know of the end, and the connection is told once.
+    // The delete triggers both the data and the child watches, but the connection is notified only
+    // once.
     assert_eq!(events(&mut harness, &mut watcher), [event(DELETED, "/p")]);
     assert_ok(
         &mut harness,
@@ -464,7 +466,7 @@ fn fs_m8_watcher_without_read_permission_is_not_notified() {
         }
     }
     assert_ok(&mut harness, &mut writer, OpCode::CREATE, &locked);
-    // The root may be read by everyone.
+    // The root is world-readable.
     assert_eq!(
         events(&mut harness, &mut watcher),
         [(CHILDREN, "/".to_owned())]
@@ -485,7 +487,7 @@ fn fs_m8_watcher_without_read_permission_is_not_notified() {
     assert_eq!(
         events(&mut harness, &mut watcher),
         [(CREATED, "/secret/open".to_owned())],
-        "the child says of itself who may know"
+        "the child's own ACL determines who is notified"
     );
     assert_ok(
         &mut harness,
@@ -510,7 +512,7 @@ fn fs_m8_watcher_without_read_permission_is_not_notified() {
 
 #[test]
 fn set_watches_fires_missed_events_and_restores_other_watches() {
-    // Node state against the zxid seen: gone, unchanged since, changed since.
+    // Relative to the client's last seen zxid, one node is unchanged, one modified and one deleted.
     let mut harness = Harness::new(config());
     let mut writer = harness.connect();
     for path in ["/old", "/new", "/gone"] {
@@ -556,7 +558,7 @@ fn set_watches_fires_missed_events_and_restores_other_watches() {
         vec![],
         vec![],
     ];
-    // Which of the three is registered afterwards, by what a second round of changes fires.
+    // A second round of changes shows which of the three watches are still registered.
     let later = [
         vec![event(DATA, "/old"), event(DELETED, "/old")],
         vec![event(CREATED, "/gone")],
@@ -591,7 +593,7 @@ fn set_watches_fires_missed_events_and_restores_other_watches() {
     for (index, watcher) in watchers.iter_mut().enumerate() {
         let mut expected = later[index].clone();
         if index == 0 {
-            // One shot.
+            // A data watch fires only once.
             expected.truncate(1);
         }
         assert_eq!(events(&mut harness, watcher), expected, "list {index}");
@@ -664,7 +666,10 @@ fn watches_are_checked_and_removed_by_type() {
             }
             for op in [OpCode::CHECK_WATCHES, OpCode::REMOVE_WATCHES] {
                 let code = harness.code(&mut client, op, &watch_of_type("/a", requested));
-                assert_eq!(code, expected, "{registered:?} asked for as {requested:?}");
+                assert_eq!(
+                    code, expected,
+                    "registered {registered:?}, requested {requested:?}"
+                );
             }
             let remaining = harness.code(
                 &mut client,
@@ -737,7 +742,7 @@ fn add_watch_replies_with_code_in_body_and_rejects_unknown_modes() {
     );
 }
 
-/// The root has two names inside, and one outside.
+/// Internally the root is both `""` and `"/"`, but clients must only ever see `"/"`.
 #[test]
 fn root_event_has_slash_as_path() {
     let mut harness = Harness::new(config());
@@ -748,7 +753,7 @@ fn root_event_has_slash_as_path() {
         OpCode::GET_DATA,
         &watched_read("/"),
     );
-    // A child on its way gives the root a record as a parent.
+    // The outstanding create adds a change record for the root under its parent name, `""`.
     harness.send(&mut client, OpCode::CREATE, &create("/a", "", 0));
     harness.send(&mut client, OpCode::SET_DATA, &set_data("/"));
     harness.commit();

@@ -1,5 +1,7 @@
-//! What disks do to files: every cut, every flipped bit, every torn group. The outcome is an exact prefix of the history
-//! with a warning, or a refusal; never other data, never a silent hole.
+//! Recovery from truncated files, flipped bits and torn writes.
+//!
+//! Recovery must either restore an exact prefix of the history with a warning, or fail. It must
+//! never return wrong data or silently skip transactions.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +13,7 @@ use zk_server_lite::storage::{
     Compression, Disk, LogOptions, LogReader, RecoveryWarning, StorageError, TxnLog,
 };
 
-/// A disk with an initial snapshot and a log of `count` creates, each forced.
+/// Returns a disk with an initial snapshot and a log of `count` fsynced creates.
 fn disk_with_log(count: i64, options: LogOptions) -> MemoryDisk {
     let disk = MemoryDisk::new();
     for dir in ["/snap", "/log"] {
@@ -47,7 +49,7 @@ fn no_preallocation() -> LogOptions {
     }
 }
 
-/// The nodes that a history of `count` creates leaves.
+/// Returns the state after `count` creates.
 fn nodes_after(count: i64) -> Model {
     recover_model(&disk_with_log(count, no_preallocation()))
         .unwrap()
@@ -74,20 +76,20 @@ fn fs_d2_log_truncated_at_any_byte_keeps_earlier_entries() {
         for len in usize::try_from(starts[3]).unwrap()..bytes.len() {
             let disk = disk_with_log(0, no_preallocation());
             let mut torn = bytes[..len].to_vec();
-            // Torn in a file that grew, and in one that was zero-filled.
+            // Cover both a file that grows on append and a preallocated, zero-filled one.
             torn.resize(len + padding, 0);
             disk.put(path, &torn);
             let (recovered, model) =
-                recover_model(&disk).unwrap_or_else(|error| panic!("cut {len}: {error}"));
-            // An entry is whole where the next one begins.
+                recover_model(&disk).unwrap_or_else(|error| panic!("truncated at {len}: {error}"));
+            // An entry is complete if the file extends to the start of the next one.
             let kept = starts
                 .iter()
                 .skip(1)
                 .filter(|start| **start <= len as u64)
                 .count();
-            assert_eq!(recovered.last_zxid, Zxid(kept as i64), "cut {len}");
-            assert_eq!(model.nodes, expected[kept].nodes, "cut {len}");
-            // The next append leaves no rubbish behind it.
+            assert_eq!(recovered.last_zxid, Zxid(kept as i64), "truncated at {len}");
+            assert_eq!(model.nodes, expected[kept].nodes, "truncated at {len}");
+            // After another append, no trace of the torn entry may remain.
             let mut log =
                 TxnLog::open(Arc::new(disk.clone()), "/log".into(), no_preallocation()).unwrap();
             let next = kept as i64 + 1;
@@ -96,7 +98,11 @@ fn fs_d2_log_truncated_at_any_byte_keeps_earlier_entries() {
             log.fsync().unwrap();
             let (again, model) = recover_model(&disk).unwrap();
             assert_eq!(again.last_zxid, Zxid(next));
-            assert!(again.warnings.is_empty(), "cut {len}: {:?}", again.warnings);
+            assert!(
+                again.warnings.is_empty(),
+                "truncated at {len}: {:?}",
+                again.warnings
+            );
             assert!(model.nodes.contains_key("/after"));
         }
     }
@@ -122,17 +128,17 @@ fn fs_d4_bit_flip_in_log_fails_recovery_or_drops_only_last_entry() {
                 assert_eq!(file, path);
                 assert!(
                     offset <= byte && byte < starts[3],
-                    "bit {bit}: refused at {offset}"
+                    "bit {bit}: corruption reported at offset {offset}"
                 );
                 rejected += 1;
             }
             Err(error) => panic!("bit {bit}: {error}"),
-            // Version and dbid are written, never read.
+            // The header's version and dbid fields are never read.
             Ok((_, model)) if (4..16).contains(&byte) => assert_eq!(model, intact),
             Ok((recovered, model)) => {
                 assert!(
                     byte >= starts[3],
-                    "bit {bit}: damage in the middle went unseen"
+                    "bit {bit}: corruption before the last entry was not detected"
                 );
                 assert!(matches!(
                     recovered.warnings[..],
@@ -177,13 +183,14 @@ fn fs_d5_corrupt_newest_snapshot_never_yields_wrong_data() {
             assert_eq!(recovered.last_zxid, Zxid(4));
             fell_back += usize::from(recovered.snapshot == Some(Zxid(0)));
         }
-        // A gzip header has bits that mean nothing; every cut but that of an unread trailer, and every other flip, is seen.
+        // Some gzip header bits are ignored, and truncating an unread trailer is harmless. All
+        // other corruption must be detected.
         assert!(
             fell_back >= bytes.len() * 8 / stride,
             "{compression:?}: {fell_back} of {}",
             bytes.len() * 9 / stride
         );
-        // Without an older one there is nothing to fall back to, and the server does not start empty.
+        // With no older snapshot to fall back to, recovery must fail rather than start empty.
         disk.put(&path, &bytes[..bytes.len() - 1]);
         disk.remove(Path::new("/snap/snapshot.0")).unwrap();
         let error = recover_model(&disk);
@@ -268,8 +275,12 @@ fn fs_d1_fsynced_transactions_survive_power_loss() {
                     (durable..next).contains(&last),
                     "seed {seed} {crash:?}: {last} of {durable}..{next}"
                 );
-                assert_eq!(model.zxids.len() as i64, last, "seed {seed}: no hole");
-                // And once more: what the first start repaired stays so.
+                assert_eq!(
+                    model.zxids.len() as i64,
+                    last,
+                    "seed {seed}: the recovered history has a gap"
+                );
+                // The repairs made by the first recovery must survive a second crash.
                 let again = recover_model(&crashed.crash(CrashMode::Tear(seed + 1))).unwrap();
                 assert_eq!(again.0.last_zxid, recovered.last_zxid);
             }
@@ -277,15 +288,16 @@ fn fs_d1_fsynced_transactions_survive_power_loss() {
     }
 }
 
-/// A log of one transaction, and behind it what is left of the next one, which sets `data`: all of it but what `tear` does to its
-/// bytes.
+/// Returns a disk whose log has one complete transaction followed by a torn one.
+///
+/// The second transaction creates a node with `data`, and `tear` modifies its encoded entry.
 fn disk_with_torn_entry(data: &[u8], tear: impl FnOnce(&mut Vec<u8>)) -> MemoryDisk {
     let disk = disk_with_log(1, no_preallocation());
     let mut log = TxnLog::open(Arc::new(disk.clone()), "/log".into(), no_preallocation()).unwrap();
     log.append([(Zxid(2), &create(2, "/n2", data)[..])])
         .unwrap();
     drop(log);
-    // Without the header of a file.
+    // Skip the file header.
     let mut entry = disk.content(Path::new("/log/log.2")).unwrap()[16..].to_vec();
     disk.remove(Path::new("/log/log.2")).unwrap();
     tear(&mut entry);
@@ -296,12 +308,12 @@ fn disk_with_torn_entry(data: &[u8], tear: impl FnOnce(&mut Vec<u8>)) -> MemoryD
     disk
 }
 
-/// Clients write what they like, also what looks like the log's next entries.
+/// Node data is arbitrary, so a client can write bytes that look like subsequent log entries.
 #[test]
 fn fs_d2_torn_write_containing_fake_entries_is_not_corruption() {
     let template = disk_with_torn_entry(b"", |_| ());
     let imitated = template.content(Path::new("/log/log.1")).unwrap();
-    // Transactions 1 and 2 of another log, and others that could follow here.
+    // Embed transactions 1 and 2 from another log, then entries that could validly come next.
     let mut data = imitated[16..].to_vec();
     for zxid in 3..40 {
         let other = disk_with_log(0, no_preallocation());
@@ -325,7 +337,8 @@ fn fs_d2_torn_write_containing_fake_entries_is_not_corruption() {
             .last_zxid,
         Zxid(2)
     );
-    // The file ends in it; or it was zero-filled, and some of its last sectors did not arrive.
+    // Either the file ends inside the entry, or it was preallocated and the entry's last sectors
+    // were never written.
     for kept in (length - 2000..length).step_by(37) {
         for padding in [0, 5000] {
             let disk = disk_with_torn_entry(&data, |entry| {
@@ -339,8 +352,8 @@ fn fs_d2_torn_write_containing_fake_entries_is_not_corruption() {
     }
 }
 
-/// With its first sector lost nothing says how long a torn entry is, so all of its data is searched for whole ones. Data of
-/// nothing but beginnings must not have each of them followed up: that would be the square of its length.
+/// If the first sector of a torn entry is lost, its length is unknown, so recovery scans all of its
+/// data for valid entries. Fully verifying every plausible header would take quadratic time.
 #[test]
 fn torn_entry_full_of_fake_headers_does_not_slow_recovery() {
     let mut data = Vec::new();

@@ -1,4 +1,7 @@
-//! The writing side: bytes as Java writes them, fail-stop, full disks, segments, snapshots, purge, lock, epochs, secret.
+//! Tests for the storage write path.
+//!
+//! Covers Java compatibility, fail-stop behavior, full disks, log segments, snapshots, purging, the
+//! directory lock, epoch files and the session secret.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -54,7 +57,7 @@ fn rewritten_java_log_is_byte_identical() {
         .unwrap();
     log.fsync().unwrap();
     let (ours, java) = (disk.content(path).unwrap(), sample.content(path).unwrap());
-    assert!(ours == java[..ours.len()], "the bytes differ");
+    assert!(ours == java[..ours.len()], "the log differs from Java's");
     assert!(java[ours.len()..].iter().all(|byte| *byte == 0));
 }
 
@@ -81,7 +84,8 @@ fn snapshot_of_java_tree_round_trips_and_matches_java_length() {
             assert_eq!(again.digests_checked, usize::from(digest));
         }
     }
-    // Same sessions, lists and nodes in another order: same length as Java's file.
+    // The sessions, ACLs and nodes are in a different order than in Java's file, so compare only
+    // the length.
     let disk = empty_disk();
     let path = write_snapshot(
         &disk,
@@ -121,11 +125,11 @@ fn fs_d7_log_rejects_all_writes_after_failed_fsync() {
     assert!(matches!(
         append(&mut log, 2).unwrap_err(),
         StorageError::Io {
-            action: "force",
+            action: "fsync",
             ..
         }
     ));
-    // The device works again; that proves nothing about what the failed force covered.
+    // The device works again, but the data covered by the failed fsync may still be lost.
     assert!(matches!(
         append(&mut log, 3).unwrap_err(),
         StorageError::LogFailed { .. }
@@ -179,7 +183,8 @@ fn fs_d8_full_disk_fails_log_and_keeps_acknowledged_writes() {
         append(&mut log, 3).unwrap_err(),
         StorageError::LogFailed { .. }
     ));
-    // A snapshot that does not fit leaves nothing behind, and the one before it counts.
+    // A snapshot that does not fit leaves no partial file, and the previous snapshot remains
+    // usable.
     let (_, model) = recover_with(
         &disk,
         &RecoverOptions {
@@ -199,7 +204,7 @@ fn fs_d8_full_disk_fails_log_and_keeps_acknowledged_writes() {
     assert!(matches!(failed.unwrap_err(), StorageError::Io { .. }));
     assert_eq!(disk.list(Path::new(SNAP)).unwrap(), ["snapshot.0"]);
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(1));
-    // Nor does an epoch that does not fit replace the old one.
+    // A failed epoch write keeps the old epoch.
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     disk.set_capacity(None);
     let mut epochs =
@@ -238,7 +243,7 @@ fn full_preallocated_segment_rolls_instead_of_growing() {
         .count()
         < 4
     {
-        wait_until("a spare file", || log.has_spare());
+        wait_until("a preallocated segment", || log.has_spare());
         zxid += 1;
         append(&mut log, zxid).unwrap();
     }
@@ -288,7 +293,7 @@ fn log_never_fsyncs_when_force_sync_is_disabled() {
         append(&mut log, zxid).unwrap();
     }
     assert_eq!(disk.sync_count(), 0);
-    // txnLogSizeLimitInKb: several files.
+    // The size limit (`txnLogSizeLimitInKb`) splits the log into several files.
     assert!(disk.list(Path::new(LOG)).unwrap().len() > 2);
 }
 
@@ -333,7 +338,7 @@ fn empty_directory_is_new_only_with_autocreate_or_initialize_file() {
     assert_eq!(
         disk.content(Path::new("/initialize")),
         None,
-        "the word counts once"
+        "recovery must consume the initialize file"
     );
 }
 
@@ -354,7 +359,8 @@ fn fs_d11_purge_keeps_logs_needed_by_oldest_retained_snapshot() {
         append(&mut log, zxid).unwrap();
         if zxid % 10 == 0 {
             let (_, model) = recover_model(&disk).unwrap();
-            // The log rolls a little later than the snapshot: the older file holds what the snapshot needs.
+            // Roll the log slightly after the snapshot's zxid, so that recovery from the snapshot
+            // needs the older file.
             write_snapshot(
                 &disk,
                 Path::new(SNAP),
@@ -371,7 +377,7 @@ fn fs_d11_purge_keeps_logs_needed_by_oldest_retained_snapshot() {
     assert_eq!(
         disk.list(Path::new(SNAP)).unwrap(),
         ["snapshot.26", "snapshot.30", "snapshot.3a"],
-        "three at least"
+        "purge must retain at least three snapshots"
     );
     assert_eq!(
         disk.list(Path::new(LOG)).unwrap(),
@@ -403,7 +409,7 @@ fn purge_makes_retained_snapshots_durable_before_deleting() {
         )
         .unwrap();
     }
-    // As if its writer were just about to force the directory.
+    // Simulate a snapshot writer that has renamed its file but not yet fsynced the directory.
     let newest = Path::new("/snap/snapshot.3");
     let unsynced = Path::new("/snap/snapshot.4");
     disk.rename(newest, unsynced).unwrap();
@@ -519,7 +525,7 @@ fn snapshot_and_log_on_real_disk_are_recovered() {
     for zxid in 1..=50 {
         append(&mut log, zxid).unwrap();
     }
-    // As after SIGKILL: the log is not closed.
+    // Recover without closing the log, as after SIGKILL.
     let mut model = crate::support::Model::default();
     let options = RecoverOptions {
         repair: false,

@@ -1,6 +1,7 @@
-//! Logs and snapshots: written, damaged, found again, and read from Apache ZooKeeper's directories.
+//! Tests for writing and recovering logs and snapshots, including corrupt files and files written
+//! by Apache ZooKeeper.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod corruption;
 mod log;

@@ -1,4 +1,7 @@
-//! What the disk of a member of an ensemble has after a crash at any moment: the beginning of what was to be written, and nothing else.
+//! Crash recovery and log reads of an ensemble member's store.
+//!
+//! After a crash at any point, the disk must contain a prefix of the requested writes and nothing
+//! else.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +16,7 @@ use zk_zab::{RecoveredState, Txn, Write};
 
 use crate::support::create;
 
-/// The accepted epoch, the current one, the last transaction, and whether the member is blank.
+/// The accepted epoch, the current epoch, the last zxid, and the `may_have_lost_log` flag.
 type State = (u32, u32, Zxid, bool);
 
 fn open(disk: &MemoryDisk) -> Result<(MemberStore, State), StorageError> {
@@ -40,7 +43,7 @@ fn open_with(disk: &MemoryDisk, preallocate: u64) -> Result<(MemberStore, State)
     assert_eq!(
         database.tree.last_zxid(),
         last,
-        "the tree is that of the log"
+        "the tree must be at the log's last zxid"
     );
     let epochs = (recovered.accepted_epoch, recovered.current_epoch);
     Ok((
@@ -49,7 +52,8 @@ fn open_with(disk: &MemoryDisk, preallocate: u64) -> Result<(MemberStore, State)
     ))
 }
 
-/// What a leader would send that has nothing: a snapshot file without its header, its checksums and its digest.
+/// Returns the SNAP payload for an empty tree, which is a snapshot file without its header,
+/// checksums and digest.
 fn empty_snapshot() -> Bytes {
     let disk = MemoryDisk::new();
     open(&disk).unwrap();
@@ -60,7 +64,7 @@ fn empty_snapshot() -> Bytes {
     snapshot
 }
 
-/// Three histories, one after the other, and what the disk has after each write.
+/// Returns writes that span three successive leaders, each paired with the expected state after it.
 fn writes() -> Vec<(Write, State)> {
     let at = Zxid::new;
     let append = |epoch, counter| {
@@ -88,7 +92,7 @@ fn writes() -> Vec<(Write, State)> {
     ]
 }
 
-/// Writes until the disk ends; returns how many writes were done.
+/// Applies the writes until the disk fails, and returns how many succeeded.
 fn write_all(disk: &MemoryDisk, snapshot: &Bytes) -> usize {
     let Ok((mut store, _)) = open(disk) else {
         return 0;
@@ -106,7 +110,7 @@ fn fs_s30_member_recovers_after_crash_at_any_write_step() {
     let (mut steps, mut done) = (0, 0);
     while done < writes.len() {
         let disk = MemoryDisk::new();
-        // The first start is another test's.
+        // Initialize the directory first. Another test covers crashes during the first start.
         open(&disk).unwrap();
         disk.power_off_after(steps);
         done = write_all(&disk, &snapshot);
@@ -118,7 +122,7 @@ fn fs_s30_member_recovers_after_crash_at_any_write_step() {
         ];
         for crash in crashes {
             let mut crashed = disk.crash(crash);
-            // The next start may end early, too, and so may the one after it.
+            // Recovery itself may crash, repeatedly.
             for restart_steps in 0..12 {
                 crashed.power_off_after(restart_steps);
                 drop(open(&crashed));
@@ -132,12 +136,12 @@ fn fs_s30_member_recovers_after_crash_at_any_write_step() {
             let after = writes.get(done).map(|(_, state)| *state);
             assert!(
                 state == before || Some(state) == after,
-                "{crash:?} after {steps} steps: {state:?}, and not {before:?} or {after:?}"
+                "{crash:?} after {steps} steps: got {state:?}, expected {before:?} or {after:?}"
             );
         }
         steps += 1;
     }
-    assert!(steps > 50, "each write takes some steps");
+    assert!(steps > 50, "each write should take several disk operations");
 }
 
 #[test]
@@ -154,7 +158,7 @@ fn store_accepts_writes_after_rebuild() {
     store.write(epochs).unwrap();
     store.write([append(1), append(2)]).unwrap();
     store.write([Write::Truncate(Zxid::new(1, 1))]).unwrap();
-    wait_until("the next log file is prepared", || {
+    wait_until("the next log segment is preallocated", || {
         let spare = disk.content(Path::new("/version-2/next-log.spare"));
         spare.is_some_and(|spare| spare.len() as u64 == PREALLOCATE_BYTES)
     });
@@ -166,7 +170,8 @@ fn store_accepts_writes_after_rebuild() {
     assert_eq!(last, Zxid::new(1, 2));
 }
 
-/// A member without anything would take it all into memory, and apply one transaction after the other.
+/// Otherwise an empty learner would have to buffer the entire log in memory and apply it one
+/// transaction at a time.
 #[test]
 fn h6_long_log_is_not_read_when_snapshot_is_smaller() {
     let disk = MemoryDisk::new();
@@ -181,7 +186,7 @@ fn h6_long_log_is_not_read_when_snapshot_is_smaller() {
         let zxid = at(counter);
         store.write([Write::Append(Txn { zxid, bytes })]).unwrap();
         if counter == 10 {
-            // Each start begins a file.
+            // Reopening the store starts a new log file.
             store.close().unwrap();
             store = open(&disk).unwrap().0;
         }
@@ -191,14 +196,15 @@ fn h6_long_log_is_not_read_when_snapshot_is_smaller() {
         read.map(|(base, txns)| (base, txns[0].zxid))
     };
     assert_eq!(first(at(1), true), None);
-    // It has got a part already.
+    // A snapshot is not an option once the learner has received part of the log.
     assert_eq!(first(at(1), false), Some((at(1), at(2))));
     assert_eq!(first(at(5), false), Some((at(5), at(6))));
-    // Most of what it lacks is in files that it has the beginning of.
+    // Only files that start after the learner's last zxid count toward the size, and here there are
+    // none.
     assert_eq!(first(at(11), true), Some((at(11), at(12))));
 }
 
-/// One stretch after the other, while others are read in between.
+/// Chunks must stay contiguous even when reads for other learners are interleaved.
 #[test]
 fn read_log_resumes_after_previous_chunk() {
     let disk = MemoryDisk::new();
@@ -230,7 +236,7 @@ fn read_log_resumes_after_previous_chunk() {
             store.read_log(at(2), false).unwrap();
         }
         if read.len() == 28 {
-            // The newest file has grown since it was looked at.
+            // Grow the newest file after the reader has already opened it.
             write(&mut store, 10);
         }
     }
@@ -238,7 +244,7 @@ fn read_log_resumes_after_previous_chunk() {
     assert_eq!(read, expected);
 }
 
-/// A member whose log has two transactions of each of three epochs, and a file for each epoch.
+/// Returns a store with three epochs, each with two transactions in a separate log file.
 fn three_epochs(disk: &MemoryDisk) -> MemberStore {
     let (mut store, _) = open(disk).unwrap();
     for epoch in 1..=3 {
@@ -267,7 +273,8 @@ fn zxids_of((base, txns): (Zxid, Vec<Txn>)) -> (Zxid, Vec<Zxid>) {
     (base, txns.into_iter().map(|txn| txn.zxid).collect())
 }
 
-/// The first transaction of an epoch can follow any of an earlier one. So nothing else tells that a whole epoch is missing.
+/// An epoch's first transaction can follow any transaction of an earlier epoch, so the zxids alone
+/// do not reveal that a whole epoch is missing.
 #[test]
 fn h6_purged_log_is_not_treated_as_complete() {
     let disk = MemoryDisk::new();
@@ -286,7 +293,7 @@ fn h6_purged_log_is_not_treated_as_complete() {
     assert_eq!(read, Some((at(3, 1), vec![at(3, 2)])));
 }
 
-/// It was started from something later, and others can have an image.
+/// The member does not need the old file itself, and learners can be sent a snapshot instead.
 #[test]
 fn h6_unreadable_old_log_is_not_fatal() {
     let disk = MemoryDisk::new();
@@ -297,7 +304,8 @@ fn h6_unreadable_old_log_is_not_fatal() {
     store.write([append(3, 3, "")]).unwrap();
 }
 
-/// 3.9 logs a request that does not decode under the number of the transaction before it, also as the first entry of a file.
+/// Apache ZooKeeper 3.9 logs an undecodable request under the previous transaction's zxid. The
+/// duplicate can even be the first entry of a file.
 #[test]
 fn log_entries_with_duplicate_zxid_are_skipped() {
     let disk = MemoryDisk::new();
@@ -341,7 +349,8 @@ fn log_size_excludes_preallocated_zeros() {
     assert_eq!(length(Zxid::new(1, 1)), before);
 }
 
-/// Also if the member was started before that, or is started again before there is a leader.
+/// The file must also work for a member that has been started before, and its effect must survive
+/// restarts until a leader is elected.
 #[test]
 fn initialize_file_durably_clears_may_have_lost_log() {
     let disk = MemoryDisk::new();

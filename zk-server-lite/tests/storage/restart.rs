@@ -1,5 +1,7 @@
-//! What a start makes of bytes that can be read and were never forced: a process was killed, or a force failed, and the
-//! machine went on. The power cut comes later.
+//! Recovery of data that is readable but was never fsynced.
+//!
+//! If the process is killed or an fsync fails while the machine stays up, the next start reads such
+//! data from the page cache. It must then survive a later power loss.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -47,7 +49,7 @@ fn append_and_fsync(log: &mut TxnLog, zxid: i64) -> Result<(), StorageError> {
     log.fsync()
 }
 
-/// Every power cut that the disk can have now leaves a history without a hole, up to `last` at least.
+/// Asserts that all transactions up to `last` are recovered after any kind of power loss.
 fn assert_survives_power_loss(disk: &MemoryDisk, last: i64) {
     let modes = [CrashMode::LoseAll, CrashMode::KeepAll].into_iter();
     for mode in modes.chain((0..50).map(CrashMode::Tear)) {
@@ -68,7 +70,7 @@ fn fs_d1_recovery_fsyncs_entries_left_by_killed_process() {
     append(&mut log, 2, b"data");
     append(&mut log, 3, &vec![7; 3 << 20]);
     drop(log);
-    // The machine runs on, so the next start reads what was never forced.
+    // The machine stays up, so recovery sees the entries that were never fsynced.
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(3));
     assert_survives_power_loss(&disk, 3);
     let mut log = open_log(&disk, true);
@@ -84,7 +86,8 @@ fn fs_d7_recovery_rewrites_entries_after_failed_fsync() {
     disk.fail_sync_after(0);
     append_and_fsync(&mut log, 2).unwrap_err();
     drop(log);
-    // Its pages count as clean now: a force alone would say that all is well and write nothing.
+    // The failed fsync marked the pages clean, so another fsync alone would succeed without writing
+    // them.
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(2));
     let mut log = open_log(&disk, true);
     append_and_fsync(&mut log, 3).unwrap();
@@ -120,7 +123,7 @@ fn fs_d7_recovery_fails_when_its_fsync_fails() {
         matches!(
             error,
             StorageError::Io {
-                action: "force",
+                action: "fsync",
                 ..
             }
         ),

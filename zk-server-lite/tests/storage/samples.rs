@@ -1,5 +1,8 @@
-//! Every directory that Apache ZooKeeper 3.8.0 wrote (or that was broken by hand after it) is opened, or refused, as the
-//! samples' list says, with every tree digest recomputed.
+//! Recovery of sample data directories written by Apache ZooKeeper 3.8.0, some of them corrupted by
+//! hand.
+//!
+//! Each sample must be recovered or rejected as documented in the list of samples. Every tree
+//! digest is recomputed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -45,11 +48,11 @@ fn plain_gzip_and_snappy_snapshots_load_same_workload() {
         assert_eq!(model.sessions.len(), 1, "{sample}");
         assert_eq!(
             model.nodes["/null"].data, None,
-            "null stays apart from empty"
+            "null data must stay distinct from empty data"
         );
         assert_eq!(
             model.digests_checked, 1,
-            "{sample}: the snapshot's digest is that of its nodes"
+            "{sample}: the snapshot's digest must match its nodes"
         );
     }
 }
@@ -68,7 +71,7 @@ fn full_log_replay_matches_snapshot() {
     assert_eq!(replayed.digest_mismatches, []);
     assert!(
         replayed.digests_checked >= 15,
-        "each transaction but the failed ones carries a digest"
+        "every successful transaction has a digest"
     );
     assert_eq!(replayed.digest(), from_snapshot.digest());
     assert_eq!(replayed.sessions, from_snapshot.sessions);
@@ -150,7 +153,7 @@ fn fallback_to_older_snapshot_fails_when_log_is_incomplete() {
     let disk = load_sample(&version_2("bad-snapshot"), &version_2("bad-snapshot"));
     Disk::remove(&disk, Path::new("/log/log.14")).unwrap();
     let log_bytes = disk.content(Path::new("/log/log.1")).unwrap();
-    // Without its last transactions the log does not reach the damaged snapshot.
+    // Drop the last transactions so that the log ends before the corrupt snapshot's zxid.
     let mut reader = LogReader::open(&disk, Path::new("/log/log.1")).unwrap();
     let mut len = 0;
     while let Some(entry) = reader.next_entry().unwrap() {
@@ -210,7 +213,7 @@ fn fs_d6_log_without_snapshot_requires_trust_empty() {
     assert_eq!(
         model.digest_mismatches,
         [],
-        "the initial nodes are those of Java"
+        "the initial nodes must match Java's"
     );
 }
 
@@ -276,7 +279,7 @@ fn truncated_log_is_byte_identical_to_java() {
     assert_eq!(ours.len(), 44950);
     assert!(
         ours == java.content(path).unwrap(),
-        "the cut file differs from Java's"
+        "the truncated log differs from Java's"
     );
     assert!(matches!(
         truncate(&disk, Path::new("/log"), Zxid(5)).unwrap_err(),
@@ -284,7 +287,8 @@ fn truncated_log_is_byte_identical_to_java() {
     ));
 }
 
-/// Apache ZooKeeper 3.9 logs a request that does not decode as an error under the zxid of the transaction before it.
+/// Apache ZooKeeper 3.9 logs an undecodable request as an error under the previous transaction's
+/// zxid.
 #[test]
 fn recovery_accepts_repeated_zxid_but_rejects_decreasing_zxid() {
     let error = |zxid| {

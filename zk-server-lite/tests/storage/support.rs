@@ -1,4 +1,5 @@
-//! A small database for storage tests: keeps what recovery brings, applies transactions, and recomputes Java's digests.
+//! A minimal database model for storage tests that applies recovered transactions and recomputes
+//! Java's digests.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,6 @@ use zk_server_lite::storage::{
     StorageError, recover,
 };
 
-/// A node as the tests see it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Node {
     pub(crate) data: Option<Bytes>,
@@ -23,7 +23,7 @@ pub(crate) struct Node {
     pub(crate) stat: StatPersisted,
 }
 
-/// What was recovered.
+/// The state rebuilt by recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Model {
     pub(crate) nodes: BTreeMap<String, Node>,
@@ -31,16 +31,16 @@ pub(crate) struct Model {
     pub(crate) acls: BTreeMap<i64, Vec<Acl>>,
     pub(crate) last_zxid: Zxid,
     pub(crate) pending_digest: Option<(Zxid, u64)>,
-    /// Transactions seen, in order.
+    /// The zxids of the replayed transactions, in order.
     pub(crate) zxids: Vec<Zxid>,
-    /// Digests of transactions and snapshots that were recomputed and found equal.
+    /// The number of transaction and snapshot digests that matched the recomputed value.
     pub(crate) digests_checked: usize,
     pub(crate) digest_mismatches: Vec<Zxid>,
     pub(crate) resets: usize,
 }
 
 impl Model {
-    /// Section 4: the sum over all nodes outside `/zookeeper/`.
+    /// Returns the sum of the digests of all nodes outside `/zookeeper/` (disk-formats, 4).
     pub(crate) fn digest(&self) -> u64 {
         self.nodes
             .iter()
@@ -251,7 +251,7 @@ impl Restore for Model {
     }
 }
 
-/// ZooKeeper's initial nodes.
+/// Returns a model that contains only ZooKeeper's built-in nodes.
 pub(crate) fn initial_model() -> Model {
     let mut model = Model::default();
     for (path, acl, aversion) in [
@@ -275,7 +275,7 @@ pub(crate) fn initial_model() -> Model {
     model
 }
 
-/// Writes the model as a snapshot.
+/// Writes the model to a snapshot file, with a digest if `digest` is set.
 pub(crate) fn write_snapshot(
     disk: &MemoryDisk,
     dir: &Path,
@@ -288,7 +288,7 @@ pub(crate) fn write_snapshot(
     write_snapshot_to(disk, dir, zxid, compression, model, digest)
 }
 
-/// The same on any disk.
+/// Like `write_snapshot`, but for any `Disk`.
 pub(crate) fn write_snapshot_to(
     disk: std::sync::Arc<dyn Disk>,
     dir: &Path,
@@ -334,7 +334,7 @@ pub(crate) fn write_snapshot_to(
     }))
 }
 
-/// A transaction that creates a node below the root, as a log holds it.
+/// Returns an encoded transaction that creates a child of the root.
 pub(crate) fn create(zxid: i64, path: &str, data: &[u8]) -> Bytes {
     let txn = zk_proto::txn::CreateTxn {
         path: path.into(),
@@ -355,7 +355,8 @@ pub(crate) fn create(zxid: i64, path: &str, data: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Copies a sample directory of `tests/data` (or of a folder in it) onto a memory disk, as `/snap` and `/log`.
+/// Copies the snapshot and log directories of a sample in `tests/data` to `/snap` and `/log` on a
+/// new in-memory disk.
 pub(crate) fn load_sample(snap: &str, log: &str) -> MemoryDisk {
     let disk = MemoryDisk::new();
     disk.create_dir(Path::new("/snap")).unwrap();
@@ -383,7 +384,7 @@ pub(crate) fn recover_model(disk: &MemoryDisk) -> Result<(RecoveryReport, Model)
     recover_with(disk, &RecoverOptions::default())
 }
 
-/// The same with options.
+/// Like `recover_model`, but with the given options.
 pub(crate) fn recover_with(
     disk: &MemoryDisk,
     options: &RecoverOptions,

@@ -1,4 +1,4 @@
-//! What files say, and what is said of them.
+//! Tests for `zoo.cfg` parsing and its errors and warnings.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const BASE: &str = "tickTime=2000\ndataDir=/data\nclientPort=2181\n";
 
-/// What the lines give behind the usual ones, which do not count where these set them again.
+/// Parses `BASE` followed by `lines`, which may override it. Duplicate key warnings are dropped.
 fn parse_with_base(lines: &str) -> Result<(ServerConfig, Vec<ConfigWarning>), ConfigErrors> {
     let parsed = parse(&format!("{BASE}{lines}"));
     let warnings = parsed.warnings.into_iter();
@@ -15,7 +15,7 @@ fn parse_with_base(lines: &str) -> Result<(ServerConfig, Vec<ConfigWarning>), Co
     parsed.config.map(|config| (config, warnings.collect()))
 }
 
-/// What a file with these bytes gives, and its warnings.
+/// Writes `bytes` to a file and parses it, returning the result and the formatted warnings.
 fn read_bytes(bytes: &[u8]) -> (Result<ServerConfig, ConfigErrors>, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("zoo.cfg");
@@ -36,7 +36,10 @@ fn debian_default_config_warns_only_about_ensemble_keys() {
         (config.min_timeout_ms(), config.max_timeout_ms()),
         (4000, 40_000)
     );
-    assert_eq!(config.snap_retain_count, 3, "never fewer than three");
+    assert_eq!(
+        config.snap_retain_count, 3,
+        "at least three snapshots should be retained"
+    );
     assert_eq!(
         warnings.iter().map(ToString::to_string).collect::<Vec<_>>(),
         [
@@ -98,7 +101,7 @@ fn malformed_values_are_rejected_with_line_number() {
         ),
         (
             "snapshot.compression.method=zip",
-            "line 4: snapshot.compression.method=zip: expected gz, snappy or nothing",
+            "line 4: snapshot.compression.method=zip: expected gz, snappy or an empty value",
         ),
         (
             "minSessionTimeout=soon",
@@ -114,7 +117,7 @@ fn malformed_values_are_rejected_with_line_number() {
             .errors(),
         [ConfigError::Missing("dataDir")]
     );
-    // Apache's default, where the key is left out.
+    // `tickTime` falls back to Apache ZooKeeper's default.
     let config = parse("dataDir=/d\nclientPort=1").config.unwrap();
     assert_eq!(config.tick_ms, 3000);
     assert!(parse_with_base("minSessionTimeout=50000").is_err());
@@ -137,7 +140,8 @@ fn negative_numbers_are_clamped_as_in_java() {
     );
 }
 
-/// A data directory whose `myid` holds this, and the beginning of the file that the official container image writes.
+/// Creates a data directory with the given `myid`, and returns it with the first lines of the
+/// `zoo.cfg` that the official container image generates.
 fn container_config(my_id: Option<&str>) -> (tempfile::TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     if let Some(my_id) = my_id {
@@ -171,7 +175,7 @@ fn single_server_line_configures_standalone_server() {
             "127.0.0.1:2181",
         ),
         ("server.1=a:2888:3888\nclientPort=2182", "0.0.0.0:2182"),
-        // The line of another server, as for Apache ZooKeeper.
+        // As in Apache ZooKeeper, another server's line is ignored.
         ("server.2=a:2888:3888;2181\nclientPort=2182", "0.0.0.0:2182"),
     ] {
         assert_eq!(
@@ -186,8 +190,8 @@ fn single_server_line_configures_standalone_server() {
     );
     for (my_id, problem) in [
         (None, "does not exist"),
-        (Some("2\n"), "holds 2"),
-        (Some("one"), "holds \"one\", which is not a number"),
+        (Some("2\n"), "contains 2"),
+        (Some("one"), "contains \"one\", which is not a number"),
     ] {
         let error = address(my_id, "server.1=a:2888:3888;2181").unwrap_err();
         assert!(
@@ -200,7 +204,7 @@ fn single_server_line_configures_standalone_server() {
     assert!(error.to_string().contains("0.0.0.0:2182"), "{error}");
 }
 
-/// With `myid` of this content in the data directory, and the limits that an ensemble needs.
+/// Parses `lines` with the given `myid` and the `initLimit` and `syncLimit` that an ensemble needs.
 fn parse_as_member(my_id: &str, lines: &str) -> ParsedConfig {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("myid"), my_id).unwrap();
@@ -228,7 +232,7 @@ fn multiple_server_lines_configure_ensemble() {
         "server.1=a:2888:3888:participant;0.0.0.0:2181\nserver.2=b:2888:3888:participant\n\
          server.3=[::1]:1:2:observer;c:3\nversion=0"
     );
-    // One is enough, if it says so.
+    // A single server forms an ensemble if it is an observer or standalone mode is disabled.
     for single_server in [
         "server.2=a:2888:3888:observer;5",
         "server.2=a:2888:3888;5\nstandaloneEnabled=false",
@@ -242,18 +246,18 @@ fn multiple_server_lines_configure_ensemble() {
 fn invalid_ensemble_config_is_rejected_with_reason() {
     let two_servers = "server.1=a:1:2;5\nserver.2=b:1:2;5";
     for (my_id, extra, expected) in [
-        ("", "", "holds \"\", and there is no such server.N line"),
-        ("3", "", "holds \"3\", and there is no such server.N line"),
-        ("1", "clientPort=7", "has its clients on 0.0.0.0:5"),
+        ("", "", "contains \"\", which matches no server.N line"),
+        ("3", "", "contains \"3\", which matches no server.N line"),
+        ("1", "clientPort=7", "sets client address 0.0.0.0:5"),
         ("1", "sslQuorum=true", "no TLS between members"),
-        ("1", "oraclePath=/x", "does not have an oracle"),
-        ("1", "electionAlg=0", "3, the only one"),
+        ("1", "oraclePath=/x", "does not support a quorum oracle"),
+        ("1", "electionAlg=0", "3, the only election algorithm"),
         (
             "1",
             "server.01=c:1:2",
-            "server.01 is the member that server.1 is",
+            "server.01 has the same server id as server.1",
         ),
-        ("1", "group.1=1:x", "numbers of members"),
+        ("1", "group.1=1:x", "numeric server and group ids"),
         ("1", "zkServerLite.sessionSecret=short", "16 characters"),
         (
             "1",
@@ -270,13 +274,12 @@ fn invalid_ensemble_config_is_rejected_with_reason() {
     assert!(parse_as_member("255", high_id).config.is_ok());
     let error = parse_as_member("255", &format!("{high_id}\nextendedTypesEnabled=true"));
     let error = error.config.unwrap_err().to_string();
-    assert!(error.contains("needs a myid below 255"), "{error}");
+    assert!(error.contains("requires a myid below 255"), "{error}");
     let error = parse(&format!("dataDir=/no/such\nclientPort=1\n{two_servers}"));
     let error = error.config.unwrap_err().to_string();
     assert!(error.contains("/no/such/myid does not exist"), "{error}");
 }
 
-/// In a file of their own, as `dynamicConfigFile` names it.
 #[test]
 fn members_are_read_from_dynamic_config_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -288,7 +291,6 @@ fn members_are_read_from_dynamic_config_file() {
     assert_eq!(config.ensemble.unwrap().members.len(), 2);
 }
 
-/// The same lines mean nothing to a server that runs alone, and something to a member.
 #[test]
 fn ensemble_settings_apply_to_members_and_warn_in_standalone() {
     let lines = "cnxTimeout=5000\nleaderServes=no\nreconfigEnabled=true\npeerType=observer\nsyncEnabled=false\nclientPort=1\nzkServerLite.leaderWait=5000";
@@ -312,8 +314,8 @@ fn ensemble_settings_apply_to_members_and_warn_in_standalone() {
     );
     let ensemble_warnings = [
         "line 6: reconfigEnabled has no effect: this server has no reconfiguration",
-        "line 7: peerType has no effect: server.1 says something else, and all members go by that",
-        "line 8: syncEnabled has no effect: this server has no setting of its own for it",
+        "line 7: peerType has no effect: it conflicts with server.1, which takes precedence",
+        "line 8: syncEnabled has no effect: this server has no equivalent setting",
     ];
     let lines = format!("{lines}\nserver.1=a:1:2\nserver.2=b:1:2");
     let parsed = parse_as_member("1", &lines);
@@ -321,7 +323,7 @@ fn ensemble_settings_apply_to_members_and_warn_in_standalone() {
     assert!(!config.leader_serves);
     assert_eq!(config.leader_wait, Duration::from_secs(5));
     assert_eq!(warning_texts(parsed), ensemble_warnings);
-    // As it should be, it is nothing to speak of.
+    // There is no warning when `peerType` matches the `server.N` line.
     assert!(
         warning_texts(parse_as_member(
             "1",
@@ -357,17 +359,41 @@ fn malformed_server_lines_are_rejected() {
 fn suspicious_values_are_used_verbatim_with_warning() {
     let cwd = std::env::current_dir().unwrap();
     let cwd = cwd.display();
-    for (value, expected) in [
-        ("data", format!("the path is relative to where the server is started; the directory is {cwd}/data")),
-        ("\"/data\"", format!("the quotes are part of the value; the directory is {cwd}/\"/data\"")),
-        ("${HOME}/zk", format!("variables and ~ are not replaced; the directory is {cwd}/${{HOME}}/zk")),
-        ("~/zk", format!("variables and ~ are not replaced; the directory is {cwd}/~/zk")),
-        ("/data # here", "what follows the # is part of the value, comments need lines of their own; the directory is /data # here".to_owned()),
+    for (value, reason, directory) in [
+        (
+            "data",
+            "the path is relative to the server's working directory",
+            format!("{cwd}/data"),
+        ),
+        (
+            "\"/data\"",
+            "the quotes are part of the value",
+            format!("{cwd}/\"/data\""),
+        ),
+        (
+            "${HOME}/zk",
+            "variables and ~ are not expanded",
+            format!("{cwd}/${{HOME}}/zk"),
+        ),
+        (
+            "~/zk",
+            "variables and ~ are not expanded",
+            format!("{cwd}/~/zk"),
+        ),
+        (
+            "/data # here",
+            "the # and the text after it are part of the value (put comments on a separate line)",
+            "/data # here".to_owned(),
+        ),
     ] {
+        let expected = format!("{reason}; the directory is {directory}");
         let parsed = parse(&format!("dataDir={value}\nclientPort=1"));
         let texts: Vec<_> = parsed.warnings.iter().map(ToString::to_string).collect();
         assert_eq!(texts, [format!("line 1: dataDir={value}: {expected}")]);
-        assert_eq!(parsed.config.unwrap().data_dir.unwrap().to_str(), Some(value));
+        assert_eq!(
+            parsed.config.unwrap().data_dir.unwrap().to_str(),
+            Some(value)
+        );
     }
     assert_eq!(parse("dataDir=./data\nclientPort=1").warnings, []);
     let (_, warnings) = parse_with_base("4lw.commands.whitelist=\"*\"").unwrap();
@@ -382,9 +408,12 @@ fn file_is_decoded_as_latin1_and_utf16_is_rejected() {
     let (config, warnings) =
         read_bytes(b"\xef\xbb\xbftickTime=2000\ndataDir=/d\xc3\xa4ta\nclientPort=1");
     let config = config.unwrap();
-    // The directory that Apache ZooKeeper makes of the same file.
+    // Apache ZooKeeper decodes this file to the same directory name.
     assert_eq!(config.data_dir.unwrap().to_str(), Some("/d\u{c3}\u{a4}ta"));
-    assert_eq!(config.tick_ms, 3000, "the first key is another one");
+    assert_eq!(
+        config.tick_ms, 3000,
+        "the byte order mark should hide the first key"
+    );
     assert!(
         warnings[0].starts_with("line 1: tickTime has no effect"),
         "{}",
@@ -407,12 +436,12 @@ fn all_errors_are_reported_together() {
     );
     assert_eq!(
         parsed.config.unwrap_err().to_string(),
-        "line 2: tickTime=x: expected milliseconds, at least 1; line 4: maxCnxns=many: expected a number; \
-         line 6: forceSync=perhaps: expected true or false; \
-         line 7: server.1=a: expected host:port:port[:participant|observer][;[host:]port]"
+        "line 2: tickTime=x: expected milliseconds, at least 1; line 4: maxCnxns=many: expected a \
+         number; line 6: forceSync=perhaps: expected true or false; line 7: server.1=a: expected \
+         host:port:port[:participant|observer][;[host:]port]"
     );
     assert_eq!(parsed.warnings.len(), 3);
-    // What a refused value would have said is not missed.
+    // A key with an invalid value is not also reported as missing.
     let errors = |text| parse(text).config.unwrap_err().errors().len();
     assert_eq!(
         errors("dataDir=\nclientPort=x\nclientPortAddress=127.0.0.1"),
@@ -421,13 +450,13 @@ fn all_errors_are_reported_together() {
     assert_eq!(
         errors("minSessionTimeout=9\nmaxSessionTimeout=8"),
         3,
-        "and neither dataDir nor clientPort"
+        "missing dataDir and clientPort should also be reported"
     );
     assert_eq!(errors("dataDir=/d"), 1);
     assert_eq!(errors("tickTime=5"), 2);
 }
 
-/// As Apache ZooKeeper 3.8, which starts with this file.
+/// Apache ZooKeeper 3.8 also accepts this file, despite the invalid first value.
 #[test]
 fn duplicate_key_uses_last_value_and_warns() {
     let (config, warnings) =
@@ -436,8 +465,8 @@ fn duplicate_key_uses_last_value_and_warns() {
     assert_eq!(
         warnings,
         [
-            "line 1: tickTime has no effect: line 4 sets it again",
-            "line 3: zookeeper.tickTime has no effect: line 4 sets it again"
+            "line 1: tickTime has no effect: overridden by line 4",
+            "line 3: zookeeper.tickTime has no effect: overridden by line 4"
         ]
     );
 }
@@ -449,13 +478,13 @@ fn unknown_four_letter_words_in_whitelist_produce_warnings() {
     assert_eq!(
         texts,
         [
-            "line 4: 4lw.commands.whitelist allows \"rouk\", which is no four-letter word of this server",
-            "line 4: 4lw.commands.whitelist allows \"ok\", which is no four-letter word of this server"
+            "line 4: 4lw.commands.whitelist contains unsupported four-letter word \"rouk\"",
+            "line 4: 4lw.commands.whitelist contains unsupported four-letter word \"ok\""
         ]
     );
 }
 
-/// Asserts that `line` prevents the start of a standalone server and of a member.
+/// Asserts that `line` prevents both a standalone server and an ensemble member from starting.
 #[track_caller]
 fn assert_rejected(line: &str) {
     let key = line.split('=').next().unwrap();
@@ -475,7 +504,7 @@ fn unenforceable_restrictions_prevent_startup() {
         "sessionRequireClientSaslAuth=true",
         "sessionRequireClientSASLAuth=\"true\"",
         "zookeeper.sessionRequireClientSASLAuth=true",
-        // To Apache ZooKeeper these are two keys, and the first one counts.
+        // Apache ZooKeeper treats these as distinct keys and honors the first.
         "sessionRequireClientSASLAuth=true\nzookeeper.sessionRequireClientSASLAuth=false",
         "enforce.auth.enabled=true",
         "enforce.auth.schemes=sasl",
@@ -493,7 +522,8 @@ fn unenforceable_restrictions_prevent_startup() {
         "authProvider.1=com.example.Provider",
         "authProvider.e=org.apache.zookeeper.server.auth.EnsembleAuthenticationProvider",
         "DigestAuthenticationProvider.digestAlg=SHA-256",
-        // Apache ZooKeeper reads these as "check ACLs" and "disabled".
+        // Apache ZooKeeper leaves ACL checks on for the first two and disables the provider for the
+        // third.
         "skipACL=true",
         "skipACL=YES",
         "DigestAuthenticationProvider.enabled=yes",
@@ -508,7 +538,8 @@ fn unenforceable_restrictions_prevent_startup() {
     assert!(error.starts_with("line 2: secureClientPort"), "{error}");
 }
 
-/// Until members can authenticate, neither of their ports may open when that is required.
+/// Quorum authentication is unsupported, so a member must not open its quorum or election port when
+/// the configuration requires it.
 #[test]
 fn cve_2018_8012_member_authentication_is_not_ignored() {
     for key in ["enableSasl", "learnerRequireSasl", "serverRequireSasl"] {
@@ -551,7 +582,8 @@ fn non_restrictive_security_settings_only_warn() {
     let (_, warnings) = parse_with_base("requireClientAuthScheme=sasl").unwrap();
     let warning = warnings[0].to_string();
     assert!(
-        warning.contains("protects nothing") && warning.contains("sessionRequireClientSASLAuth"),
+        warning.contains("anonymous clients can still connect")
+            && warning.contains("sessionRequireClientSASLAuth"),
         "{warning}"
     );
 }
@@ -562,7 +594,7 @@ fn jvm_flag_is_rejected_and_wrapped_password_is_not_logged() {
     let flag = parse(&format!("{base}-Dzookeeper.ssl.keyStore.password=hunter2"));
     let error = flag.config.unwrap_err().to_string();
     assert!(
-        error.contains("line 3: a JVM flag") && !error.contains("hunter2"),
+        error.contains("line 3: JVM flags") && !error.contains("hunter2"),
         "{error}"
     );
 

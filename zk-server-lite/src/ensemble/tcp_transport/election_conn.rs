@@ -1,4 +1,4 @@
-//! `ElectionConn`: a connection between two election ports.
+//! Peer connections on the election port.
 
 use std::io;
 use std::sync::Arc;
@@ -20,16 +20,16 @@ use super::streams::connect;
 use crate::ensemble::inbox::{Inbox, Incoming};
 use crate::pipeline::PeerEvent;
 
-/// Ends when it is dropped.
+/// A handle to an election connection. Dropping it closes the connection.
 #[derive(Debug)]
 pub(super) struct ElectionConn {
-    /// What is to be said. A newer one takes the place of one that was not sent.
+    /// The next notification to send. A newer notification replaces an unsent one.
     outgoing_tx: watch::Sender<Option<Notification>>,
     task: AbortHandle,
 }
 
 impl ElectionConn {
-    /// `on_closed` is called if the other side ends it.
+    /// Spawns the connection's task. Calls `on_closed` if the peer disconnects or an error occurs.
     pub(super) fn start(
         peer_id: ServerId,
         stream: TcpStream,
@@ -43,7 +43,7 @@ impl ElectionConn {
                 result = read_loop(peer_id, read_half, &inbox) => result,
                 result = write_loop(write_half, outgoing_rx) => result,
             };
-            tracing::debug!(member = peer_id.0, ?result, "an election port hung up");
+            tracing::debug!(sid = peer_id.0, ?result, "election connection closed");
             on_closed();
         });
         Self {
@@ -76,9 +76,14 @@ async fn read_loop(
                 Ok(notification) => {
                     inbox.push(Incoming::Event(PeerEvent::Vote(peer_id, notification)))
                 }
-                // As Apache ZooKeeper does: another release may say what this one does not know.
+                // Skip it, as Apache ZooKeeper does. Another release may use a format that we do
+                // not know.
                 Err(error) => {
-                    tracing::debug!(member = peer_id.0, %error, "a notification is no such")
+                    tracing::debug!(
+                        sid = peer_id.0,
+                        %error,
+                        "ignoring malformed election notification"
+                    )
                 }
             }
         }
@@ -103,18 +108,18 @@ async fn write_loop(
             write_half.write_all(&out).await?;
         }
     }
-    // Whoever has dropped the sender ends this task.
+    // The `ElectionConn` was dropped, which also aborts this task.
     std::future::pending().await
 }
 
-/// Connects to the election port of a member, and says who calls.
+/// Connects to a peer's election port and sends the handshake that identifies this server.
 pub(super) async fn connect_and_handshake(
     config: &TransportConfig,
     to: ServerId,
 ) -> io::Result<TcpStream> {
     let ports = |id| {
         let ports = config.members.get(&id);
-        ports.ok_or_else(|| io::Error::other("no such member"))
+        ports.ok_or_else(|| io::Error::other("peer is not in the ensemble configuration"))
     };
     let mut stream = connect(&ports(to)?.election, config.connect_timeout).await?;
     let handshake = InitialMessage {
@@ -128,13 +133,13 @@ pub(super) async fn connect_and_handshake(
     Ok(stream)
 }
 
-/// Waits until whoever has connected says who it is.
+/// Reads the handshake of an inbound connection and returns the peer's server id with the stream.
 pub(super) async fn read_handshake(
     mut stream: TcpStream,
     timeout: Duration,
 ) -> io::Result<(ServerId, TcpStream)> {
     let handshake = async {
-        // Byte by byte: a notification may follow at once, which is not for this reader.
+        // Read one byte at a time to avoid consuming a notification that follows the handshake.
         let mut buffer = BytesMut::new();
         loop {
             if let Some(handshake) =

@@ -1,18 +1,18 @@
-//! `TcpTransport`: the election port and the quorum port of a member, and its connections to those of the others, over the network.
+//! TCP transport for the election and quorum ports.
 //!
-//! One thread has them all. Who is called and which connection stays is decided by [`ElectionConnections`]; what is said on the quorum port, by the member. Here
-//! bytes become messages, and messages bytes:
+//! A single I/O thread owns both listeners and all peer connections, and encodes and decodes their
+//! messages. [`ElectionConnections`] decides which peers to connect to and which election
+//! connections to keep. The member drives the quorum protocol.
 //!
-//! | file | has |
-//! |---|---|
-//! | `conn` | a connection between election ports |
-//! | `conn` | a connection between quorum ports |
-//! | `pending_handshakes` | which connections may be there that have not said whose they are |
-//! | `streams` | how a port is opened, and how it is found by its name |
-//! | here | the two ports, and what goes to which connection |
+//! * `election_conn`: a connection on the election port.
+//! * `quorum_conn`: a connection on the quorum port.
+//! * `pending_handshakes`: the limit on connections that have not identified themselves.
+//! * `streams`: listening, connecting and name resolution.
+//! * This module: the listeners, and the routing of commands to connections.
 //!
-//! Whoever connects has a limited time to say who it is, and there is a limited number of such connections, so that strangers are in nobody's way. A
-//! connection is read no further than the member can follow.
+//! Inbound connections must complete their handshake within a timeout, and only a limited number
+//! can be pending, so unidentified clients cannot lock out real peers. Reads pause when the member
+//! falls behind, which applies backpressure to the sender.
 
 mod election_conn;
 mod pending_handshakes;
@@ -44,12 +44,12 @@ use pending_handshakes::{HandshakeSlot, PendingHandshakes};
 use quorum_conn::{Handshake, QuorumConn};
 use streams::{accept, configure_stream, connect, listen};
 
-/// How long nobody is accepted after that has failed: without free files it fails again at once.
+/// Backoff after a failed accept. Without free file descriptors, an immediate retry would fail too.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long a connection has to take its last bytes.
+/// Time allowed for a closing connection to flush its remaining output.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A host, by name or address, and a port. The name is resolved anew for every attempt to connect.
+/// A host name or IP address, and a port. Names are resolved on every connection attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HostPort {
     pub(crate) host: String,
@@ -66,28 +66,28 @@ impl std::fmt::Display for HostPort {
     }
 }
 
-/// The ports of a member.
+/// The quorum and election addresses of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MemberPorts {
     pub(crate) quorum: HostPort,
     pub(crate) election: HostPort,
 }
 
-/// Where everybody is.
+/// Peer addresses and connection settings for a [`TcpTransport`].
 #[derive(Debug, Clone)]
 pub(crate) struct TransportConfig {
     pub(crate) my_id: ServerId,
-    /// This member's, too.
+    /// All members, including the local one.
     pub(crate) members: HashMap<ServerId, MemberPorts>,
-    /// `cnxTimeout`: how long it may take to connect.
+    /// The timeout for connecting and for an inbound handshake (`cnxTimeout`).
     pub(crate) connect_timeout: Duration,
-    /// No transaction is longer, in bytes.
+    /// The maximum size of a transaction.
     pub(crate) max_txn_bytes: usize,
-    /// `quorumListenOnAllIPs`: whether the ports are open on all addresses of the machine.
+    /// Whether to listen on all local addresses (`quorumListenOnAllIPs`).
     pub(crate) listen_on_all_ips: bool,
 }
 
-/// See the [module page](self).
+/// A [`PeerTransport`] over TCP. See the [module documentation](self).
 #[derive(Debug)]
 pub(crate) struct TcpTransport {
     config: Arc<TransportConfig>,
@@ -96,12 +96,12 @@ pub(crate) struct TcpTransport {
 
 #[derive(Debug)]
 struct IoThread {
-    /// Dropped, it ends the thread.
+    /// Dropping this sender stops the thread.
     request_tx: mpsc::UnboundedSender<TransportRequest>,
     thread: JoinHandle<()>,
 }
 
-/// What the member wants.
+/// A request from the member to the I/O thread.
 #[derive(Debug)]
 enum TransportRequest {
     Command(Command),
@@ -109,18 +109,16 @@ enum TransportRequest {
     AckSnapshotChunk(QuorumConnId),
 }
 
-/// What has become of something that takes its time.
+/// An event that a background task reports to the event loop.
 #[derive(Debug)]
 enum TaskEvent {
-    /// The election port of this member was dialled and greeted, or that failed.
+    /// An outbound election connection sent its handshake, or failed.
     ElectionConnectFinished(ServerId, io::Result<TcpStream>),
-    /// Somebody has dialled ours, and said who it is.
+    /// An inbound election connection completed its handshake.
     ElectionAccepted(ServerId, TcpStream),
-    /// A connection between election ports has ended.
     ElectionClosed(ElectionConnId),
-    /// The quorum port of a member was dialled; `None` if that failed.
+    /// An outbound quorum connection was established, or failed (`None`).
     QuorumConnectFinished(QuorumConnId, Option<TcpStream>),
-    /// A connection between quorum ports has ended.
     QuorumClosed(QuorumConnId),
 }
 
@@ -139,7 +137,7 @@ impl TcpTransport {
             .unwrap_or_else(PoisonError::into_inner);
         if let Some(io_thread) = &*io_thread {
             for request in requests {
-                // A thread that has ended has no connections.
+                // If the thread has exited, there are no connections left to act on.
                 let _ = io_thread.request_tx.send(request);
             }
         }
@@ -158,7 +156,7 @@ impl PeerTransport for TcpTransport {
             .name("zk-network".to_owned())
             .spawn(move || {
                 runtime.block_on(event_loop.run(request_rx));
-                // A name that is being resolved may take long, and nobody waits for it any more.
+                // Do not wait for DNS lookups in flight. They can be slow and are no longer needed.
                 runtime.shutdown_background();
             })?;
         let mut io_thread = self
@@ -186,13 +184,13 @@ impl PeerTransport for TcpTransport {
         let io_thread = io_thread.unwrap_or_else(PoisonError::into_inner).take();
         if let Some(IoThread { request_tx, thread }) = io_thread {
             drop(request_tx);
-            // A panic there has been told.
+            // If the thread panicked, the panic has already been reported.
             let _ = thread.join();
         }
     }
 }
 
-/// The thread's own.
+/// The state owned by the I/O thread.
 struct EventLoop {
     config: Arc<TransportConfig>,
     inbox: Arc<Inbox>,
@@ -200,15 +198,15 @@ struct EventLoop {
     quorum_listener: TcpListener,
     pending_handshakes: PendingHandshakes,
     log_limiter: LogRateLimiter,
-    /// When to accept again after that has failed.
+    /// The earliest time to retry after a failed accept.
     next_accept_at: Instant,
     election: ElectionConnections,
     started_at: Instant,
     election_conns: HashMap<ElectionConnId, ElectionConn>,
     last_election_conn_id: u64,
-    /// Members whose election ports are dialled.
+    /// Election port connection attempts in progress, by peer.
     election_connect_tasks: HashMap<ServerId, AbortHandle>,
-    /// Connections to the quorum port that the member has not accepted yet, and how many there were.
+    /// Inbound quorum connections that the member has not accepted yet.
     pending_accepts: HashMap<AcceptId, (TcpStream, HandshakeSlot)>,
     last_accept_id: u64,
     quorum_conns: HashMap<QuorumConnId, QuorumConn>,
@@ -220,8 +218,9 @@ struct EventLoop {
 impl EventLoop {
     async fn bind(config: &Arc<TransportConfig>, inbox: Arc<Inbox>) -> io::Result<Self> {
         let own_ports = config.members.get(&config.my_id);
-        let own_ports =
-            own_ports.ok_or_else(|| io::Error::other("this member is not in the configuration"))?;
+        let own_ports = own_ports.ok_or_else(|| {
+            io::Error::other("this server's id is not in the ensemble configuration")
+        })?;
         let (event_tx, event_rx) = mpsc::unbounded_channel();
         Ok(Self {
             election_listener: listen(config, &own_ports.election).await?,
@@ -291,10 +290,7 @@ impl EventLoop {
                 if let Some(conn) = self.quorum_conns.get(&conn_id)
                     && !conn.send(message)
                 {
-                    tracing::warn!(
-                        ?conn_id,
-                        "a member takes too little of what it is sent; the connection ends"
-                    );
+                    tracing::warn!(?conn_id, "peer send queue is full; closing the connection");
                     self.on_task_event(TaskEvent::QuorumClosed(conn_id));
                 }
             }
@@ -316,7 +312,7 @@ impl EventLoop {
                     conn.close(LINGER_TIMEOUT);
                 }
             }
-            // The member's own business.
+            // The remaining commands do not involve the network.
             TransportRequest::Command(_) => {}
             TransportRequest::Accept(conn_id, accept_id) => {
                 if let Some((stream, slot)) = self.pending_accepts.remove(&accept_id) {
@@ -343,14 +339,14 @@ impl EventLoop {
         let now = self.started_at.elapsed();
         match event {
             TaskEvent::ElectionConnectFinished(to, stream) => {
-                // It may have been given up meanwhile.
+                // The attempt may have been canceled in the meantime.
                 if self.election_connect_tasks.remove(&to).is_none() {
                     return;
                 }
                 if let Err(error) = &stream
-                    && self.should_log("unreachable")
+                    && self.should_log("peer connect failure")
                 {
-                    tracing::warn!(member = to.0, %error, "cannot be reached, and is called again");
+                    tracing::warn!(sid = to.0, %error, "failed to connect to peer; retrying");
                 }
                 let conn_id = stream
                     .ok()
@@ -366,7 +362,7 @@ impl EventLoop {
                 self.election.on_disconnect(now, conn_id);
             }
             TaskEvent::QuorumConnectFinished(conn_id, stream) => {
-                // It may have been given up meanwhile.
+                // The attempt may have been canceled in the meantime.
                 if self.quorum_connect_tasks.remove(&conn_id).is_some() {
                     match stream {
                         Some(stream) => self.start_quorum_conn(conn_id, stream, None),
@@ -393,7 +389,7 @@ impl EventLoop {
                     let (config, event_tx) = (Arc::clone(&self.config), self.event_tx.clone());
                     let task = tokio::spawn(async move {
                         let result = election_conn::connect_and_handshake(&config, to).await;
-                        // The thread may have ended.
+                        // The event loop may have exited.
                         let _ = event_tx.send(TaskEvent::ElectionConnectFinished(to, result));
                     });
                     self.election_connect_tasks.insert(to, task.abort_handle());
@@ -411,8 +407,8 @@ impl EventLoop {
                 }
                 ConnectionAction::ConnectivityChanged(member, is_up) => {
                     match is_up {
-                        true => tracing::info!(member = member.0, "is connected"),
-                        false => tracing::info!(member = member.0, "is not connected any more"),
+                        true => tracing::info!(sid = member.0, "connected to peer"),
+                        false => tracing::info!(sid = member.0, "disconnected from peer"),
                     }
                     let event = PeerEvent::ElectionConnectionChanged(member, is_up);
                     self.inbox.push(Incoming::Event(event));
@@ -421,7 +417,7 @@ impl EventLoop {
         }
     }
 
-    /// A connection between election ports, on which either side may say something.
+    /// Starts exchanging election notifications with `peer_id` over `stream`.
     fn start_election_conn(&mut self, peer_id: ServerId, stream: TcpStream) -> ElectionConnId {
         self.last_election_conn_id += 1;
         let conn_id = ElectionConnId(self.last_election_conn_id);
@@ -434,7 +430,7 @@ impl EventLoop {
         conn_id
     }
 
-    /// Somebody has dialled the election port, and has to say who it is.
+    /// Spawns a task that reads the handshake of an inbound election connection.
     fn on_election_accept(&mut self, accepted: io::Result<(TcpStream, SocketAddr)>) {
         let Some((stream, mut slot)) = self.admit(accepted) else {
             return;
@@ -443,18 +439,20 @@ impl EventLoop {
         tokio::spawn(async move {
             let handshake = tokio::select! {
                 handshake = election_conn::read_handshake(stream, connect_timeout) => handshake,
-                () = slot.evicted() => Err(io::Error::other("others need its place")),
+                () = slot.evicted() => Err(io::Error::other("handshake aborted to make room for a \
+                    newer connection")),
             };
             match handshake {
                 Ok((from, stream)) => {
                     drop(event_tx.send(TaskEvent::ElectionAccepted(from, stream)))
                 }
-                Err(error) => tracing::debug!(%error, "a stranger at the election port"),
+                Err(error) => tracing::debug!(%error, "inbound election port handshake failed"),
             }
         });
     }
 
-    /// Somebody has dialled the quorum port. The member says whether that is accepted, and hears what comes.
+    /// Holds an inbound quorum connection and notifies the member, which decides whether to accept
+    /// it.
     fn on_quorum_accept(&mut self, accepted: io::Result<(TcpStream, SocketAddr)>) {
         if let Some(pending) = self.admit(accepted) {
             self.last_accept_id += 1;
@@ -470,30 +468,42 @@ impl EventLoop {
     ) -> Option<(TcpStream, HandshakeSlot)> {
         let (stream, from) = accepted
             .inspect_err(|error| {
-                tracing::warn!(%error, "a member's port cannot accept");
+                tracing::warn!(%error, "failed to accept a peer connection; retrying");
                 self.next_accept_at = Instant::now() + ACCEPT_RETRY_DELAY;
             })
             .ok()?;
         let stream = configure_stream(stream)
-            .inspect_err(|error| tracing::debug!(%from, %error, "it has hung up"))
+            .inspect_err(|error| {
+                tracing::debug!(
+                    %from,
+                    %error,
+                    "failed to set socket options on an inbound peer connection"
+                )
+            })
             .ok()?;
         let has_free_fds = FdLimit::current().has_free_fd(&stream);
         let (slot, evicted) = self.pending_handshakes.admit(has_free_fds);
         if evicted {
             self.pending_accepts
                 .retain(|_, (_, slot)| !slot.is_evicted());
-            if self.should_log("strangers") {
-                tracing::warn!(%from, "too many connections to the ports for members; the oldest that is silent is closed");
+            if self.should_log("peer handshake eviction") {
+                tracing::warn!(
+                    %from,
+                    "too many pending handshakes on the election and quorum ports; closing the \
+                     oldest"
+                );
             }
         }
         Some((stream, slot))
     }
 
-    /// Whether to write a line of this kind, of which others cause as many as they like.
+    /// Returns whether the rate limit allows another log message of this kind.
+    ///
+    /// Used for messages that remote hosts can trigger without bound.
     fn should_log(&self, kind: &'static str) -> bool {
         let now = Time::default() + self.started_at.elapsed();
         for (kind, count) in self.log_limiter.expire_windows(now) {
-            tracing::warn!(kind, count, "as many more lines were not written");
+            tracing::warn!(kind, count, "suppressed repeated log messages");
         }
         self.log_limiter.should_log(kind, now)
     }
@@ -503,19 +513,25 @@ impl EventLoop {
         let task = tokio::spawn(async move {
             let stream = match config.members.get(&to) {
                 Some(ports) => connect(&ports.quorum, config.connect_timeout).await,
-                None => Err(io::Error::other("no such member")),
+                None => Err(io::Error::other(
+                    "peer is not in the ensemble configuration",
+                )),
             };
             if let Err(error) = &stream {
-                tracing::debug!(leader = to.0, %error, "cannot be reached");
+                tracing::debug!(
+                    sid = to.0,
+                    %error,
+                    "failed to connect to the leader's quorum port"
+                );
             }
-            // The thread may have ended.
+            // The event loop may have exited.
             let _ = event_tx.send(TaskEvent::QuorumConnectFinished(conn_id, stream.ok()));
         });
         self.quorum_connect_tasks
             .insert(conn_id, task.abort_handle());
     }
 
-    /// From now on there is a connection between quorum ports.
+    /// Notifies the member of a new quorum connection and starts its reader and writer.
     fn start_quorum_conn(
         &mut self,
         conn_id: QuorumConnId,
@@ -525,7 +541,7 @@ impl EventLoop {
         self.inbox
             .push(Incoming::Event(PeerEvent::QuorumConnected(conn_id)));
         let event_tx = self.event_tx.clone();
-        // The thread may have ended.
+        // The event loop may have exited.
         let on_closed = move || drop(event_tx.send(TaskEvent::QuorumClosed(conn_id)));
         let conn = QuorumConn::start(
             conn_id,

@@ -1,35 +1,37 @@
-//! `PendingHandshakes`: connections that have not said yet whose they are.
+//! A limit on inbound peer connections that have not completed their handshake.
 //!
-//! There is a limited number of them, and they leave the server the files that it needs for itself. A member says at once who it is, so it is the
-//! one that has been silent for longest that makes room for the next.
+//! The limit also keeps these connections from using up the file descriptors that the server needs.
+//! Real peers identify themselves immediately, so the oldest pending connection is evicted to make
+//! room for a new one.
 
 use std::collections::VecDeque;
 
 use tokio::sync::oneshot;
 
-/// How many there may be.
 const MAX_PENDING_HANDSHAKES: usize = 64;
 
-/// See the [module page](self).
+/// The pending handshakes, oldest first. See the [module documentation](self).
 #[derive(Debug, Default)]
 pub(super) struct PendingHandshakes {
     slots: VecDeque<oneshot::Sender<()>>,
 }
 
-/// That of one connection, until it is dropped.
+/// A slot for one connection that has not finished its handshake. Released on drop.
 #[derive(Debug)]
 pub(super) struct HandshakeSlot(oneshot::Receiver<()>);
 
 impl PendingHandshakes {
-    /// A place for one more, and whether another one has lost its own. `has_free_fds`: whether the process may open more files for connections. If not,
-    /// there is one of them all the same, because it may be a member.
+    /// Returns a slot for a new connection, and whether an older one was evicted to make room.
+    ///
+    /// `has_free_fds` is whether the process can spare more file descriptors for connections. The
+    /// new connection is admitted even if it cannot, because it may be from a real peer.
     pub(super) fn admit(&mut self, has_free_fds: bool) -> (HandshakeSlot, bool) {
         self.slots.retain(|evict_tx| !evict_tx.is_closed());
         let is_full = self.slots.len() >= MAX_PENDING_HANDSHAKES || !has_free_fds;
         let oldest = is_full.then(|| self.slots.pop_front()).flatten();
         let evicted = oldest.is_some();
         if let Some(oldest) = oldest {
-            // It was there a moment ago.
+            // The receiver may have been dropped since the check above.
             let _ = oldest.send(());
         }
         let (evict_tx, evict_rx) = oneshot::channel();
@@ -39,16 +41,17 @@ impl PendingHandshakes {
 }
 
 impl HandshakeSlot {
-    /// Waits until somebody else needs it. The connection has to end then.
+    /// Waits until the slot is evicted. The caller must then close the connection.
     ///
     /// # Cancellation
-    /// Safe.
+    ///
+    /// Cancel safe. Dropping the future keeps the slot.
     pub(super) async fn evicted(&mut self) {
-        // An error: there is nobody any more who could need it, nor whom it could wait for.
+        // An error means that `PendingHandshakes` was dropped, which counts as an eviction.
         let _ = (&mut self.0).await;
     }
 
-    /// Whether somebody else needs it. The connection has to end then.
+    /// Returns whether the slot has been evicted. If so, the caller must close the connection.
     pub(super) fn is_evicted(&mut self) -> bool {
         self.0.try_recv() != Err(oneshot::error::TryRecvError::Empty)
     }
@@ -69,11 +72,14 @@ mod tests {
                 .iter_mut()
                 .all(|(slot, evicted)| !*evicted && !slot.is_evicted())
         );
-        // One has said who it is.
+        // One connection completes its handshake.
         drop(slots.remove(7));
         assert!(!pending.admit(true).1);
         let (mut last, evicted) = pending.admit(true);
-        assert!(!evicted, "the one before it has ended");
+        assert!(
+            !evicted,
+            "the previous slot was released, so nothing should be evicted"
+        );
         assert!(pending.admit(true).1);
         let is_evicted: Vec<_> = slots
             .iter_mut()

@@ -1,4 +1,4 @@
-//! `QuorumConn`: a connection between the quorum ports of a leader and a learner.
+//! Connections between a leader and a learner on the quorum port.
 
 use std::io;
 use std::sync::Arc;
@@ -23,29 +23,31 @@ use super::pending_handshakes::HandshakeSlot;
 use crate::ensemble::inbox::{Inbox, Incoming};
 use crate::pipeline::PeerEvent;
 
-/// The longest data of the first packet of somebody who has dialled, which only says who it is.
+/// Payload limit for the first packet of an inbound connection, which only identifies the peer.
 const MAX_HANDSHAKE_BYTES: usize = 4 << 10;
-/// How much is read at once, and with how little room it is still worth a system call.
+/// The read buffer grows by at least this much when its spare capacity drops below
+/// `MIN_READ_CAPACITY_BYTES`.
 const READ_BUFFER_BYTES: usize = 64 << 10;
 const MIN_READ_CAPACITY_BYTES: usize = 4 << 10;
-/// How many messages are written at once.
 const MAX_MESSAGES_PER_WRITE: usize = 256;
 
-/// How many bytes may wait for the other side: some seconds of what a leader sends at most. A learner that is further behind is synchronised again from
-/// the disk, which takes no memory.
+/// Send queue limit, equivalent to a few seconds of a leader's peak output.
+///
+/// A learner that falls further behind is disconnected and resynced from disk, which needs no queue
+/// memory.
 const MAX_UNSENT_BYTES: usize = 128 << 20;
-/// What a message takes beside its transaction or its request.
+/// Estimated memory use of a message, excluding its transaction or request body.
 const MESSAGE_OVERHEAD_BYTES: usize = 128;
 
 #[derive(Debug)]
 enum Outgoing {
     Message(QuorumMessage),
     SnapshotChunk(Bytes),
-    /// Tells the member that all before it is sent.
+    /// A deferred log read, handed back to the member once everything before it has been sent.
     ReadLog(Zxid, bool),
 }
 
-/// How much memory a message takes.
+/// Returns the approximate memory use of `message` in bytes.
 fn estimated_size(message: &QuorumMessage) -> usize {
     MESSAGE_OVERHEAD_BYTES
         + match message {
@@ -55,7 +57,7 @@ fn estimated_size(message: &QuorumMessage) -> usize {
         }
 }
 
-/// Somebody who has dialled, and not said yet who it is: for how long that may take, and its place among such.
+/// The timeout and slot of an inbound connection that has not identified itself yet.
 #[derive(Debug)]
 pub(super) struct Handshake {
     pub(super) timeout: Duration,
@@ -65,18 +67,21 @@ pub(super) struct Handshake {
 #[derive(Debug)]
 pub(super) struct QuorumConn {
     outgoing_tx: mpsc::UnboundedSender<Outgoing>,
-    /// How many bytes wait.
+    /// Estimated size of the messages in the send queue.
     unsent_bytes: Arc<AtomicUsize>,
-    /// Told for each piece of an image that the member has read.
+    /// Signaled each time the member has consumed a snapshot chunk.
     chunk_ack_tx: mpsc::UnboundedSender<()>,
     reader: AbortHandle,
     writer: AbortHandle,
 }
 
 impl QuorumConn {
-    /// No packet has more data than the longest transaction. Room is made for what has come, and not for what is announced.
+    /// Spawns the reader and writer tasks for a connection.
     ///
-    /// `on_closed` is called if the other side ends it, or does not keep to the protocol.
+    /// Packet payloads are limited to `max_txn_bytes`. The read buffer grows with the bytes
+    /// actually received, not with the length that a packet declares.
+    ///
+    /// Calls `on_closed` if the peer disconnects or violates the protocol.
     pub(super) fn start(
         conn_id: QuorumConnId,
         stream: TcpStream,
@@ -99,7 +104,7 @@ impl QuorumConn {
                 chunk_ack_rx,
             )
             .await;
-            tracing::debug!(?conn_id, ?result, "a quorum port hung up");
+            tracing::debug!(?conn_id, ?result, "quorum connection closed");
             on_reader_closed();
         });
         let unsent_bytes = Arc::new(AtomicUsize::new(0));
@@ -114,7 +119,7 @@ impl QuorumConn {
             )
             .await
             {
-                tracing::debug!(?conn_id, %error, "a quorum port takes nothing more");
+                tracing::debug!(?conn_id, %error, "failed to write to quorum connection");
                 on_closed();
             }
         });
@@ -127,17 +132,20 @@ impl QuorumConn {
         }
     }
 
-    /// False if too much waits already: the connection has to end.
+    /// Queues `message` for sending.
+    ///
+    /// Returns `false` if the send queue is full, in which case the caller must close the
+    /// connection.
     #[must_use]
     pub(super) fn send(&self, message: QuorumMessage) -> bool {
         let size = estimated_size(&message);
         let before = self.unsent_bytes.fetch_add(size, Ordering::Relaxed);
-        // A writer that has ended has told so.
+        // If the writer has exited, it has already called `on_closed`.
         let _ = self.outgoing_tx.send(Outgoing::Message(message));
         before <= MAX_UNSENT_BYTES
     }
 
-    /// The member may read on in its log once everything is sent.
+    /// Schedules the member's next log read for when all queued output has been sent.
     pub(super) fn queue_read_log(&self, last_zxid: Zxid, allow_snapshot: bool) {
         let _ = self
             .outgoing_tx
@@ -152,7 +160,7 @@ impl QuorumConn {
         let _ = self.chunk_ack_tx.send(());
     }
 
-    /// Ends it once everything is sent, or this time is over.
+    /// Closes the connection once the send queue is flushed, or after `timeout` at the latest.
     pub(super) fn close(self, timeout: Duration) {
         self.reader.abort();
         let writer = self.writer.clone();
@@ -162,7 +170,7 @@ impl QuorumConn {
         });
     }
 
-    /// Ends it now.
+    /// Closes the connection immediately, discarding unsent output.
     pub(super) fn abort(self) {
         self.reader.abort();
         self.writer.abort();
@@ -177,7 +185,7 @@ async fn read_loop(
     inbox: &Inbox,
     mut chunk_ack_rx: mpsc::UnboundedReceiver<()>,
 ) -> io::Result<()> {
-    // Learners dial their leader, and only a leader sends an image.
+    // Learners connect to the leader, so only outbound connections may receive a snapshot.
     let peer_is_leader = handshake.is_none();
     let mut decoder = PacketDecoder::new(match peer_is_leader {
         true => max_txn_bytes,
@@ -195,7 +203,7 @@ async fn read_loop(
             {
                 Some(SnapshotChunk::Records(chunk)) => {
                     inbox.push(Incoming::SnapshotChunk(conn_id, chunk));
-                    // There is only one in memory.
+                    // Wait for the acknowledgment, so that only one chunk is in memory at a time.
                     chunk_ack_rx.recv().await;
                     continue;
                 }
@@ -212,7 +220,7 @@ async fn read_loop(
             }
             if matches!(message, QuorumMessage::Snap(_)) {
                 if !peer_is_leader {
-                    return Err(io::Error::other("a learner sends an image"));
+                    return Err(io::Error::other("unexpected SNAP from a learner"));
                 }
                 snapshot = Some(SnapshotDecoder::default());
             }
@@ -223,7 +231,8 @@ async fn read_loop(
         if peer_is_leader {
             inbox.wait_for_disk_capacity().await;
         }
-        // Otherwise few bytes come at a time, and each piece of an image has one node. What is left is used first: messages that are kept share it.
+        // Keep reads large, or each snapshot chunk would hold a single node. Use up the spare
+        // capacity first, because retained messages keep that allocation alive anyway.
         if buffer.capacity() - buffer.len() < MIN_READ_CAPACITY_BYTES {
             buffer.reserve(READ_BUFFER_BYTES.max(buffer.len()));
         }
@@ -232,7 +241,8 @@ async fn read_loop(
             Some(Handshake { slot, .. }) => tokio::select! {
                 read = read => read,
                 () = tokio::time::sleep_until(deadline) => Err(io::ErrorKind::TimedOut.into()),
-                () = slot.evicted() => Err(io::Error::other("others need its place")),
+                () = slot.evicted() => Err(io::Error::other("handshake aborted to make room for a \
+                    newer connection")),
             },
             None => read.await,
         };

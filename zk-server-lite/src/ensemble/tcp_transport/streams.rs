@@ -1,4 +1,4 @@
-//! How members listen and connect, to whatever address a name of the configuration stands for.
+//! Listening, connecting and name resolution for peer addresses.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -10,16 +10,16 @@ use tokio::time::Instant;
 
 use super::{HostPort, TransportConfig};
 
-/// After which silence the system asks whether the other side is still there.
+/// Idle time before the OS starts sending TCP keepalive probes.
 const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(30);
 
-/// Opens a port of this member.
+/// Binds a listener for the local member's election or quorum address.
 pub(super) async fn listen(
     config: &TransportConfig,
     address: &HostPort,
 ) -> io::Result<TcpListener> {
     let listener = match config.listen_on_all_ips {
-        // Both kinds of addresses, where the machine has both.
+        // Use a dual-stack socket if IPv6 is available.
         true => match TcpListener::bind((Ipv6Addr::UNSPECIFIED, address.port)).await {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
                 TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port)).await
@@ -34,12 +34,14 @@ pub(super) async fn listen(
     listener.map_err(|error| {
         io::Error::new(
             error.kind(),
-            format!("{address}, of this member's line, cannot be had: {error}"),
+            format!("failed to listen on {address} (from this server's server.N entry): {error}"),
         )
     })
 }
 
-/// Cancellation loses no connection.
+/// Accepts a connection, waiting until `not_before` first.
+///
+/// Cancel safe. No connection is lost if the future is dropped.
 pub(super) async fn accept(
     listener: &TcpListener,
     not_before: Instant,
@@ -50,14 +52,17 @@ pub(super) async fn accept(
     listener.accept().await
 }
 
-/// Connects to the first address of a name that answers.
+/// Resolves `to` and connects to the first address that accepts the connection.
 pub(super) async fn connect(to: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
     let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
     let resolved = tokio::time::timeout(timeout, resolve(to));
     let resolved = resolved.await.map_err(timed_out)??;
-    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last_error = io::Error::new(
+        io::ErrorKind::NotFound,
+        "host name did not resolve to any address",
+    );
     for address in resolved {
-        // Each has its time: behind one there may be nobody who even refuses.
+        // Apply the timeout per address, because an unreachable one may drop packets silently.
         let stream = tokio::time::timeout(timeout, TcpStream::connect(address));
         match stream.await.map_err(timed_out).flatten() {
             Ok(stream) => return configure_stream(stream),
@@ -67,23 +72,26 @@ pub(super) async fn connect(to: &HostPort, timeout: Duration) -> io::Result<TcpS
     Err(last_error)
 }
 
-/// For either side of a connection between members.
+/// Sets the socket options for an inbound or outbound peer connection.
 pub(super) fn configure_stream(stream: TcpStream) -> io::Result<TcpStream> {
-    // Otherwise a proposal waits until the commit before it is acknowledged by the other side's system, which takes its time.
+    // With Nagle's algorithm, a PROPOSAL would wait for the peer's delayed TCP ACK of the preceding
+    // COMMIT.
     stream.set_nodelay(true)?;
-    // Election ports may have nothing to say for days, and firewalls forget such connections without telling anybody.
+    // Election connections can be idle for days, and firewalls silently drop idle connections.
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE_TIME);
     SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
     Ok(stream)
 }
 
-/// The addresses of a name.
 async fn resolve(host: &HostPort) -> io::Result<Vec<SocketAddr>> {
     let resolved = tokio::net::lookup_host((&*host.host, host.port)).await?;
     Ok(sort_ipv4_first(resolved.collect()))
 }
 
-/// Members of Apache ZooKeeper listen at the first address of a name, and call there only. For Java, IPv4 is first: `localhost` is often both.
+/// Sorts IPv4 addresses before IPv6 addresses, as Java does.
+///
+/// Apache ZooKeeper peers listen on and connect to only the first address of a name, and names such
+/// as `localhost` often resolve to both families.
 pub(super) fn sort_ipv4_first(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     addresses.sort_by_key(SocketAddr::is_ipv6);
     addresses

@@ -1,4 +1,4 @@
-//! What strangers may do at the ports of a member, in which pieces an image comes, and at which addresses members find each other.
+//! Tests for handshake limits, snapshot chunking, backpressure and address selection.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,6 @@ const CONN_ID: QuorumConnId = QuorumConnId(1);
 const MAX_TXN_BYTES: usize = 64 << 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Two ends of a connection.
 async fn socket_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = listener.local_addr().unwrap();
@@ -24,10 +23,10 @@ async fn socket_pair() -> (TcpStream, TcpStream) {
     (outbound.unwrap(), accepted.unwrap().0)
 }
 
-/// An image with so many nodes.
+/// Encodes a SNAP payload that contains `nodes` nodes.
 fn encode_snapshot(nodes: i32) -> BytesMut {
     let mut snapshot = BytesMut::new();
-    // Neither sessions nor ACLs.
+    // No sessions and no ACLs.
     snapshot.put_bytes(0, 8);
     for node in 0..nodes {
         put_ustring(&mut snapshot, Some(&format!("/{node}")));
@@ -39,7 +38,7 @@ fn encode_snapshot(nodes: i32) -> BytesMut {
     snapshot
 }
 
-/// Each piece costs a turn of the member's thread.
+/// Chunks must be large, because each one costs a round trip to the member's thread.
 #[tokio::test]
 async fn snapshot_is_delivered_in_multi_node_chunks() {
     let (mut leader, learner) = socket_pair().await;
@@ -64,9 +63,9 @@ async fn snapshot_is_delivered_in_multi_node_chunks() {
     let (mut chunks, mut bytes, mut incoming) = (0, 0, VecDeque::new());
     let expected_bytes = encode_snapshot(10_000).len() - 4 - SNAPSHOT_SIGNATURE.len();
     while bytes < expected_bytes {
-        // The reader is on this thread.
+        // The reader task runs on this thread.
         tokio::task::yield_now().await;
-        assert!(closed_rx.is_empty(), "the image was refused");
+        assert!(closed_rx.is_empty(), "the connection rejected the snapshot");
         inbox.recv_all(Duration::ZERO, Time::default(), &mut incoming);
         for next in incoming.drain(..) {
             if let Incoming::SnapshotChunk(_, chunk) = next {
@@ -77,12 +76,15 @@ async fn snapshot_is_delivered_in_multi_node_chunks() {
         }
     }
     assert_eq!(bytes, expected_bytes);
-    assert!(chunks < 500, "{chunks} pieces");
+    assert!(
+        chunks < 500,
+        "snapshot was split into too many chunks: {chunks}"
+    );
     drop(sent.await.unwrap());
     closed_rx.recv().await.unwrap();
 }
 
-/// The member may be reading that of its leader.
+/// A snapshot from a learner could interfere with one that the member is receiving from its leader.
 #[tokio::test]
 async fn snap_on_inbound_connection_closes_it() {
     let (mut client, accepted) = socket_pair().await;
@@ -113,7 +115,7 @@ async fn snap_on_inbound_connection_closes_it() {
     conn.abort();
 }
 
-/// So much is kept in memory for each of them.
+/// The limit bounds the memory that each unidentified connection can use.
 #[tokio::test]
 async fn oversized_first_packet_closes_inbound_connection() {
     let (mut client, accepted) = socket_pair().await;
@@ -134,7 +136,7 @@ async fn oversized_first_packet_closes_inbound_connection() {
         on_closed,
     );
     let mut wire = BytesMut::new();
-    // A `FOLLOWERINFO` that announces a megabyte.
+    // A FOLLOWERINFO header that declares a 1 MiB payload.
     put_int(&mut wire, 11);
     wire.put_i64(0);
     put_int(&mut wire, 1 << 20);
@@ -144,7 +146,7 @@ async fn oversized_first_packet_closes_inbound_connection() {
     assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0);
 }
 
-/// What it lacks is on the leader's disk.
+/// The leader need not buffer without bound, because it can resync the learner from disk.
 #[tokio::test]
 async fn send_queue_is_bounded_when_peer_stops_reading() {
     let (learner, accepted) = socket_pair().await;
@@ -162,9 +164,12 @@ async fn send_queue_is_bounded_when_peer_stops_reading() {
     while conn.send(QuorumMessage::Proposal(Zxid(1), txn.clone())) {
         sent += 1;
         tokio::task::yield_now().await;
-        assert!(sent < 200, "megabytes");
+        assert!(
+            sent < 200,
+            "send queue accepted {sent} MiB without reporting that it is full"
+        );
     }
-    // Nor does the log that is read for it.
+    // Log reads for the learner are also held back while the queue is blocked.
     conn.queue_read_log(Zxid(1), false);
     tokio::task::yield_now().await;
     let mut incoming = VecDeque::new();
@@ -173,7 +178,8 @@ async fn send_queue_is_bounded_when_peer_stops_reading() {
     drop(learner);
 }
 
-/// What it is sent is in memory until it is written.
+/// A follower keeps received transactions in memory until they are written, so it must stop
+/// reading.
 #[tokio::test]
 async fn slow_follower_disk_applies_backpressure_to_leader() {
     let (mut leader, learner) = socket_pair().await;
@@ -204,7 +210,7 @@ async fn slow_follower_disk_applies_backpressure_to_leader() {
     conn.abort();
 }
 
-/// With Nagle's algorithm on either side each second transaction would take as long as the other system keeps its acknowledgement back.
+/// With Nagle's algorithm on either side, every other transaction would wait for a delayed TCP ACK.
 #[tokio::test]
 async fn peer_sockets_enable_nodelay_and_keepalive() {
     let (outbound, accepted) = socket_pair().await;
@@ -224,7 +230,7 @@ fn resolved_addresses_sort_ipv4_first_as_in_java() {
     );
 }
 
-/// `quorumListenOnAllIPs`
+/// Covers `quorumListenOnAllIPs`.
 #[tokio::test]
 async fn listen_on_all_ips_accepts_ipv4_and_ipv6() {
     let config = TransportConfig {
@@ -243,7 +249,7 @@ async fn listen_on_all_ips_accepts_ipv4_and_ipv6() {
     connect(&host("127.0.0.1", bound_port), TIMEOUT)
         .await
         .unwrap();
-    // A machine without IPv6 has no such address.
+    // Skip this check on machines without IPv6.
     if TcpListener::bind("[::1]:0").await.is_ok() {
         connect(&host("::1", bound_port), TIMEOUT).await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! Each rule alone, on frames as clients and the engine make them.
+//! Unit tests for each kind of rule, using wire-format requests and replies.
 
 use bytes::BytesMut;
 use zk_proto::frame::{begin_frame, end_frame};
@@ -54,7 +54,7 @@ fn replies(headers: &[(i32, ErrorCode)]) -> BytesMut {
     out
 }
 
-/// Which of these requests, answered one by one, lose their replies to a fault for `filter`.
+/// Returns the indices of the exchanges whose reply `filter` drops, each tested in isolation.
 fn dropped_indices(
     filter: impl Into<RequestFilter>,
     exchanges: &[(SessionId, Bytes, ErrorCode)],
@@ -152,7 +152,10 @@ fn drop_reply_fires_once_and_keeps_earlier_replies() {
     ]);
     let action = rules.on_output(CONN, &out);
     assert_eq!(action.drop, Some((20, AfterDrop::Blackhole, "lost")));
-    assert!(rules.is_empty(), "the fault is used up");
+    assert!(
+        rules.is_empty(),
+        "the rule should be removed after firing once"
+    );
     rules.on_request(CONN, SESSION, &create(4, "/a"));
     let action = rules.on_output(CONN, &replies(&[(4, ErrorCode::OK)]));
     assert_eq!(action.drop, None);
@@ -167,7 +170,7 @@ fn delay_starts_at_first_matching_reply_and_stays_active() {
         rules.on_request(CONN, SESSION, &create(1, "/a"));
         rules.on_request(CONN, SESSION, &read(2, OpCode::GET_DATA, "/a"));
         let out = replies(&[(1, ErrorCode::OK), (2, ErrorCode::OK)]);
-        // Another connection's numbers are its own.
+        // Xids are scoped to a connection.
         assert_eq!(rules.on_output(ConnId(2), &out).delay, None);
         assert_eq!(rules.on_output(CONN, &out).delay, Some((20, delay, "late")));
     }
@@ -194,14 +197,14 @@ fn pause_and_refuse_affect_only_target_session() {
     };
     let ping = request(-2, OpCode::PING, &Request::Empty);
     let mut rules = Rules::default();
-    rules.add(Effect::Pause(Some(SESSION)), "frozen");
+    rules.add(Effect::Pause(Some(SESSION)), "paused");
     assert_eq!(
         rules.admit(None, &handshake(SESSION)),
-        Admission::Blackhole("frozen")
+        Admission::Blackhole("paused")
     );
     assert_eq!(
         rules.admit(Some(SESSION), &ping),
-        Admission::Blackhole("frozen")
+        Admission::Blackhole("paused")
     );
     assert_eq!(
         rules.admit(None, &handshake(SessionId(0))),
@@ -215,7 +218,11 @@ fn pause_and_refuse_affect_only_target_session() {
         rules.admit(None, &handshake(SESSION)),
         Admission::Refuse("refused")
     );
-    assert_eq!(rules.connection_refusal(), None, "others are accepted");
+    assert_eq!(
+        rules.connection_refusal(),
+        None,
+        "other sessions should still be accepted"
+    );
     rules.remove_if(|effect, _| matches!(effect, Effect::Pause(_)));
     assert_eq!(rules.admit(Some(SESSION), &ping), Admission::Accept);
     rules.remove_if(|_, fault| *fault == "refused");

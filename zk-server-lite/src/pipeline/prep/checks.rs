@@ -1,4 +1,4 @@
-//! What all requests are checked for: nodes as they will be, permissions, access lists, quotas, sizes.
+//! Validation shared by all writes: node lookup, permissions, ACLs, quotas and size limits.
 
 use std::ops::Range;
 
@@ -14,16 +14,16 @@ use super::{Prep, Work};
 use crate::pipeline::work::MAX_WORK_ITEMS_PER_REQUEST;
 use crate::tree::{DataTree, acl, split_path};
 
-/// Who asks, and as which transaction.
+/// The requester and zxid of the transaction being prepared.
 pub(crate) struct PrepContext<'a> {
-    /// The tree as it is now.
+    /// The applied tree, without outstanding changes.
     pub(crate) tree: &'a DataTree,
     pub(crate) session: SessionId,
-    /// Whether the session is not ending: one that is takes no more writes.
+    /// `false` once the session is closing, after which its writes are rejected.
     pub(crate) is_session_alive: bool,
     pub(crate) ids: &'a [Id],
     pub(crate) zxid: Zxid,
-    /// What was done before.
+    /// The work total before this request, used to measure its cost.
     pub(crate) work_at_start: Work,
 }
 
@@ -38,10 +38,12 @@ impl PrepContext<'_> {
 }
 
 impl Prep {
-    /// Refuses a request that stands for much more than it holds: an access list of `auth` is logged with all identities of
-    /// its client, and each operation may have to look through a long list.
+    /// Rejects a request whose transaction is too large or too expensive to prepare.
+    ///
+    /// A small request can be either: an `auth` ACL entry expands to all of the client's
+    /// identities, and each operation may have to scan a long ACL.
     pub(crate) fn check_size(&self, ctx: &PrepContext<'_>) -> Result<(), ErrorCode> {
-        // With the digest that comes behind it.
+        // Include the digest that is appended later.
         if self.scratch.len() + TxnDigest::LENGTH > self.config.max_txn_bytes
             || self.work.since(ctx.work_at_start).items > MAX_WORK_ITEMS_PER_REQUEST
         {
@@ -67,14 +69,15 @@ impl Prep {
             Request::SetData(set) => self.prepare_set_data(ctx, set, undo),
             Request::SetAcl(set) => self.prepare_set_acl(ctx, set, undo),
             Request::Reconfig(_) => Err(ErrorCode::RECONFIG_DISABLED),
-            // deleteContainer is made by servers only. Java 3.9 deletes for anyone who asks; 3.8 refuses with this code.
+            // Only servers may issue deleteContainer. Apache ZooKeeper 3.9 executes it for any
+            // client, while 3.8 rejects it with this code.
             Request::Path(_) => Err(ErrorCode::BAD_ARGUMENTS),
-            // A second closeSession: the first one is on its way.
+            // A repeated closeSession while the first is still in flight.
             _ => Err(ErrorCode::SESSION_EXPIRED),
         }
     }
 
-    /// What a node is or will be, and where that is kept.
+    /// Returns a node's change record entry and its state after all outstanding transactions.
     pub(crate) fn lookup(&self, tree: &DataTree, path: &str) -> (RecordEntry, Option<NodeView>) {
         let path = normalize_root(path);
         let hash = tree.hash(path);
@@ -87,7 +90,9 @@ impl Prep {
         (RecordEntry::Vacant(hash), applied_view(tree, path, hash))
     }
 
-    /// As [`lookup`](Self::lookup), for a parent: requests one after another tend to have the same.
+    /// Looks up a parent node like [`lookup`](Self::lookup), but tries a cache first.
+    ///
+    /// Consecutive requests tend to share a parent.
     pub(crate) fn lookup_parent(
         &self,
         tree: &DataTree,
@@ -119,14 +124,16 @@ impl Prep {
         }
     }
 
-    /// The list a write stores: as it is logged, and as nodes have it.
+    /// Validates and normalizes a requested ACL.
+    ///
+    /// Returns both the list to log and the shared form that nodes store.
     pub(crate) fn fix_up_acl(
         &self,
         ctx: &PrepContext<'_>,
         acl_list: Option<Vec<Acl>>,
     ) -> Result<(Vec<Acl>, SharedAcl), ErrorCode> {
         match acl_list {
-            // What almost every create brings is as it should be.
+            // Fast path. Almost every create uses the open ACL, which needs no normalization.
             Some(acl_list) if acl::is_open(&acl_list) => Ok((acl_list, None)),
             acl_list => {
                 let acl_list = acl::fix_up(acl_list.as_deref(), ctx.ids, self.config.digest_auth)
@@ -138,7 +145,7 @@ impl Prep {
         }
     }
 
-    /// Writes an operation's record into the payload; returns where in it the node's data stands.
+    /// Appends an operation's record to the payload and returns the range of its node data, if any.
     pub(crate) fn encode_op(&mut self, txn: &Txn<'_>) -> Option<Range<usize>> {
         let start = self.scratch.len();
         txn.encode(&mut self.scratch);
@@ -146,7 +153,9 @@ impl Prep {
             .map(|range| start + range.start..start + range.end)
     }
 
-    /// Hard limits of the quota that covers `path`, against the usage that is applied: a multi may overshoot, as in Java.
+    /// Checks a write against the hard limits of the quota that covers `path`.
+    ///
+    /// Only applied usage counts, so a multi can exceed the quota, as in Apache ZooKeeper.
     pub(crate) fn check_quota(
         &mut self,
         tree: &DataTree,
@@ -173,9 +182,10 @@ impl Prep {
         ) else {
             return Ok(());
         };
-        // Clients write these texts, too.
+        // Clients can write the quota nodes, so account for the cost of parsing them.
         self.work.add(bytes_read / 20, 0);
-        // Clients write both numbers; the sum wraps as Java's does, and as it will when the write is applied.
+        // Clients can set both values, so the sum may overflow. Wrap as Java does, and as applying
+        // the write will.
         let exceeded = |limit: i64, used: i64, delta: i64| {
             limit > -1 && delta != 0 && used.wrapping_add(delta) > limit
         };
@@ -188,7 +198,7 @@ impl Prep {
     }
 }
 
-/// What a node is now, whatever outstanding transactions will make of it.
+/// Returns a node's state in the applied tree, ignoring outstanding transactions.
 pub(crate) fn applied_view(tree: &DataTree, path: &str, hash: u64) -> Option<NodeView> {
     let id = match path {
         "" | "/" => tree.find(path),
@@ -206,7 +216,7 @@ pub(crate) fn applied_view(tree: &DataTree, path: &str, hash: u64) -> Option<Nod
     })
 }
 
-/// The path above, by text alone: a malformed path has one too.
+/// Returns the parent of `path` by splitting the string, without fully validating the path.
 pub(crate) fn parent_of(path: &str) -> Result<&str, ErrorCode> {
     match split_path(path) {
         Some((parent, _)) if !path.contains('\0') => Ok(parent),
@@ -214,7 +224,7 @@ pub(crate) fn parent_of(path: &str) -> Result<&str, ErrorCode> {
     }
 }
 
-/// −1 is any version; any other must be the current one.
+/// Checks that `expected` is the current version, or -1 for any version.
 pub(crate) fn check_version(current: i32, expected: i32) -> Result<(), ErrorCode> {
     if expected == -1 || expected == current {
         Ok(())

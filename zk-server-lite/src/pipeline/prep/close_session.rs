@@ -1,8 +1,8 @@
-//! Ends sessions that have very many ephemeral nodes.
+//! Incremental closing of sessions that own many ephemeral nodes.
 //!
-//! Deleting half a million nodes in the transaction that ends the session would take a second, and everybody would wait. So
-//! most of them are deleted before, in smaller transactions. If the server is killed in between, the session still exists
-//! after the restart, with the remaining nodes, and expires.
+//! Deleting half a million nodes in the closeSession transaction would stall all clients for about
+//! a second, so most of them are deleted beforehand in smaller transactions. If the server crashes
+//! partway through, the session survives the restart with its remaining nodes and then expires.
 
 use zk_proto::txn::{DeleteTxn, Txn};
 use zk_proto::{SessionId, Xid, Zxid};
@@ -11,22 +11,25 @@ use super::outstanding::ReplyTo;
 use super::{Prep, Timestamp};
 use crate::tree::DataTree;
 
-/// Ephemeral nodes that are deleted in one transaction.
+/// The maximum number of ephemeral nodes deleted in one batch.
 const MAX_DELETES_PER_TXN: usize = 500;
 
-/// A session that ends and has more nodes than may go with it.
+/// A closing session with too many ephemeral nodes to delete in one transaction.
 #[derive(Debug)]
 pub(crate) struct ClosingSession {
     session: SessionId,
-    /// Of the request that ends it.
+    /// The xid of the closeSession request.
     xid: Xid,
     reply_to: ReplyTo,
-    /// What it created and what was deleted last is in the tree once this is applied.
+    /// Once this zxid is applied, the tree reflects the session's creates and the previous batch.
     wait_for_zxid: Zxid,
 }
 
 impl Prep {
-    /// Ends a session that was marked so. Says by which transaction, unless others have to come before.
+    /// Closes a session that is already marked as closing.
+    ///
+    /// Returns the zxid of the closeSession transaction, or `None` if it is deferred until the
+    /// session's ephemeral nodes have been deleted in batches.
     pub(crate) fn close_session(
         &mut self,
         tree: &DataTree,
@@ -35,7 +38,8 @@ impl Prep {
         reply_to: ReplyTo,
         at: Timestamp,
     ) -> Option<Zxid> {
-        // A member's transactions have the order of its requests, so that this one cannot wait.
+        // A member expects its transactions in request order, so its closeSession cannot be
+        // deferred.
         let can_close_now = matches!(reply_to, ReplyTo::Member) || {
             let pending = self.changes.ephemerals(session);
             self.take_delete_batch(tree.ephemerals(session).chain(pending))
@@ -53,11 +57,12 @@ impl Prep {
         None
     }
 
-    /// As many nodes as may go in one transaction, and whether these are all.
+    /// Returns as many of `nodes` as fit in one transaction, and whether that is all of them.
     fn take_delete_batch<'a>(&self, nodes: impl Iterator<Item = &'a str>) -> (Vec<&'a str>, bool) {
         let (mut batch, mut remaining_bytes) = (Vec::new(), self.max_close_list_bytes());
         for path in nodes {
-            // With what a delete takes in a multi's record. One that is longer than all may be goes alone.
+            // Include the overhead of a delete in a multi record. An oversized path gets a batch to
+            // itself.
             let bytes = path.len() + 16;
             if batch.len() == MAX_DELETES_PER_TXN || bytes > remaining_bytes && !batch.is_empty() {
                 return (batch, false);
@@ -74,7 +79,10 @@ impl Prep {
             && self.has_internal_capacity()
     }
 
-    /// Deletes the next nodes of a session that ends, or ends it if few are left. False if there is nothing to do now.
+    /// Proposes the next batch of deletes for a closing session, or its closeSession if few nodes
+    /// remain.
+    ///
+    /// Returns `false` if no session can make progress now.
     pub(crate) fn advance_session_close(&mut self, tree: &DataTree, at: Timestamp) -> bool {
         if !self.can_advance_session_close(tree) {
             return false;
@@ -84,7 +92,7 @@ impl Prep {
         };
         let session = next.session;
         let (paths, is_last_batch) = self.take_delete_batch(tree.ephemerals(session));
-        // Nodes about which something is on its way are left for the end.
+        // Leave nodes with outstanding changes for the final transaction.
         let paths = paths
             .into_iter()
             .filter(|path| self.has_no_pending_change(tree, path));

@@ -1,4 +1,4 @@
-//! Prepares the creation of nodes: where and under which name a node can be created, and what kind of node it is.
+//! Validates create requests and turns them into transactions.
 
 use zk_proto::create_mode::MAX_TTL_MS;
 use zk_proto::path::check_path;
@@ -11,7 +11,7 @@ use super::checks::{PrepContext, parent_of};
 use super::outstanding::{NodeView, PreparedOp, UndoLog};
 use crate::tree::split_path;
 
-/// A createTTL's request is a create's and a time to live, in milliseconds.
+/// Splits a createTTL request into a plain create request and its TTL in milliseconds.
 pub(crate) fn split_ttl(request: CreateTtlRequest<'_>) -> (CreateRequest<'_>, i64) {
     let CreateTtlRequest {
         path,
@@ -48,7 +48,8 @@ impl Prep {
         if mode.is_ttl() && !self.config.extended_types {
             return Err(ErrorCode::UNIMPLEMENTED);
         }
-        // A createTTL with another mode passes Java's checks and kills the server when it is applied.
+        // Reject a createTTL with a non-TTL mode. Apache ZooKeeper accepts one and then crashes
+        // when applying it.
         let is_ttl_valid = if mode.is_ttl() {
             (1..=MAX_TTL_MS).contains(&ttl)
         } else {
@@ -59,7 +60,8 @@ impl Prep {
         }
         ctx.check_session()?;
         let requested_path = path.as_str().ok_or(ErrorCode::MARSHALLING_ERROR)?;
-        // What is valid stays so with a number behind it.
+        // A valid path stays valid when a sequence number is appended, so only an invalid one needs
+        // to be checked again below.
         let valid = check_path(requested_path).is_ok();
         let parent_path = match split_path(requested_path) {
             Some((parent, _)) if valid => parent,
@@ -69,7 +71,8 @@ impl Prep {
         let (parent_entry, parent) = self.lookup_parent(ctx.tree, parent_path);
         let mut parent = parent.ok_or(ErrorCode::NO_NODE)?;
         self.check_acl(&parent, Perms::CREATE, ctx.ids)?;
-        // The operation, not the mode, makes a container; only a plain create makes an ephemeral node.
+        // The opcode, not the mode, determines whether the node is a container. Only create and
+        // create2 can make an ephemeral node.
         let ephemeral = mode.is_ephemeral() && op != OpCode::CREATE_CONTAINER;
         let sequential_path = mode
             .is_sequential()
@@ -91,7 +94,8 @@ impl Prep {
         let length = data.as_ref().map_or(0, |data| data.len() as i64);
         self.check_quota(ctx.tree, final_path, 1, length)?;
         let parent_cversion = parent.cversion.wrapping_add(1);
-        // The tree only takes a count that grows: at the end of the range it stays there.
+        // On overflow this differs from the tree, which never lowers a cversion and so stays at
+        // `i32::MAX`.
         parent.cversion = parent_cversion;
         parent.children += 1;
         let zxid = ctx.zxid;

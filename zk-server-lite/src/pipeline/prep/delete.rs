@@ -1,5 +1,7 @@
-//! Prepares everything that deletes nodes: deletes, the end of a session with its ephemeral nodes, and containers and TTL
-//! nodes that are no longer needed.
+//! Prepares the transactions that delete nodes.
+//!
+//! These are client deletes, closeSession (which deletes the session's ephemeral nodes), and the
+//! removal of empty containers and expired TTL nodes.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +15,11 @@ use super::outstanding::{NodeView, PreparedOp, RecordEntry, ReplyTo, Slot, UndoL
 use super::{Prep, Timestamp};
 use crate::tree::DataTree;
 
-/// Nodes that cannot be deleted.
+/// System nodes that cannot be deleted.
 const RESERVED_PATHS: [&str; 4] = ["/", "/zookeeper", quota::QUOTA_ROOT, "/zookeeper/config"];
 
-/// Bytes of the list of paths in a closeSession, if transactions may be twice as long.
+/// The maximum size of the path list in a closeSession transaction. The list is also limited to
+/// half of `max_txn_bytes`.
 const MAX_CLOSE_LIST_BYTES: usize = 512 << 10;
 
 impl Prep {
@@ -47,7 +50,7 @@ impl Prep {
         Ok(PreparedOp::Delete { slot })
     }
 
-    /// Notes that a node will be gone, and its parent have one child less.
+    /// Records a node's pending deletion and decrements its parent's child count.
     fn record_delete(
         &mut self,
         path: &str,
@@ -64,14 +67,14 @@ impl Prep {
         self.changes.set(entry, path, zxid, None, undo)
     }
 
-    /// A container or TTL node is to go, if it is still empty when its turn comes.
+    /// Proposes the deletion of a container or TTL node, provided that it is still empty.
     pub(crate) fn prepare_delete_container(&mut self, tree: &DataTree, path: &str, at: Timestamp) {
         let zxid = self.next_zxid();
         let Ok(parent_path) = parent_of(path) else {
             return;
         };
         let (entry, node) = self.lookup(tree, path);
-        // Something about it is on its way: it is not to go before the next round has looked again.
+        // An outstanding transaction changes this node, so leave it for the next sweep.
         if matches!(entry, RecordEntry::Occupied(_)) {
             return;
         }
@@ -90,7 +93,7 @@ impl Prep {
         self.propose(SessionId(0), Xid(0), &txn, ReplyTo::None, at);
     }
 
-    /// Notes that nodes will be gone by the next transaction.
+    /// Records that the next transaction will delete the nodes at `paths`.
     pub(crate) fn delete_ephemerals<'a>(
         &mut self,
         tree: &DataTree,
@@ -112,7 +115,8 @@ impl Prep {
         self.stage_deletes(tree, undo, zxid);
     }
 
-    /// Keeps what the next transaction touches, which only deletes, until it is proposed.
+    /// Tracks a delete-only transaction in the pending digest and keeps its undo log until it is
+    /// proposed.
     fn stage_deletes(&mut self, tree: &DataTree, undo: UndoLog, zxid: Zxid) {
         if let Some(pending_digest) = &mut self.pending_digest {
             pending_digest.track_deletes(tree, &self.changes, &undo, zxid);
@@ -120,17 +124,18 @@ impl Prep {
         self.undo = undo;
     }
 
-    /// Bytes of the paths that are listed where a session ends.
+    /// Returns the maximum size of the path list in a closeSession transaction.
     pub(crate) fn max_close_list_bytes(&self) -> usize {
         MAX_CLOSE_LIST_BYTES.min(self.config.max_txn_bytes / 2)
     }
 
-    /// Whether the tree says what becomes of a node: where something is on its way, that decides.
+    /// Returns whether no outstanding transaction changes `path`, so that the tree is up to date
+    /// for it.
     pub(crate) fn has_no_pending_change(&self, tree: &DataTree, path: &str) -> bool {
         self.changes.find(path, tree.hash(path)).is_none()
     }
 
-    /// Proposes the end of a session, with all nodes that it has left.
+    /// Proposes a closeSession transaction that deletes the session's remaining ephemeral nodes.
     pub(crate) fn propose_close(
         &mut self,
         tree: &DataTree,
@@ -146,8 +151,8 @@ impl Prep {
             .map(str::to_owned)
             .collect();
         self.delete_ephemerals(tree, &paths);
-        // Too long a list would not fit into a log record. Without one the transaction means all that the session owns, as
-        // in releases before 3.6.
+        // Omit the list if it is too long for a log record. The transaction then deletes every node
+        // that the session owns, as in releases before 3.6.
         let length = paths.iter().map(|path| path.len() + 4).sum::<usize>();
         let fits = length <= self.max_close_list_bytes();
         let paths = fits.then(|| paths.into_iter().map(Into::into).collect());

@@ -1,13 +1,16 @@
-//! What only a leader has: it makes transactions of requests. A server that stands alone leads itself.
+//! The prep stage, which turns requests into transactions on a leader or standalone server.
 //!
-//! A write is checked as Apache ZooKeeper does (client-protocol, 6.2), against the state that the tree will have after all
-//! earlier writes. If the checks fail, the transaction contains the error. The leader also ends sessions whose clients are
-//! silent, and deletes containers and TTL nodes that are no longer needed.
+//! Writes are validated as in Apache ZooKeeper (client-protocol, 6.2), against the state that the
+//! tree will have after all earlier writes. A write that fails validation becomes an error
+//! transaction. This stage also closes expired sessions and deletes expired container and TTL
+//! nodes.
 //!
-//! The preparation reads the tree of its [`Replica`](super::replica::Replica) and never changes it. Whoever stops to lead drops
-//! it, with all that is prepared and not safe; a new leader begins with the tree as it is then.
+//! `Prep` reads the tree of the [`Replica`](super::replica::Replica) but never modifies it. A
+//! leader that steps down drops its `Prep` along with all uncommitted transactions, and a new
+//! leader starts from its current tree.
 //!
-//! This file has the way of every transaction, [`checks`] what all requests share, and the other files the kinds of requests.
+//! This file contains the path common to all transactions, [`checks`] contains the shared
+//! validation, and the other modules handle individual request types.
 
 mod checks;
 mod close_session;
@@ -41,23 +44,25 @@ use outstanding::{
 use pending_digest::PendingDigest;
 use sweep::Sweep;
 
-/// How much memory for transactions is allocated at a time. It is released when all transactions in it are applied.
+/// Allocation size for encoding transactions. A block is freed once all its transactions are
+/// applied.
 const SCRATCH_BYTES: usize = 64 << 10;
 
-/// How many transactions of the server itself can be outstanding: the ends of sessions, and deleted containers and TTL nodes.
+/// Limit on outstanding server-initiated transactions: session expiries and deletions of container
+/// and TTL nodes.
 const MAX_INTERNAL_TXNS: usize = 256;
-/// Bytes they may take.
+/// Limit on the total size of outstanding server-initiated transactions.
 const MAX_INTERNAL_TXN_BYTES: usize = 4 << 20;
 
-/// When something is prepared.
+/// The monotonic and wall-clock time at which a transaction is prepared.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timestamp {
     pub(crate) now: Time,
-    /// The wall clock in milliseconds, for the transactions.
+    /// Wall-clock time in milliseconds, stored in the transaction header.
     pub(crate) wall_ms: i64,
 }
 
-/// Who asks for a transaction.
+/// The session, credentials and reply destination of a write request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Requester<'a> {
     pub(crate) session: SessionId,
@@ -65,52 +70,54 @@ pub(crate) struct Requester<'a> {
     pub(crate) reply_to: ReplyTo,
 }
 
-/// What is known of a transaction that was prepared here, so that it is applied and answered without being decoded again.
+/// The decoded form of a locally prepared transaction, which lets the replica apply it and reply
+/// without parsing the payload.
 #[derive(Debug, Clone)]
 pub(crate) struct PreparedTxn<'a> {
     pub(crate) operations: vec_deque::Iter<'a, PreparedOp>,
-    /// The records that the operations point to.
+    /// The change records that `operations` refer to.
     pub(crate) changes: &'a OutstandingChanges,
 }
 
-/// See the [module page](self).
+/// The state of the prep stage. See the [module documentation](self).
 #[derive(Debug)]
 pub(crate) struct Prep {
     config: Arc<EngineConfig>,
-    /// When each session ends.
     pub(crate) tracker: SessionTracker,
-    /// Transactions that are prepared and not applied yet, oldest first.
+    /// Transactions that are prepared but not yet applied, oldest first.
     outstanding: VecDeque<PendingTxn>,
-    /// The operations of all transactions in `outstanding`, in the same order. [`PendingTxn::op_count`] says how many belong
-    /// to each.
+    /// The operations of all transactions in `outstanding`, in order. [`PendingTxn::op_count`]
+    /// gives the number per transaction.
     operations: VecDeque<PreparedOp>,
-    /// The records in `changes` of the nodes that each transaction in `outstanding` changes, in the same order.
-    /// [`PendingTxn::touched_count`] says how many belong to each.
+    /// The slots in `changes` modified by the transactions in `outstanding`, in order.
+    /// [`PendingTxn::touched_count`] gives the number per transaction.
     touched: VecDeque<Slot>,
-    /// The state that changed nodes will have when all transactions in `outstanding` are applied.
+    /// The state of each modified node once all outstanding transactions are applied.
     pub(crate) changes: OutstandingChanges,
-    /// The digest that the tree will have. Only the transactions of an ensemble have it.
+    /// The tree digest after all outstanding transactions. Only ensemble transactions carry a
+    /// digest.
     pending_digest: Option<PendingDigest>,
-    /// How many transactions in `outstanding` come from clients, and how much memory they take.
+    /// The count and size of outstanding client transactions.
     client_load: Load,
-    /// The same for those that the server made itself.
+    /// The count and size of outstanding server-initiated transactions.
     internal_load: Load,
-    /// The zxid of the last transaction prepared.
+    /// The zxid of the most recently prepared transaction.
     last_zxid: Zxid,
     appends: Vec<Append>,
-    /// The memory in which transactions are encoded, [`SCRATCH_BYTES`] at a time.
+    /// The buffer that transactions are encoded into, allocated [`SCRATCH_BYTES`] at a time.
     scratch: BytesMut,
-    /// Sessions that are ending and have many ephemeral nodes, which are deleted first.
+    /// Closing sessions whose ephemeral nodes are being deleted in batches.
     closing_sessions: VecDeque<ClosingSession>,
     pub(crate) sweep: Sweep,
-    /// What the transaction that is being prepared has changed so far.
+    /// The changes made so far by the transaction being prepared, for rollback.
     undo: UndoLog,
     pub(crate) work: Work,
 }
 
 impl Prep {
-    /// Begins to lead with this tree and these sessions, with their timeouts in milliseconds. Each of them can be silent for
-    /// its full timeout from now on.
+    /// Creates the prep stage for `tree` and `sessions`, whose timeouts are in milliseconds.
+    ///
+    /// Every session gets its full timeout, starting at `now`.
     pub(crate) fn new(
         config: Arc<EngineConfig>,
         tree: &DataTree,
@@ -141,28 +148,31 @@ impl Prep {
         }
     }
 
-    /// The zxid of the last transaction prepared.
+    /// Returns the zxid of the most recently prepared transaction.
     pub(crate) fn last_zxid(&self) -> Zxid {
         self.last_zxid
     }
 
-    /// Transactions that are prepared and not applied.
+    /// Returns the number of transactions that are prepared but not yet applied.
     pub(crate) fn outstanding_count(&self) -> usize {
         self.outstanding.len()
     }
 
-    /// The oldest transaction that is not applied.
+    /// Returns the oldest outstanding transaction.
     pub(crate) fn peek_next(&self) -> Option<&PendingTxn> {
         self.outstanding.front()
     }
 
-    /// Transactions to append to the log, in order, since the last call.
+    /// Moves the transactions prepared since the last call into `into`, in log order.
     pub(crate) fn take_appends(&mut self, into: &mut Vec<Append>) {
         into.append(&mut self.appends);
     }
 
-    /// Prepares a request's transaction; returns its zxid, or none if others have to come before. What cannot be read takes
-    /// none, unless it is a multi, as in 3.9.
+    /// Prepares the transaction for a write request and returns its zxid.
+    ///
+    /// Returns `Ok(None)` for a closeSession that is deferred until the session's ephemeral nodes
+    /// are deleted. As in ZooKeeper 3.9, a malformed request fails without consuming a zxid, unless
+    /// it is a multi.
     pub(crate) fn prepare_request(
         &mut self,
         tree: &DataTree,
@@ -237,7 +247,7 @@ impl Prep {
         Ok(Some(zxid))
     }
 
-    /// Begins a new session.
+    /// Prepares a createSession transaction and returns its zxid.
     pub(crate) fn create_session(
         &mut self,
         session: SessionId,
@@ -246,7 +256,7 @@ impl Prep {
         reply_to: ReplyTo,
         at: Timestamp,
     ) -> Zxid {
-        // Known from now on, so that requests sent right behind the handshake find it.
+        // Track the session right away, so that requests pipelined after the handshake find it.
         self.tracker.add(session, timeout_ms, at.now);
         let txn = Txn::CreateSession {
             timeout: timeout_ms,
@@ -254,7 +264,10 @@ impl Prep {
         self.propose(session, xid, &txn, reply_to, at)
     }
 
-    /// Refuses a request of a member's client. It takes a transaction, too: the member waits for one.
+    /// Rejects a request submitted by an ensemble member.
+    ///
+    /// The member is waiting for a transaction, so the rejection is proposed as an error
+    /// transaction.
     pub(crate) fn propose_error(
         &mut self,
         session: SessionId,
@@ -265,19 +278,23 @@ impl Prep {
         self.propose(session, xid, &Txn::Error(code), ReplyTo::Member, at);
     }
 
-    /// Leads an ensemble: the next transaction is the first of this epoch.
+    /// Starts leading an ensemble. The next transaction is the first of `epoch`.
     pub(crate) fn start_epoch(&mut self, epoch: u32, tree: &DataTree) {
         self.last_zxid = Zxid::new(epoch, 0);
         self.pending_digest = Some(PendingDigest::new(tree));
     }
 
-    /// The next transaction's place in history. No epoch ends here: a server that stands alone counts on. A server does not
-    /// start near the end of all numbers, and none gets there.
+    /// Returns the zxid for the next transaction.
+    ///
+    /// Does not check for counter rollover, since a standalone server simply carries into the epoch
+    /// bits. The sum cannot overflow, because a server refuses to start near the maximum zxid.
     fn next_zxid(&self) -> Zxid {
         Zxid(self.last_zxid.0 + 1)
     }
 
-    /// Proposes a transaction that is not worth preparing to be applied; `self.undo` has what it touches.
+    /// Proposes `txn` in encoded form only, so the replica has to decode it when applying it.
+    ///
+    /// `self.undo` must already list the nodes that the transaction modifies.
     pub(crate) fn propose(
         &mut self,
         session: SessionId,
@@ -294,7 +311,8 @@ impl Prep {
             op: txn.op(),
         };
         encode_txn(&header, txn, None, &mut self.scratch);
-        // Errors have none. Behind an end of a session without a list it would be read as the list.
+        // Error transactions carry no digest. After a closeSession without a path list, a digest
+        // would be misread as the list.
         let has_digest = !matches!(txn, Txn::Error(_) | Txn::CloseSession { paths: None });
         if has_digest && let Some(pending_digest) = &mut self.pending_digest {
             pending_digest.append_digest(header.zxid, &mut self.scratch);
@@ -306,8 +324,9 @@ impl Prep {
         header.zxid
     }
 
-    /// Gives a transaction its place in history and hands it to the log: its payload is in `scratch`, its operations are
-    /// those from `first_op` on.
+    /// Adds a transaction to the outstanding queue and queues it for the log.
+    ///
+    /// Its payload must be in `scratch`, and its operations must start at index `first_op`.
     fn enqueue(
         &mut self,
         header: TxnHeader,
@@ -319,7 +338,8 @@ impl Prep {
         let zxid = header.zxid;
         self.last_zxid = zxid;
         let payload = self.scratch.split().freeze();
-        // A short request may become a long record: an access list of `auth` has all identities of its client.
+        // A small request can produce a large record, because an `auth` ACL entry expands to all of
+        // the client's identities.
         self.work.add(0, payload.len());
         self.appends.push(Append {
             zxid,
@@ -339,7 +359,7 @@ impl Prep {
         self.undo = undo;
     }
 
-    /// The counters that a transaction belongs to: those of clients, or those of the server itself.
+    /// Returns the load counters, client or internal, that `pending` counts toward.
     fn load_of(&mut self, pending: &PendingTxn) -> &mut Load {
         match pending.reply_to {
             ReplyTo::None => &mut self.internal_load,
@@ -349,26 +369,29 @@ impl Prep {
         }
     }
 
-    /// How many transactions of clients are not applied, and how much memory they take.
+    /// Returns the count and size of outstanding client transactions.
     pub(crate) fn client_load(&self) -> &Load {
         &self.client_load
     }
 
-    /// Whether the server may prepare a transaction of its own. Clients' writes have their own bound, so neither keeps the
-    /// other waiting for long.
+    /// Returns whether there is room for another server-initiated transaction.
+    ///
+    /// Client writes have a separate limit, so neither kind can starve the other.
     pub(crate) fn has_internal_capacity(&self) -> bool {
         self.internal_load.count < MAX_INTERNAL_TXNS
             && self.internal_load.bytes < MAX_INTERNAL_TXN_BYTES
     }
 
-    /// Takes the oldest transaction out, to be applied. [`on_applied`](Self::on_applied) has to follow.
+    /// Removes the oldest outstanding transaction so that it can be applied.
+    ///
+    /// The caller must call [`on_applied`](Self::on_applied) afterward.
     pub(crate) fn take_next(&mut self) -> Option<PendingTxn> {
         let pending = self.outstanding.pop_front()?;
         self.load_of(&pending).remove(&pending);
         Some(pending)
     }
 
-    /// What is known of the transaction that was taken out.
+    /// Returns the decoded form of the transaction that `take_next` just returned.
     pub(crate) fn prepared_txn(&self, pending: &PendingTxn) -> PreparedTxn<'_> {
         PreparedTxn {
             operations: self.operations.range(..pending.op_count),
@@ -376,7 +399,7 @@ impl Prep {
         }
     }
 
-    /// The transaction that was taken out is applied to the tree.
+    /// Releases the state kept for the transaction from `take_next`, once it has been applied.
     pub(crate) fn on_applied(&mut self, pending: &PendingTxn, tree: &DataTree) {
         debug_assert_eq!(self.first_mismatch(pending, tree), None);
         let TxnHeader {
@@ -396,7 +419,7 @@ impl Prep {
         }
     }
 
-    /// There are no outstanding transactions: releases memory that an earlier burst has needed.
+    /// Releases the capacity left over from a burst. Requires that no transactions are outstanding.
     fn shrink(&mut self) {
         debug_assert!(
             self.operations.is_empty() && self.touched.is_empty() && self.changes.is_empty()
@@ -408,14 +431,18 @@ impl Prep {
         }
     }
 
-    /// Whether the tree is what was proposed with this transaction, which is applied now.
+    /// Returns whether the tree matches the digest proposed with `zxid`, which has just been
+    /// applied.
     pub(crate) fn verify_digest(&mut self, zxid: Zxid, tree: &DataTree) -> bool {
         let pending_digest = self.pending_digest.as_mut();
         pending_digest.is_none_or(|pending_digest| pending_digest.verify(zxid, tree))
     }
 
-    /// What a transaction costs beyond its operations if all that stands above the changed nodes is looked up, for recursive
-    /// watches and quotas. Paths may have tens of thousands of components.
+    /// Returns the extra work items needed to look up the ancestors of the nodes that `pending`
+    /// modifies.
+    ///
+    /// Recursive watches and quotas need these lookups, and a path can have tens of thousands of
+    /// components.
     pub(crate) fn ancestor_lookup_cost(&self, pending: &PendingTxn) -> usize {
         let touched = self.touched.range(..pending.touched_count);
         touched
@@ -424,15 +451,18 @@ impl Prep {
             / 64
     }
 
-    /// A node whose state after this transaction is not the one that was prepared, with its state. Later writes were checked
-    /// against the prepared one, so there must be none. For debug builds.
+    /// Returns the path and actual state of the first node that differs from its prepared state
+    /// after `pending` is applied.
+    ///
+    /// Used in debug assertions. Later writes were validated against the prepared state, so any
+    /// mismatch is a bug.
     fn first_mismatch(
         &self,
         pending: &PendingTxn,
         tree: &DataTree,
     ) -> Option<(String, Option<NodeView>)> {
         let touched = self.touched.range(..pending.touched_count);
-        // Of other nodes a later transaction has already said more.
+        // Skip nodes whose record a later transaction has already overwritten.
         let mut latest =
             touched.filter(|slot| self.changes.is_last_change(**slot, pending.header.zxid));
         latest.find_map(|slot| {

@@ -1,4 +1,4 @@
-//! Multi: several operations as one transaction, which are all done or not at all.
+//! Prepares multi requests, which apply several operations as one atomic transaction.
 
 use bytes::{BufMut, BytesMut};
 use zk_proto::frame::{begin_frame, end_frame};
@@ -13,12 +13,15 @@ use super::create::split_ttl;
 use super::outstanding::{PreparedOp, UndoLog};
 
 impl Prep {
-    /// Prepares each operation, with the effects of those before it. If one fails, all are undone; the transaction then has
-    /// the error of that operation, and changes nothing.
+    /// Prepares the operations of a multi in order, each seeing the effects of the earlier ones.
+    ///
+    /// If an operation fails, all of them are rolled back. The transaction then records that
+    /// operation's error and changes nothing.
     ///
     /// # Errors
-    /// When the request makes no sense as a whole, or is too long for the log: what was done for it is the caller's to take
-    /// back.
+    ///
+    /// Fails if the request is malformed or too large for the log. The caller must then roll back
+    /// the operations prepared so far.
     pub(crate) fn prepare_multi(
         &mut self,
         ctx: &PrepContext<'_>,
@@ -45,11 +48,12 @@ impl Prep {
                         Ok((op, operation)) => {
                             end_frame(&mut self.scratch, mark);
                             self.scratch[start..start + 4].copy_from_slice(&op.0.to_be_bytes());
-                            // The whole is refused before more of it is built.
+                            // Reject an oversized multi before building any more of it.
                             self.check_size(ctx)?;
                             Ok(operation)
                         }
-                        // A path that is null is no failed operation but a request that makes no sense.
+                        // A null path makes the whole request malformed instead of failing this
+                        // operation.
                         Err(ErrorCode::MARSHALLING_ERROR) => {
                             return Err(ErrorCode::MARSHALLING_ERROR);
                         }
@@ -68,7 +72,7 @@ impl Prep {
             }));
         }
         let count = self.operations.len() - first_op;
-        // A frame holds fewer operations than it has bytes.
+        // The frame size limit keeps the count within `i32`.
         let count = i32::try_from(count).map_err(|_| ErrorCode::MARSHALLING_ERROR)?;
         self.scratch[count_offset..count_offset + 4].copy_from_slice(&count.to_be_bytes());
         if let Some(failed_index) = failed_index {
@@ -80,7 +84,7 @@ impl Prep {
         Ok(())
     }
 
-    /// Prepares one operation; returns its type in the log, too.
+    /// Prepares one operation of a multi and returns it with the opcode under which it is logged.
     fn prepare_multi_op(
         &mut self,
         ctx: &PrepContext<'_>,
@@ -92,7 +96,8 @@ impl Prep {
                 .map(|operation| (op, operation))
         };
         match op {
-            // In a multi, and only there, Java makes a container of every create with a container's flags.
+            // Inside a multi (and only there), Apache ZooKeeper treats any create with the
+            // container flags as a createContainer.
             MultiOp::Create(request) | MultiOp::Create2(request)
                 if request.flags == CreateMode::Container.flags() =>
             {
@@ -114,13 +119,14 @@ impl Prep {
             MultiOp::Check(request) => self
                 .prepare_check(ctx, request)
                 .map(|operation| (OpCode::CHECK, operation)),
-            // Reads were refused before; an operation added to the protocol is refused until it has a meaning here.
+            // The caller has already rejected reads. Also reject any operation that is added to the
+            // protocol but not yet supported here.
             _ => Err(ErrorCode::MARSHALLING_ERROR),
         }
     }
 }
 
-/// The record of an operation that failed, as multis hold it.
+/// Encodes a failed operation as an entry of a multi transaction.
 fn put_error(code: ErrorCode, out: &mut BytesMut) {
     out.put_i32(OpCode::ERROR.0);
     let mark = begin_frame(out);

@@ -1,8 +1,9 @@
-//! Transactions that are not applied yet, and the state that nodes will have after them.
+//! Outstanding (prepared but not yet applied) transactions and the node state they will produce.
 //!
-//! New writes are checked against that state, so there is a record for each node that such a transaction changes. The records
-//! are kept in a list and used again, because a write needs several of them and must not allocate. A [`Slot`] is the index of
-//! a record. A record belongs to its path until the last transaction that changes the node is applied.
+//! New writes are validated against that future state, so every node that an outstanding
+//! transaction changes has a change record. A write needs several records and must not allocate, so
+//! records are pooled and addressed by [`Slot`]. A record stays assigned to its path until the last
+//! transaction that changes the node has been applied.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -16,27 +17,29 @@ use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Zxid};
 use crate::pipeline::ConnId;
 use crate::time::Time;
 
-/// How many bytes a record that is not in use keeps for its next path.
+/// The path buffer capacity that a free record keeps for reuse.
 const RETAINED_PATH_BYTES: usize = 256;
-/// How many records and operations are kept in memory when there are no transactions.
+/// The number of records and operations to keep allocated while no transaction is outstanding.
 pub(crate) const RETAINED_SLOTS: usize = 4096;
 
-/// A transaction that is prepared and not applied.
+/// A transaction that has been prepared but not yet applied.
 #[derive(Debug)]
 pub(crate) struct PendingTxn {
     pub(crate) header: TxnHeader,
     pub(crate) payload: Bytes,
     pub(crate) reply_to: ReplyTo,
     pub(crate) received_at: Time,
-    /// How many entries of `Engine::operations` belong to this transaction. They are removed when it is applied.
+    /// The number of entries in `Prep::operations` that belong to this transaction. They are
+    /// removed when it is applied.
     pub(crate) op_count: usize,
-    /// How many entries of `Engine::touched` belong to this transaction: one for each node that it changes. When it is
-    /// applied, this says which records can be released.
+    /// The number of entries in `Prep::touched` that belong to this transaction, one per changed
+    /// node. They identify the records to release when it is applied.
     pub(crate) touched_count: usize,
 }
 
 impl PendingTxn {
-    /// How much memory it takes. The operations of a multi can take more than its payload.
+    /// Returns the transaction's memory footprint. The operations of a multi can take more space
+    /// than its payload.
     pub(crate) fn bytes(&self) -> usize {
         self.payload.len()
             + self.op_count * size_of::<PreparedOp>()
@@ -44,7 +47,7 @@ impl PendingTxn {
     }
 }
 
-/// The number and the size of some transactions.
+/// The count and total size of a set of transactions.
 #[derive(Debug, Default)]
 pub(crate) struct Load {
     pub(crate) count: usize,
@@ -63,76 +66,78 @@ impl Load {
     }
 }
 
-/// Who waits for a transaction.
+/// The recipient of a transaction's reply.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ReplyTo {
-    /// Nobody. The server made the transaction itself.
+    /// No reply is needed because the server generated the transaction itself.
     None,
-    /// A client of a member of the ensemble. That member finds it by its session and the number of its request.
+    /// A client of some ensemble member. That member finds the request by session id and cxid.
     Member,
-    /// A connection that asked for a session.
+    /// A connection that is waiting for a new session.
     Connect(ConnId),
-    /// A request.
+    /// A request on a local connection.
     Request { conn: ConnId, op: OpCode },
 }
 
-/// An access list; `None` is the open one, which most nodes have.
+/// A shared ACL. `None` stands for the open ACL, which most nodes have.
 pub(crate) type SharedAcl = Option<Arc<[Acl]>>;
 
-/// An operation with everything that is needed to apply and answer it, so that its transaction is not decoded again.
+/// A prepared operation that can be applied and replied to without decoding its transaction again.
 #[derive(Debug)]
 pub(crate) enum PreparedOp {
-    /// A rare operation. Its transaction is decoded again.
+    /// An operation that must be decoded from the payload. Used for infrequent operations and for
+    /// transactions prepared elsewhere.
     Encoded,
-    /// A new node.
     Create {
-        /// The kind of create, which decides the shape of its answer.
+        /// The create opcode, which determines the reply format.
         op: OpCode,
         slot: Slot,
-        /// Where its data stands in the payload.
+        /// The position of the node's data in the transaction payload.
         data: Option<Range<usize>>,
         acl: SharedAcl,
-        /// The stored owner: a session, or a mark for containers and TTL nodes.
+        /// The stored `ephemeralOwner`: a session id, or the marker of a container or TTL node.
         owner: i64,
         parent_cversion: i32,
     },
-    /// A deleted node.
-    Delete { slot: Slot },
-    /// New data, with its place in the payload.
+    Delete {
+        slot: Slot,
+    },
+    /// A setData. `data` is the position of the new data in the transaction payload.
     SetData {
         slot: Slot,
         data: Option<Range<usize>>,
         version: i32,
     },
-    /// A new access list.
     SetAcl {
         slot: Slot,
         acl: SharedAcl,
         version: i32,
     },
-    /// An asserted version.
+    /// A successful version check.
     Check,
-    /// One that failed, or is part of a multi that did.
+    /// An operation that failed or belongs to a failed multi.
     Error(ErrorCode),
 }
 
-/// The state that a node will have.
+/// The state that a node will have once the outstanding transactions are applied.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct NodeView {
     pub(crate) version: i32,
     pub(crate) aversion: i32,
-    /// How many children were ever created.
+    /// The number of children ever created under the node.
     pub(crate) cversion: i32,
     pub(crate) children: u32,
     pub(crate) acl: SharedAcl,
-    /// The session of an ephemeral node, else 0.
+    /// The owning session of an ephemeral node, or 0 for any other node.
     pub(crate) ephemeral_owner: SessionId,
     pub(crate) data_length: i64,
 }
 
 impl NodeView {
-    /// Without two values that can differ from the tree, as in Apache ZooKeeper: the number of created children stops at its
-    /// greatest value in the tree, and the data of a quota's usage changes with other nodes.
+    /// Zeroes the two fields that may legitimately differ from the tree.
+    ///
+    /// As in Apache ZooKeeper, `cversion` saturates in the tree, and the data of a quota stats node
+    /// changes as a side effect of writes to other nodes.
     pub(crate) fn without_counters(self) -> Self {
         Self {
             cversion: 0,
@@ -152,12 +157,12 @@ impl Slot {
     }
 }
 
-/// The result of looking a path up, so that its record can be set without looking again.
+/// The result of a path lookup, kept so that the record can be set without a second lookup.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum RecordEntry {
-    /// It has a record.
+    /// The path has a record in this slot.
     Occupied(Slot),
-    /// It has no record. This is the hash of the path.
+    /// The path has no record. Holds the path's hash.
     Vacant(u64),
 }
 
@@ -165,11 +170,11 @@ pub(crate) enum RecordEntry {
 struct ChangeRecord {
     path: String,
     hash: u64,
-    /// The last transaction that changes the node. `None` if the record is not in use.
+    /// The last transaction that changes the node, or `None` if the record is free.
     zxid: Option<Zxid>,
-    /// The state that the node will have. `None` if it will not exist.
+    /// The node's future state, or `None` if the node will not exist.
     view: Option<NodeView>,
-    /// The length of the longest data that the node will have until then.
+    /// The largest data length that the node has during the lifetime of this record.
     max_data_len: i64,
 }
 
@@ -178,7 +183,7 @@ impl ChangeRecord {
         owner(&self.view)
     }
 
-    /// Sets what the node will be; gives back what it was to be.
+    /// Replaces the node's future state and returns the previous one.
     fn replace(&mut self, view: Option<NodeView>) -> Option<NodeView> {
         if let Some(view) = &view {
             self.max_data_len = self.max_data_len.max(view.data_length);
@@ -187,7 +192,7 @@ impl ChangeRecord {
     }
 }
 
-/// The session whose ephemeral node this will be, or 0.
+/// Returns the session that will own the node, or 0 if the node will not be ephemeral.
 fn owner(view: &Option<NodeView>) -> SessionId {
     view.as_ref()
         .map_or(SessionId(0), |view| view.ephemeral_owner)
@@ -198,21 +203,22 @@ fn owner(view: &Option<NodeView>) -> SessionId {
 pub(crate) struct OutstandingChanges {
     records: Vec<ChangeRecord>,
     free: Vec<Slot>,
-    /// Finds a record by the hash of its path. Never iterated.
+    /// Maps a path's hash to its record. Never iterated.
     index: HashTable<Slot>,
-    /// The parent that was looked up last. The next one is often the same.
+    /// The most recently used parent. Consecutive writes often share a parent.
     cached_parent: Option<Slot>,
-    /// The records of future ephemeral nodes, by session, so that they are found when the session ends.
+    /// The records of ephemeral nodes, indexed by session so that closeSession can find them.
     ephemerals_by_owner: BTreeSet<(SessionId, Slot)>,
-    /// The length of the longest data that any record has or had.
+    /// The largest data length seen in any record, including released ones.
     max_data_len: i64,
 }
 
-/// The records that a transaction has changed, with their former content, to restore them if the transaction fails.
+/// The records that a transaction has changed and their previous contents, for rolling back if the
+/// transaction fails.
 pub(crate) type UndoLog = Vec<(Slot, Option<(Zxid, Option<NodeView>)>)>;
 
 impl OutstandingChanges {
-    /// The record of a path that went through [`normalize_root`].
+    /// Returns the record for `path`, which must have been passed through [`normalize_root`].
     pub(crate) fn find(&self, path: &str, hash: u64) -> Option<Slot> {
         self.index
             .find(hash, |slot| {
@@ -222,43 +228,46 @@ impl OutstandingChanges {
             .copied()
     }
 
-    /// The record of the path that [`cache_parent`](Self::cache_parent) was told of last, if it is this one.
+    /// Returns the record last passed to [`cache_parent`](Self::cache_parent) if its path is
+    /// `path`.
     pub(crate) fn find_cached_parent(&self, path: &str) -> Option<Slot> {
         self.cached_parent
             .filter(|slot| self.records[slot.0 as usize].path == path)
     }
 
-    /// Makes a record the first one that is looked at for a parent.
+    /// Caches a record as the first candidate for the next parent lookup.
     pub(crate) fn cache_parent(&mut self, slot: Slot) {
         self.cached_parent = Some(slot);
     }
 
-    /// What a node will be; `None` is one that will be gone.
+    /// Returns the node's future state, or `None` if the node will not exist.
     pub(crate) fn view(&self, slot: Slot) -> Option<&NodeView> {
         self.records[slot.0 as usize].view.as_ref()
     }
 
-    /// Whether this transaction is the last one that touched a node.
+    /// Returns whether `zxid` is the last outstanding transaction that changes the node.
     pub(crate) fn is_last_change(&self, slot: Slot, zxid: Zxid) -> bool {
         self.records[slot.0 as usize].zxid == Some(zxid)
     }
 
-    /// Whether no outstanding transaction touches any node.
+    /// Returns whether no node has an outstanding change.
     pub(crate) fn is_empty(&self) -> bool {
         self.index.is_empty() && self.ephemerals_by_owner.is_empty()
     }
 
-    /// The length of the longest data that a node will have, until all that is on its way is applied.
+    /// Returns the largest data length that the node reaches while its outstanding changes are
+    /// applied.
     pub(crate) fn max_data_len(&self, slot: Slot) -> usize {
         usize::try_from(self.records[slot.0 as usize].max_data_len).unwrap_or_default()
     }
 
-    /// As [`max_data_len`](Self::max_data_len), of any node.
+    /// Returns an upper bound on [`max_data_len`](Self::max_data_len) across all nodes.
     pub(crate) fn max_data_len_overall(&self) -> usize {
         usize::try_from(self.max_data_len).unwrap_or_default()
     }
 
-    /// A record's path as clients write it, and the hash of its one name.
+    /// Returns a record's path as clients see it (`/` for the root) and the hash of the normalized
+    /// path.
     pub(crate) fn path(&self, slot: Slot) -> (&str, u64) {
         let record = &self.records[slot.0 as usize];
         match &*record.path {
@@ -267,7 +276,9 @@ impl OutstandingChanges {
         }
     }
 
-    /// Sets what a node will be. The former record is appended to `undo`, the first time in a transaction.
+    /// Sets a node's future state.
+    ///
+    /// The first time a transaction changes a record, its previous contents are appended to `undo`.
     pub(crate) fn set(
         &mut self,
         entry: RecordEntry,
@@ -312,10 +323,10 @@ impl OutstandingChanges {
                 slot
             }
             None => {
-                let slot = Slot(
-                    u32::try_from(self.records.len())
-                        .expect("what is on its way is bounded far below four billion records"),
-                );
+                let slot =
+                    Slot(u32::try_from(self.records.len()).expect(
+                        "backpressure keeps the number of change records far below u32::MAX",
+                    ));
                 self.records.push(ChangeRecord {
                     path: path.to_owned(),
                     hash,
@@ -333,7 +344,7 @@ impl OutstandingChanges {
         slot
     }
 
-    /// Keeps `ephemerals_by_owner` true when a node changes hands, which few do.
+    /// Updates `ephemerals_by_owner` in the rare case that a node's owner has changed.
     #[inline]
     fn update_owner_index(&mut self, slot: Slot, before: SessionId, after: SessionId) {
         if before != after {
@@ -372,7 +383,7 @@ impl OutstandingChanges {
         self.update_owner_index(slot, owner, SessionId(0));
     }
 
-    /// Restores the records in `undo`, and empties it.
+    /// Restores the records saved in `undo`, leaving it empty.
     pub(crate) fn roll_back(&mut self, undo: &mut UndoLog) {
         for (slot, previous) in undo.drain(..).rev() {
             match previous {
@@ -388,20 +399,21 @@ impl OutstandingChanges {
         }
     }
 
-    /// Releases the records of a transaction that was applied: the first `count` entries of `touched`.
+    /// Drains an applied transaction's `count` entries from `touched` and releases the records that
+    /// no later transaction changes.
     pub(crate) fn on_applied(&mut self, zxid: Zxid, touched: &mut VecDeque<Slot>, count: usize) {
         for slot in touched.drain(..count) {
             if self.records[slot.0 as usize].zxid == Some(zxid) {
                 self.free(slot);
             }
         }
-        // A burst of long transactions leaves nothing behind.
+        // Release the memory left over from a burst of large transactions.
         if self.index.is_empty() && self.records.len() > RETAINED_SLOTS {
             *self = Self::default();
         }
     }
 
-    /// Nodes with a record that will be a session's ephemeral ones.
+    /// Returns the paths that have a record and will be ephemeral nodes of `session`.
     pub(crate) fn ephemerals(&self, session: SessionId) -> impl Iterator<Item = &str> {
         self.ephemerals_by_owner
             .range((session, Slot(0))..=(session, Slot(u32::MAX)))
@@ -409,7 +421,9 @@ impl OutstandingChanges {
     }
 }
 
-/// The root has two names: `/`, and the empty text as the parent of `/a`. Both become the empty text here.
+/// Normalizes the root path to the empty string.
+///
+/// The root has two spellings: `/`, and the empty string that splitting `/a` yields as the parent.
 pub(crate) fn normalize_root(path: &str) -> &str {
     if path == "/" { "" } else { path }
 }

@@ -1,10 +1,11 @@
-//! The digest that the tree will have after a transaction, while that and others before it are still on their way.
+//! Predicts the tree digest after a transaction that has not been applied yet.
 //!
-//! The transactions of an ensemble carry it (disk-formats, 4), and every member compares it with its own tree. It is the sum over all nodes, so
-//! that only those have to be looked at that a transaction changes: one with a record among the [`OutstandingChanges`] is followed here from
-//! transaction to transaction, any other is as the tree has it.
+//! In an ensemble, transactions carry this digest (disk-formats, 4), and every member checks it
+//! against its own tree. The digest is a sum over all nodes, so only the nodes that a transaction
+//! changes need to be examined. Nodes with a record in [`OutstandingChanges`] are tracked here from
+//! one transaction to the next; all others are read from the tree.
 //!
-//! Only the leader of an ensemble has a forecast.
+//! Only the leader of an ensemble predicts digests.
 
 use std::collections::{VecDeque, vec_deque};
 use std::ops::Range;
@@ -18,27 +19,28 @@ use super::outstanding::{OutstandingChanges, PreparedOp, RETAINED_SLOTS, Slot, U
 use crate::tree::digest::{is_included, node_digest, replace_in_sum, stat_crc};
 use crate::tree::{DataTree, StatFields, split_path};
 
-/// What a node will be.
+/// The future state of a node, as far as it affects the digest.
 #[derive(Debug, Clone, Copy)]
 struct PendingNode {
     stat: StatFields,
-    /// Its part in the digest.
+    /// The node's contribution to the tree digest.
     digest: u32,
 }
 
-/// See the [module page](self).
+/// The predicted tree digest. See the [module documentation](self).
 #[derive(Debug)]
 pub(crate) struct PendingDigest {
-    /// After the last transaction that was prepared.
+    /// The digest after the most recently prepared transaction.
     digest: u64,
-    /// The nodes that have a record, by its number. `None` will not exist.
+    /// The nodes that have a change record, indexed by slot. `None` means that the node will not
+    /// exist.
     nodes: Vec<Option<PendingNode>>,
-    /// What transactions were proposed with that are not applied yet.
+    /// The digests sent with the transactions that are proposed but not yet applied.
     proposed: VecDeque<(Zxid, u64)>,
 }
 
 impl PendingDigest {
-    /// Goes on from the tree as it is.
+    /// Starts tracking from the tree's current digest.
     pub(super) fn new(tree: &DataTree) -> Self {
         Self {
             digest: tree.digest(),
@@ -47,7 +49,7 @@ impl PendingDigest {
         }
     }
 
-    /// Follows the operations of a request. `payload` has their data.
+    /// Updates the digest for the operations of one request, whose node data is in `payload`.
     pub(super) fn track_ops(
         &mut self,
         tree: &DataTree,
@@ -105,7 +107,9 @@ impl PendingDigest {
         }
     }
 
-    /// Follows a transaction of the server's own, which only deletes: whatever it touches is deleted, or is the parent of such a node.
+    /// Updates the digest for a server-generated transaction that only deletes nodes.
+    ///
+    /// Every record in `undo` belongs to either a deleted node or the parent of one.
     pub(super) fn track_deletes(
         &mut self,
         tree: &DataTree,
@@ -124,7 +128,7 @@ impl PendingDigest {
         }
     }
 
-    /// Writes the digest behind the transaction that was followed last.
+    /// Appends the current digest to `out`, which holds the most recently tracked transaction.
     pub(super) fn append_digest(&mut self, zxid: Zxid, out: &mut BytesMut) {
         let digest = TxnDigest {
             version: TxnDigest::VERSION,
@@ -134,7 +138,10 @@ impl PendingDigest {
         self.proposed.push_back((zxid, self.digest));
     }
 
-    /// Whether the tree is what was said with a transaction that is applied now.
+    /// Returns whether the tree matches the digest proposed with `zxid`, which has just been
+    /// applied.
+    ///
+    /// Returns `true` if no digest was proposed with that transaction.
     pub(super) fn verify(&mut self, zxid: Zxid, tree: &DataTree) -> bool {
         match self.proposed.front() {
             Some((proposed_zxid, expected)) if *proposed_zxid == zxid => {
@@ -146,13 +153,14 @@ impl PendingDigest {
         }
     }
 
-    /// Nothing is on its way: releases memory that an earlier burst has needed.
+    /// Releases the memory left over from a burst. Call this only when no transaction is
+    /// outstanding.
     pub(super) fn shrink(&mut self) {
         self.nodes.truncate(RETAINED_SLOTS);
         self.nodes.shrink_to(RETAINED_SLOTS);
     }
 
-    /// A record that is new stands for what the tree has.
+    /// Loads the nodes of newly allocated change records from the tree.
     fn load_new_records(&mut self, tree: &DataTree, changes: &OutstandingChanges, undo: &UndoLog) {
         let new = undo.iter().filter(|(_, previous)| previous.is_none());
         for (slot, _) in new {
@@ -180,7 +188,7 @@ impl PendingDigest {
         *entry = node;
     }
 
-    /// Changes a node's metadata. Its data, which is not known here, need not be gone through again.
+    /// Updates a node's stat and digest without rehashing its data, which is not available here.
     fn update_stat(&mut self, slot: Slot, path: &str, change: impl FnOnce(&mut StatFields)) {
         let Some(mut node) = self.nodes[slot.index()] else {
             return;
@@ -201,7 +209,8 @@ impl PendingDigest {
         change: impl FnOnce(&mut StatFields),
     ) {
         let parent = split_path(changes.path(child).0).map(|(parent, _)| parent);
-        // Whatever changes a node changes the record of its parent, too.
+        // Creating or deleting a node always changes its parent's record too, so that record
+        // exists.
         if let Some(path) = parent
             && let Some(slot) =
                 (changes.find_cached_parent(path)).or_else(|| changes.find(path, tree.hash(path)))

@@ -1,4 +1,4 @@
-//! Prepares changes of existing nodes: new data, new access lists, and version checks.
+//! Prepares operations on existing nodes: setData, setACL and version checks.
 
 use zk_proto::path::check_path;
 use zk_proto::session::{CheckVersionRequest, SetAclRequest, SetDataRequest};
@@ -83,7 +83,7 @@ impl Prep {
         let node = node.ok_or(ErrorCode::NO_NODE)?;
         self.check_acl(&node, Perms::READ, ctx.ids)?;
         check_version(node.version, request.version)?;
-        // Java logs the version a write would have made.
+        // Apache ZooKeeper logs the version that a write would have produced.
         self.encode_op(&Txn::Check(CheckTxn {
             path: request.path,
             version: node.version.wrapping_add(1),

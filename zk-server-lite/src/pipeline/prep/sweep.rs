@@ -1,6 +1,7 @@
-//! Deletes containers that have lost their last child, and nodes whose time to live is over, some each minute.
+//! The periodic, rate-limited sweep that deletes empty containers and expired TTL nodes.
 //!
-//! Every deletion is checked again when it is prepared, so a node that has got a child meanwhile stays.
+//! Each deletion is checked again when it is prepared, so a node that has gained a child in the
+//! meantime is kept.
 
 use std::time::Duration;
 
@@ -10,22 +11,22 @@ use super::{EngineConfig, Prep, Timestamp};
 use crate::time::Time;
 use crate::tree::DataTree;
 
-/// A sweep that is later than this does not make up for it: whoever slept for an hour does not delete an hour's worth at
-/// once.
+/// The longest delay that the rate limiter catches up on. This keeps a server that was suspended
+/// for an hour from deleting an hour's worth of nodes at once.
 const MAX_LAG: Duration = Duration::from_secs(1);
 
-/// Where the sweep stands.
+/// The sweep's schedule and progress.
 #[derive(Debug)]
 pub(crate) struct Sweep {
     scan_interval: Duration,
     delete_interval: Duration,
-    /// When to begin at the first node again.
+    /// The time at which the next scan starts.
     next_scan: Time,
-    /// While it looks at nodes, in order of path: the one it looked at last.
+    /// The last path visited by the current scan, or `None` between scans. Scans run in path order.
     cursor: Option<String>,
-    /// When to delete the next node.
+    /// The earliest time for the next deletion.
     next_delete: Time,
-    /// The next node is to be deleted, and its time has not come.
+    /// Whether the next node is due for deletion but must wait until `next_delete`.
     is_throttled: bool,
 }
 
@@ -38,8 +39,9 @@ impl Sweep {
         Self {
             scan_interval,
             delete_interval: Duration::from_secs(60) / per_minute,
-            // Not at once, though a server that is restarted more often never looks: as in Java, who keeps a node alive by
-            // setting it must have had the time to come back.
+            // As in Apache ZooKeeper, wait one interval so that clients that keep a TTL node alive
+            // by writing to it have time to reconnect. As a consequence, a server that restarts
+            // more often than that never sweeps.
             next_scan: now + scan_interval,
             cursor: None,
             next_delete: now,
@@ -47,7 +49,7 @@ impl Sweep {
         }
     }
 
-    /// When time has something to do with it.
+    /// Returns when [`tick`](Self::tick) next has work to do.
     pub(crate) fn next_deadline(&self) -> Time {
         if self.is_throttled {
             self.next_delete.min(self.next_scan)
@@ -56,13 +58,13 @@ impl Sweep {
         }
     }
 
-    /// Moves time on: begins to look when it is time, or goes on with a node that waited.
+    /// Starts a scan if one is due, and resumes a throttled scan once its delay has elapsed.
     pub(crate) fn tick(&mut self, now: Time) {
         if now >= self.next_scan {
             self.next_scan = now + self.scan_interval;
             if self.cursor.is_none() {
                 self.cursor = Some(String::new());
-                // The pause after the last deletion goes on: a new look would shorten it.
+                // Starting a new scan must not shorten the delay after the last deletion.
                 self.next_delete = self.next_delete.max(now);
             }
         }
@@ -72,25 +74,25 @@ impl Sweep {
         self.is_throttled &= now < self.next_delete;
     }
 
-    /// Whether there are nodes to be looked at now.
+    /// Returns whether a scan is in progress and not throttled.
     pub(crate) fn is_scanning(&self) -> bool {
         self.cursor.is_some() && !self.is_throttled
     }
 }
 
-/// What a step of the sweep did.
+/// The result of one sweep step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SweepOutcome {
-    /// There is no node to be looked at for now.
+    /// No node can be examined right now.
     Idle,
-    /// The next node stays.
+    /// The node was examined and kept.
     Kept,
-    /// It goes, if it is still empty.
+    /// The node will be deleted if it is still empty.
     Deleted,
 }
 
 impl Prep {
-    /// Looks at the next node, and deletes it if nothing keeps it.
+    /// Examines the next container or TTL node and proposes its deletion if it is eligible.
     pub(crate) fn sweep_next(&mut self, tree: &DataTree, at: Timestamp) -> SweepOutcome {
         if !self.sweep.is_scanning() || !self.has_internal_capacity() {
             return SweepOutcome::Idle;
@@ -121,7 +123,7 @@ impl Prep {
         }
     }
 
-    /// Whether a node has nothing to keep it (client-protocol, 13).
+    /// Returns whether a node is eligible for deletion (client-protocol, 13).
     fn should_delete(&self, tree: &DataTree, path: &str, wall_ms: i64) -> bool {
         let Some(id) = tree.find(path) else {
             return false;
@@ -134,7 +136,7 @@ impl Prep {
         let unchanged_ms = wall_ms.saturating_sub(node.stat.mtime);
         match owner {
             EphemeralOwner::Ttl(ttl) => unchanged_ms > ttl,
-            // One that never had a child stays, unless told otherwise.
+            // A container that never had a child is kept unless `container_max_never_used` is set.
             _ if node.stat.cversion > 0 => true,
             _ => {
                 let max = i64::try_from(self.config.container_max_never_used.as_millis())
@@ -145,7 +147,6 @@ impl Prep {
     }
 }
 
-/// What a stored owner makes of a node, for the sweep.
 fn is_sweepable(owner: EphemeralOwner) -> bool {
     matches!(owner, EphemeralOwner::Container | EphemeralOwner::Ttl(_))
 }

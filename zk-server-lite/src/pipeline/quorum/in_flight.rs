@@ -1,13 +1,14 @@
-//! How much a member has asked its leader for and has no answer to.
+//! Accounting for the requests that a member has in flight to its leader.
 //!
-//! A request counts as long as it is there, whatever ends it: its answer, or the end of its connection.
+//! A request is counted until it is dropped, whether because it completed or because its connection
+//! closed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::pipeline::prep::outstanding::Load;
 
-/// The requests of all clients of a member.
+/// The totals of in-flight requests across all of a member's clients.
 #[derive(Debug, Default)]
 pub(super) struct InFlightRequests(Arc<Totals>);
 
@@ -17,7 +18,7 @@ struct Totals {
     bytes: AtomicUsize,
 }
 
-/// What one request adds to that, until it is dropped.
+/// A guard that counts one request as in flight until it is dropped.
 #[derive(Debug)]
 pub(crate) struct InFlightGuard {
     totals: Arc<Totals>,
@@ -25,9 +26,9 @@ pub(crate) struct InFlightGuard {
 }
 
 impl InFlightRequests {
-    /// Counts a request whose body has so many bytes.
+    /// Starts counting a request whose body is `bytes` long.
     pub(super) fn add(&self, bytes: usize) -> InFlightGuard {
-        // The engine's lock orders everything.
+        // Relaxed ordering is enough because the engine lock serializes all access.
         self.0.count.fetch_add(1, Ordering::Relaxed);
         self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
         InFlightGuard {

@@ -1,18 +1,20 @@
-//! A server as a member of an ensemble.
+//! The part of the engine that runs only on ensemble members.
 //!
-//! Whatever a client wants to change goes to the leader, at whichever member the client is, and also if this one leads. The leader's
-//! preparation makes a transaction of it. When the ensemble has agreed on the transaction, it comes to every member, which applies it;
-//! the member of the client answers it. `zk_zab::Member` decides who leads and what is agreed; here is what its outputs mean for
-//! clients, sessions and the tree.
+//! Every write is forwarded to the leader, even if the client is connected to the leader itself.
+//! The leader turns the request into a transaction. Once the transaction commits, every member
+//! applies it, and the member that the client is connected to sends the reply. `zk_zab::Member`
+//! handles leader election and atomic broadcast; this module applies its outputs to client
+//! connections, sessions and the data tree.
 //!
-//! The driver passes on what other members and the disk say as [`PeerEvent`]s, and executes [`Command`]s.
+//! The driver reports network and disk activity as [`PeerEvent`]s and executes [`Command`]s.
 //!
-//! # Clients while nobody leads
+//! # Clients during an election
 //!
-//! Connections stay open but are not read, not even for pings. Once there is a leader, those whose
-//! session may have moved are closed (see `sessions`). The others resend their pending requests,
-//! unless the transaction has committed by then. If there is no leader for
-//! [`leader_wait`](EngineConfig::leader_wait), all are closed, so that clients try other members.
+//! Connections stay open but are not read, not even for pings. Once there is a leader, connections
+//! whose session may have moved are closed (see `sessions`). The pending requests of the others are
+//! forwarded again unless they have committed by then. If there is no leader for
+//! [`leader_wait`](EngineConfig::leader_wait), all connections are closed so that clients try other
+//! members.
 
 mod in_flight;
 mod requests;
@@ -43,61 +45,76 @@ use crate::session::ids::SessionIdGenerator;
 use crate::time::Time;
 use snapshot::SnapshotEncoder;
 
-/// What happens to a member beside its clients.
+/// An input to an ensemble member from its peers or its disk.
 #[derive(Debug)]
 pub enum PeerEvent {
-    /// There is a connection between the election ports of this member and ours, or there is none any more.
+    /// The election connection to a peer was opened (`true`) or closed (`false`).
     ElectionConnectionChanged(ServerId, bool),
-    /// The member said so on the election port.
+    /// A peer sent a notification on the election port.
     Vote(ServerId, Notification),
-    /// A connection to our quorum port, or one that was [dialled](Command::Connect).
+    /// A quorum connection was established, either inbound or in response to [`Command::Connect`].
     QuorumConnected(QuorumConnId),
-    /// There is no such connection any more, or it could not be made.
+    /// A quorum connection was closed or could not be established.
     QuorumDisconnected(QuorumConnId),
-    /// This came on the quorum port.
+    /// A message arrived on a quorum connection.
     Message(QuorumConnId, QuorumMessage),
-    /// The connection has taken a [piece of an image](Command::SendSnapshotChunk), and can take the next one; or one has come on it.
+    /// A snapshot transfer made progress.
+    ///
+    /// On the leader, the connection has accepted a [chunk](Command::SendSnapshotChunk) and is
+    /// ready for the next one. On a learner, a chunk has arrived.
     SnapshotProgress(QuorumConnId),
-    /// The image behind a [`Snap`](QuorumMessage::Snap), read to its end with an [`SnapshotDecoder`].
+    /// The snapshot that follows a [`Snap`](QuorumMessage::Snap) message was received and fully
+    /// decoded by a [`SnapshotDecoder`].
     SnapshotReceived(QuorumConnId, Box<Database>),
-    /// This write and all before it are durable.
+    /// The write with this ticket and all earlier writes are durable.
     Persisted(Ticket),
-    /// The answer to [`Command::ReadLog`]: transactions, and the one before them; `None` if the log does not have them.
+    /// The result of [`Command::ReadLog`].
+    ///
+    /// Holds the zxid that precedes the transactions and the transactions themselves, or `None` if
+    /// the log does not contain them.
     LogRead(QuorumConnId, Option<(Zxid, Vec<Txn>)>),
-    /// The answer to [`Command::Rebuild`].
+    /// The result of [`Command::Rebuild`].
     Rebuilt(Box<Database>),
 }
 
-/// What a member wants to have done. The order counts for each connection and for the disk.
+/// An action that the driver must perform for an ensemble member.
+///
+/// Commands for the same connection must be executed in order, as must commands for the disk.
 #[derive(Debug)]
 pub enum Command {
-    /// Tell this member, on the election port.
+    /// Send a notification to a peer's election port.
     SendVote(ServerId, Notification),
-    /// Connect to the quorum port of this member.
+    /// Connect to a peer's quorum port.
     Connect(QuorumConnId, ServerId),
-    /// Send this.
+    /// Send a message on a quorum connection.
     Send(QuorumConnId, QuorumMessage),
-    /// Send this piece of an image of the tree. The next one is made when [`PeerEvent::SnapshotProgress`] says that the connection has taken it, so that
-    /// there is only one in memory.
+    /// Send one chunk of a snapshot.
+    ///
+    /// The next chunk is encoded only after [`PeerEvent::SnapshotProgress`] reports that the
+    /// connection has accepted this one, so only one chunk is in memory at a time.
     SendSnapshotChunk(QuorumConnId, Bytes),
-    /// Read what comes behind this transaction in the log, as much as is good at once, for this connection. If the last is true, an image may take
-    /// its place.
+    /// Read a batch of transactions after the given zxid from the log, to sync the learner on this
+    /// connection.
+    ///
+    /// If the flag is `true`, the learner may be sent a snapshot instead.
     ReadLog(QuorumConnId, Zxid, bool),
-    /// End this connection, once everything is sent.
+    /// Close the connection after flushing its queued messages.
     Close(QuorumConnId),
-    /// Write this, and say when it is durable.
+    /// Perform a disk write and report [`PeerEvent::Persisted`] once it is durable.
     Write(Ticket, Write),
-    /// Read the state from the disk, once everything is written.
+    /// Reload the state from disk after all earlier writes have completed.
     Rebuild,
-    /// The member has this role now.
+    /// Report that the member has entered a new role.
     RoleChanged(Role),
-    /// Tell whoever reads the server's log why the member looks for a leader.
+    /// Log the reason why the member is starting a leader election.
     LogReason(&'static str),
-    /// Tell them that after this transaction the tree was not what the leader had, for the first time.
+    /// Log that the tree's digest differs from the leader's after this transaction.
+    ///
+    /// Only the first mismatch is reported until the state is replaced.
     DigestMismatch(Zxid),
 }
 
-/// What waits for a sync.
+/// The work that is waiting for a sync to complete.
 #[derive(Debug, Clone, Copy)]
 enum SyncWaiter {
     /// The request at the front of this connection's queue.
@@ -108,56 +125,63 @@ enum SyncWaiter {
     UnknownSession(QuorumConnId, SessionId),
 }
 
-/// The part of the engine that only a member of an ensemble has.
+/// The engine state that only an ensemble member has.
 #[derive(Debug)]
 pub(crate) struct Quorum {
     pub(super) zab: Member,
-    /// Whether there is a leader, and this member serves.
+    /// Whether this member has a leader and is serving clients.
     is_serving: bool,
-    /// This member leads, and the configuration leaves clients to the others.
+    /// Whether this member is the leader and is configured not to serve clients.
     is_dedicated_leader: bool,
-    /// Since when there is no leader.
+    /// The start of the current wait for a leader.
     not_serving_since: Time,
-    /// What the member has decided and is not done yet.
+    /// ZAB outputs that have not been processed yet.
     pending_outputs: VecDeque<Output>,
     commands: Vec<Command>,
-    /// Nothing goes on before the disk was read.
+    /// Whether the state is being reloaded from disk. No ZAB output is processed in the meantime.
     is_rebuilding: bool,
-    /// How often the state was to be replaced, wholly or in part.
+    /// A counter that is incremented whenever the state is due to be replaced, wholly or in part.
     state_generation: u64,
-    /// The state is known to be another one than the leader's.
+    /// Whether the tree is known to differ from the leader's.
     has_digest_mismatch: bool,
-    /// The state may have something of transactions that come to be applied again, so that digests do not count.
+    /// Whether the state may already include effects of transactions that are still to be replayed.
+    /// Digests are not checked while this is set.
     is_fuzzy: bool,
-    /// States that were read from leaders and are to take the place of the present one, in this order.
+    /// Snapshots received from a leader and waiting to be installed, oldest first.
     received_snapshots: VecDeque<Box<Database>>,
-    /// Images that learners are being sent.
+    /// Snapshots that are being sent to learners.
     outgoing_snapshots: BTreeMap<QuorumConnId, SnapshotEncoder>,
     request_ids: requests::RequestIds,
     in_flight: in_flight::InFlightRequests,
-    /// What waits for each sync, by its number.
+    /// The waiter for each outstanding sync, keyed by sync id.
     sync_waiters: BTreeMap<u64, SyncWaiter>,
-    /// Who waits to hear whether its session lives, in the order in which the leader was asked.
+    /// The connections that are waiting for the reply to REVALIDATE, in request order.
     pending_revalidations: BTreeMap<SessionId, VecDeque<ConnId>>,
-    /// While connections are resumed after an election: the last one so far.
+    /// The last connection resumed after an election. `Some(None)` before the first one, and `None`
+    /// when no connections are being resumed.
     resume_cursor: Option<Option<ConnId>>,
-    /// The sync that has to be answered before this member serves: what was forwarded before, and has not come by then, never will (Q7).
+    /// The sync that must complete before this member serves. A request forwarded earlier that has
+    /// not committed by then never will (Q7).
     initial_sync: Option<u64>,
-    /// Who speaks for each session, on a leader.
+    /// On a leader: the member that owns each session.
     session_owners: BTreeMap<SessionId, QuorumConnId>,
-    /// On a leader: sessions that are being ended, and who waits to hear of it.
+    /// On a leader: closing sessions and the members that are waiting for their revalidation to be
+    /// rejected.
     close_waiters: BTreeSet<(SessionId, QuorumConnId)>,
-    /// On a leader: the members that wait to attach each session. The first one's move is in progress.
+    /// On a leader: the members that wait to attach each session. The first one's move is in
+    /// progress.
     pending_moves: BTreeMap<SessionId, Vec<QuorumConnId>>,
     appends: Vec<Append>,
-    /// What is known of a transaction that was not prepared here.
+    /// A single `PreparedOp::Encoded`, used to apply transactions that were prepared elsewhere.
     encoded_ops: VecDeque<PreparedOp>,
     empty_changes: OutstandingChanges,
 }
 
 impl Engine {
-    /// Starts as a member of an ensemble, with the state that was loaded. It may have an end that the others do not know; the leader
-    /// will tell.
+    /// Creates the engine of an ensemble member from the recovered state.
+    ///
+    /// That state may end in transactions that the other members do not have. Syncing with the
+    /// leader resolves this.
     #[must_use]
     pub fn join_quorum(
         config: EngineConfig,
@@ -221,16 +245,19 @@ impl Engine {
         engine
     }
 
-    /// Something happened beside the clients. `wall_ms` is the wall clock in milliseconds, for the transactions.
+    /// Handles an event from a peer or from the disk.
+    ///
+    /// `wall_ms` is the wall-clock time in milliseconds, used to timestamp transactions.
     pub fn on_peer_event(&mut self, event: PeerEvent, now: Time, wall_ms: i64) {
         let Some(quorum) = &mut self.quorum else {
             return;
         };
         let (zab, at) = (&mut quorum.zab, zab_time(now));
         let event = match event {
-            // Once it is acknowledged it has to be applied.
+            // Reject a malformed transaction up front: once acknowledged, it would have to be
+            // applied.
             PeerEvent::Message(peer_conn, message) if !is_well_formed(&message) => {
-                let reason = "the leader has sent a transaction that cannot be read";
+                let reason = "received a malformed transaction from the leader";
                 quorum
                     .commands
                     .extend([Command::LogReason(reason), Command::Close(peer_conn)]);
@@ -271,20 +298,20 @@ impl Engine {
         self.run_pending_quorum(Timestamp { now, wall_ms });
     }
 
-    /// A number for a connection that another member has made to our quorum port.
+    /// Allocates an id for an inbound quorum connection, or returns `None` on a standalone server.
     pub fn next_quorum_conn_id(&mut self) -> Option<QuorumConnId> {
         let quorum = self.quorum.as_mut()?;
         Some(quorum.zab.next_conn_id())
     }
 
-    /// What this member does in its ensemble; `None` if it stands alone.
+    /// Returns this member's role in the ensemble, or `None` on a standalone server.
     #[must_use]
     pub fn role(&self) -> Option<Role> {
         let quorum = self.quorum.as_ref()?;
         Some(quorum.zab.role())
     }
 
-    /// What this server is, as Apache ZooKeeper names it in its answers to four-letter words.
+    /// Returns the server's mode as Apache ZooKeeper reports it in four-letter-word output.
     #[must_use]
     pub fn mode(&self) -> &'static str {
         match self
@@ -299,26 +326,32 @@ impl Engine {
         }
     }
 
-    /// Whether this member waits for an image on this connection. If not, what has come of one can be forgotten.
+    /// Returns whether this member is waiting for a snapshot on `peer_conn`.
+    ///
+    /// If it is not, any partially received snapshot can be discarded.
     #[must_use]
     pub fn expects_snapshot(&self, peer_conn: QuorumConnId) -> bool {
         let quorum = self.quorum.as_ref();
         quorum.is_some_and(|quorum| quorum.zab.expects_snapshot(peer_conn))
     }
 
-    /// Who follows this server; `None` if it leads nobody.
+    /// Returns statistics about this leader's learners, or `None` if this server is not the leader.
     #[must_use]
     pub fn learner_stats(&self) -> Option<LearnerStats> {
         self.quorum.as_ref()?.zab.learner_stats()
     }
 
-    /// Whether this server answers clients. A member does while there is a leader.
+    /// Returns whether this server is serving clients.
+    ///
+    /// An ensemble member serves only while it has a leader.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         self.quorum.as_ref().is_none_or(|quorum| quorum.is_serving)
     }
 
-    /// How often the state was replaced by another one, as a leader wants it. A snapshot must not hold some of both.
+    /// Returns a counter that changes whenever the state is due to be replaced.
+    ///
+    /// A snapshot must not span two generations, because it would mix the old state with the new.
     #[must_use]
     pub fn state_generation(&self) -> u64 {
         self.quorum
@@ -326,8 +359,10 @@ impl Engine {
             .map_or(0, |quorum| quorum.state_generation)
     }
 
-    /// Whether the tree is about to be replaced: the files have another state by now, or will have it soon. A snapshot of the old tree would be
-    /// read again in place of that state.
+    /// Returns whether the tree is about to be replaced.
+    ///
+    /// No snapshot may be taken while this is `true`. The disk holds the new state already, or soon
+    /// will, and a snapshot of the old tree would be loaded in its place.
     #[must_use]
     pub fn is_state_being_replaced(&self) -> bool {
         let replaces_state =
@@ -337,8 +372,10 @@ impl Engine {
         })
     }
 
-    /// Whether a client waits for what the leader has to say: to a request, or, with requests that are not read yet, to whether its session
-    /// lives.
+    /// Returns whether any client is waiting for the leader.
+    ///
+    /// A client may be waiting for the reply to a request, or for its session to be revalidated
+    /// while its requests remain unread.
     #[must_use]
     pub fn is_waiting_for_leader(&self) -> bool {
         let quorum = self.quorum.as_ref();
@@ -347,14 +384,14 @@ impl Engine {
             || conns.any(|state| state.queue.front_leader_request().is_some())
     }
 
-    /// What is to be done for the member, in order, since the last call.
+    /// Appends the commands issued since the last call to `into`, in order.
     pub fn take_commands(&mut self, into: &mut Vec<Command>) {
         if let Some(quorum) = &mut self.quorum {
             into.append(&mut quorum.commands);
         }
     }
 
-    /// Takes over what the member has decided.
+    /// Moves the ZAB member's outputs into the pending queue.
     pub(super) fn collect_zab_outputs(&mut self) {
         if let Some(quorum) = &mut self.quorum {
             while let Some(output) = quorum.zab.poll_output() {
@@ -363,7 +400,7 @@ impl Engine {
         }
     }
 
-    /// Does a piece of what the member has decided.
+    /// Processes pending ZAB outputs until the work budget is spent.
     pub(super) fn run_pending_quorum(&mut self, at: Timestamp) {
         if self.quorum.is_none() {
             return;
@@ -373,7 +410,7 @@ impl Engine {
         while !budget.is_spent(self.work()) && self.advance_quorum(at) {}
     }
 
-    /// Whether the member has decided something that can be done now.
+    /// Returns whether there are ZAB outputs to process or connections to resume right now.
     pub(super) fn has_pending_quorum(&self) -> bool {
         let quorum = self.quorum.as_deref();
         quorum.is_some_and(|quorum| {
@@ -382,7 +419,8 @@ impl Engine {
         })
     }
 
-    /// When [`tick_quorum`](Self::tick_quorum) has something to do; `None` if this server stands alone.
+    /// Returns when [`tick_quorum`](Self::tick_quorum) next has work to do, or `None` on a
+    /// standalone server.
     #[must_use]
     pub fn quorum_deadline(&self) -> Option<Time> {
         let quorum = self.quorum.as_ref()?;
@@ -392,15 +430,17 @@ impl Engine {
         zab_deadline.into_iter().chain(client_deadline).min()
     }
 
-    /// Time has passed between the members. All that others have said has to be told before: who hears the time first gives others up whose
-    /// messages wait.
+    /// Advances the ensemble member's timers.
+    ///
+    /// Deliver all received peer messages before calling this. Otherwise a peer may be timed out
+    /// while its messages are still queued.
     pub fn tick_quorum(&mut self, now: Time, wall_ms: i64) {
         let Some(quorum) = &mut self.quorum else {
             return;
         };
         quorum.zab.tick(zab_time(now));
         if !quorum.is_serving && now >= quorum.client_close_deadline(&self.config) {
-            // Again when as much time has passed: others may have connected.
+            // Restart the wait for clients that connect later.
             quorum.not_serving_since = now;
             let reason = match quorum.is_dedicated_leader {
                 true => CloseReason::DedicatedLeader,
@@ -418,9 +458,9 @@ impl Engine {
         }
     }
 
-    /// Does the next thing that the member has decided. False if there is none.
+    /// Performs one step of pending work. Returns `false` if there is none.
     fn advance_quorum(&mut self, at: Timestamp) -> bool {
-        // Requests that waited for a transaction are answered before the next one is applied.
+        // Serve the requests unblocked by one transaction before applying the next.
         if self.serve_next_request(at.now) || self.resume_next_conn(at.now) {
             return true;
         }
@@ -432,7 +472,8 @@ impl Engine {
             return false;
         }
         if matches!(quorum.pending_outputs.front(), Some(Output::Deliver(_)))
-            // What a connection asked before its write is done before it, and sees nothing of it.
+            // A setWatches sent before a write must finish first, so that it does not observe the
+            // write.
             && (self.resume_next_set_watches() || self.is_event_backlog_full() && self.replica.notify_next())
         {
             return true;
@@ -501,7 +542,9 @@ impl Engine {
         true
     }
 
-    /// Makes the next piece of an image, if that learner is sent one. All others can ask for something between two pieces.
+    /// Encodes the next chunk of the snapshot being sent on `peer_conn`, if any.
+    ///
+    /// Chunking lets other requests be served during the transfer.
     fn send_snapshot_chunk(&mut self, peer_conn: QuorumConnId, now: Time) {
         let Some(quorum) = &mut self.quorum else {
             return;
@@ -522,10 +565,11 @@ impl Engine {
         }
     }
 
-    /// The ensemble has another state than this member had.
+    /// Replaces the tree and the session table after a SNAP sync or a rebuild from disk.
     fn replace_state(&mut self, mut database: Database) {
         database.finish_quorum_recovery();
-        // Nobody knows which of their writes are in it, nor which events they have missed. They ask again when they connect.
+        // We cannot tell which of the clients' writes the new state includes or which events they
+        // missed, so make them reconnect.
         self.close_all(CloseReason::StateReplaced);
         if let Some(quorum) = &mut self.quorum {
             database.tree.set_config_node(quorum.zab.config());
@@ -553,7 +597,7 @@ impl Engine {
         quorum.close_waiters.clear();
         quorum.pending_moves.clear();
         if let Some(prep) = self.prep.take() {
-            // What was done stays done.
+            // Carry over the work counter so that the total never decreases.
             self.replica.work = self.replica.work + prep.work;
         }
         self.expiry_scan = None;
@@ -572,19 +616,20 @@ impl Engine {
         let sync_id = quorum.request_ids.next_sync_id();
         quorum.initial_sync = Some(sync_id);
         quorum.zab.sync(zab_time(now), sync_id);
-        // All is applied again that an image or a snapshot may have had something of.
+        // Every transaction that a fuzzy snapshot may have partly included has now been replayed.
         quorum.is_fuzzy = false;
         self.fence_unverifiable_connections(epoch);
         if !self.replica.matches_leader_digest() {
             self.on_digest_mismatch(self.replica.tree.last_zxid(), now);
         }
         if matches!(role, Role::Leading(_)) {
-            // From now on it is this member that says it.
+            // This member now computes the digests itself.
             self.replica.leader_digest = None;
             let (tree, sessions) = (&self.replica.tree, &self.replica.sessions);
             let mut prep = Prep::new(Arc::clone(&self.config), tree, sessions, now);
             prep.start_epoch(epoch, tree);
-            // Nodes of sessions that nobody knows go as if their client had been silent.
+            // Track the unknown owners of ephemeral nodes, so that they expire like any idle
+            // session and their nodes are deleted.
             for (session, _) in tree.all_ephemerals() {
                 if !sessions.contains_key(&session) {
                     let timeout = self.config.min_session_timeout;
@@ -595,20 +640,21 @@ impl Engine {
         }
     }
 
-    /// There is a leader, and this member has all that was agreed on before.
+    /// Starts serving clients, now that this member has applied everything committed before its
+    /// initial sync.
     fn start_serving(&mut self) {
         if let Some(quorum) = &mut self.quorum {
             quorum.is_dedicated_leader = self.prep.is_some() && !self.config.leader_serves;
             quorum.is_serving = !quorum.is_dedicated_leader;
             quorum.resume_cursor = quorum.is_serving.then_some(None);
         }
-        // Whoever led before may have died with the request.
+        // The previous leader may have failed before committing these closeSession requests.
         for session in self.replica.pending_closes.clone() {
             self.forward_close(session);
         }
     }
 
-    /// Applies what the ensemble has agreed on.
+    /// Applies a committed transaction and verifies the resulting digest.
     fn apply_committed(&mut self, txn: Txn, now: Time) {
         let Txn { zxid, bytes } = txn;
         let replica = &mut self.replica;
@@ -642,7 +688,9 @@ impl Engine {
         }
     }
 
-    /// After this transaction the tree is not what the leader has proposed with it: that is, the leader's (H11).
+    /// Handles a tree digest that differs from the one the leader proposed with `zxid`.
+    ///
+    /// The leader's digest is authoritative, so a learner resyncs with a snapshot (H11).
     fn on_digest_mismatch(&mut self, zxid: Zxid, now: Time) {
         self.replica.counters.digest_mismatches += 1;
         let Some(quorum) = &mut self.quorum else {
@@ -650,17 +698,18 @@ impl Engine {
         };
         if !std::mem::replace(&mut quorum.has_digest_mismatch, true) {
             quorum.commands.push(Command::DigestMismatch(zxid));
-            // A snapshot that is being written would keep it.
+            // Invalidate any snapshot in progress, which would persist the diverged tree.
             quorum.state_generation += 1;
         }
         if quorum.zab.on_digest_mismatch(zab_time(now)) {
-            // The end of the role comes behind what was decided before. Nobody is to read this tree until then.
+            // The role change is queued after earlier outputs. Stop serving now so that no client
+            // reads the diverged tree in the meantime.
             quorum.is_serving = false;
             quorum.not_serving_since = now;
         }
     }
 
-    /// Proposes what was prepared.
+    /// Proposes the prepared transactions to the ensemble.
     fn propose_prepared(&mut self) {
         let (Some(prep), Some(quorum)) = (&mut self.prep, &mut self.quorum) else {
             return;
@@ -672,14 +721,16 @@ impl Engine {
                 zxid,
                 bytes: payload,
             };
-            // If it leads no more, the end of this role is on its way, and whoever asked asks again.
+            // If this member has lost leadership, a role change is pending and the requests will be
+            // forwarded again.
             quorum.zab.propose(txn);
         }
         quorum.appends = appends;
     }
 }
 
-/// Whether a message holds no transaction, or one that can be applied.
+/// Returns `false` if the message carries a transaction that cannot be decoded or has the wrong
+/// zxid.
 fn is_well_formed(message: &QuorumMessage) -> bool {
     match message {
         QuorumMessage::Proposal(zxid, bytes) | QuorumMessage::Inform(zxid, bytes) => {
@@ -689,13 +740,13 @@ fn is_well_formed(message: &QuorumMessage) -> bool {
     }
 }
 
-/// As the member counts time.
+/// Converts engine time to the representation that `zk_zab` uses.
 fn zab_time(now: Time) -> Duration {
     now.since(Time::default())
 }
 
 impl Quorum {
-    /// Until when clients are kept that are not served.
+    /// Returns the time at which a member that is not serving closes its client connections.
     fn client_close_deadline(&self, config: &EngineConfig) -> Time {
         match self.is_dedicated_leader {
             true => self.not_serving_since,
@@ -703,30 +754,33 @@ impl Quorum {
         }
     }
 
-    /// What clients of this member have asked the leader for and have no answer to.
+    /// Returns the count and size of this member's requests that are in flight to the leader.
     pub(super) fn load(&self) -> Load {
         self.in_flight.load()
     }
 
-    /// A client was heard from.
+    /// Records client activity on a session, to be reported to the leader.
     pub(super) fn touch(&mut self, session: SessionId, timeout_ms: i32) {
         self.zab.touch(session, timeout_ms);
     }
 }
 
 impl Engine {
-    /// The digest block of a snapshot that ends now. There is none while transactions are to be applied again.
+    /// Returns the digest block for a snapshot that finishes now.
+    ///
+    /// Returns `None` while transactions are still to be replayed over a fuzzy state.
     #[must_use]
     pub fn snapshot_digest(&self) -> Option<SnapshotDigest> {
         let is_fuzzy = (self.quorum.as_ref()).is_some_and(|member| member.is_fuzzy);
         (!is_fuzzy).then(|| self.replica.tree.snapshot_digest())
     }
 
-    /// The last transaction that a client of this server can have seen.
+    /// Returns the highest zxid that a client of this server can have seen.
     pub(super) fn max_visible_zxid(&self) -> Zxid {
         let last = self.replica.tree.last_zxid();
         match self.role() {
-            // A leader that is another program may show the beginning of its epoch before the first transaction.
+            // An Apache ZooKeeper leader may expose its epoch's initial zxid before the first
+            // transaction.
             Some(Role::Leading(epoch) | Role::Following(epoch, _)) => last.max(Zxid::new(epoch, 0)),
             _ => last,
         }

@@ -1,7 +1,8 @@
-//! What clients ask of the leader, on its way there, at the leader, and back.
+//! Forwarding of client requests to the leader, and their handling on the leader.
 //!
-//! A request keeps its place among those of its connection until its transaction comes. So does a `sync`, until the leader has said that
-//! it still leads. What comes behind a `sync` is sent after it was answered: on a leader, a later transaction could overtake it.
+//! A write keeps its place in its connection's queue until its transaction commits. A `sync` keeps
+//! its place until the leader confirms that it is still the leader. Requests after a `sync` are
+//! held back until it completes, because on the leader a later transaction could overtake it.
 
 use std::sync::Arc;
 
@@ -22,10 +23,13 @@ use crate::pipeline::replica::conn::{
 use crate::pipeline::{ConnId, Engine};
 use crate::time::Time;
 
-/// Above the numbers that clients count with. Ours would be mistaken for them where a Java member leads.
+/// The lowest cxid used for forwarded requests. It is above the range that clients use, because our
+/// cxids could otherwise be mistaken for client xids under an Apache ZooKeeper leader.
 const MIN_FORWARDED_CXID: i32 = 1 << 30;
 
-/// The numbers by which a member finds what it has asked for. Those of clients are not unique: some begin anew with each connection.
+/// The generator of the ids that match the leader's replies to this member's requests.
+///
+/// Client xids cannot be used, because some clients restart them on every connection.
 #[derive(Debug)]
 pub(super) struct RequestIds {
     next_cxid: i32,
@@ -33,7 +37,7 @@ pub(super) struct RequestIds {
 }
 
 impl RequestIds {
-    /// Begins at a place drawn at random: what was asked before a restart may still be on its way.
+    /// Starts at a random cxid, because requests from before a restart may still be in flight.
     pub(super) fn new(seed: u64) -> Self {
         let mixed = seed ^ seed >> 29;
         Self {
@@ -55,7 +59,7 @@ impl RequestIds {
 }
 
 impl Engine {
-    /// Takes a client's request for the leader.
+    /// Queues a client request for forwarding to the leader.
     pub(in crate::pipeline) fn submit_to_leader(
         &mut self,
         conn: ConnId,
@@ -91,7 +95,7 @@ impl Engine {
             self.replica.reply_in_order(conn, reply);
             return;
         }
-        // A copy: the frame is a piece of a receive buffer that may be much larger.
+        // Copy the body so that it does not keep a much larger receive buffer alive.
         let body = Bytes::copy_from_slice(body);
         let reserved = estimate_write_reply_len(header, body.len());
         let guard = quorum.in_flight.add(body.len());
@@ -118,7 +122,7 @@ impl Engine {
         self.flush_leader_requests(conn, now);
     }
 
-    /// Asks for a new session.
+    /// Requests a new session from the leader.
     pub(in crate::pipeline) fn submit_create_session(
         &mut self,
         conn: ConnId,
@@ -152,13 +156,14 @@ impl Engine {
         self.flush_leader_requests(conn, now);
     }
 
-    /// Requests that the leader expire a session, whichever member owns it. Returns false if there
-    /// is no such session or no leader.
+    /// Requests that the leader expire a session, whichever member owns it.
+    ///
+    /// Returns `false` if there is no such session or no leader.
     pub(in crate::pipeline) fn forward_expiry(&mut self, session: SessionId) -> bool {
         self.forward_close_as(session, None)
     }
 
-    /// Forwards the closeSession of a client that has disconnected since it sent it.
+    /// Forwards a closeSession on behalf of a client that disconnected after sending it.
     pub(in crate::pipeline) fn forward_close(&mut self, session: SessionId) {
         self.forward_close_as(session, Some(Arc::default()));
     }
@@ -179,7 +184,8 @@ impl Engine {
             && quorum.zab.forward(request)
     }
 
-    /// Sends what a connection has for the leader and may be sent now, in order.
+    /// Forwards a connection's unsent requests to the leader in order, stopping after the first
+    /// sync or revalidation.
     pub(super) fn flush_leader_requests(&mut self, conn: ConnId, now: Time) {
         let (Some(state), Some(quorum)) = (self.replica.conns.get_mut(&conn), &mut self.quorum)
         else {
@@ -213,7 +219,7 @@ impl Engine {
         }
     }
 
-    /// Makes a transaction of a request, for whichever member it came from.
+    /// On the leader, turns a request forwarded by any member into a transaction.
     pub(super) fn prepare_forwarded(
         &mut self,
         from: QuorumConnId,
@@ -223,8 +229,9 @@ impl Engine {
         let (Some(prep), Some(quorum)) = (&mut self.prep, &mut self.quorum) else {
             return;
         };
-        // Who asked on a connection that is gone asks again on the next one, and must not have both. Without a number for it, the epoch
-        // ends soon.
+        // Drop requests from a closed connection: the member forwards them again after
+        // reconnecting, and they must not commit twice. If the zxids are exhausted, the epoch is
+        // about to end anyway.
         if !quorum.zab.is_connected(from) || quorum.zab.next_zxid().is_none() {
             return;
         }
@@ -236,8 +243,8 @@ impl Engine {
             ref authinfo,
         } = *request;
         let owner = quorum.session_owners.get(&session);
-        // An expiry applies to any owner. An Apache learner forgets a session on its closeSession,
-        // even if the leader rejects it.
+        // An expiry is valid from any member. So is a closeSession from an Apache learner, which
+        // forgets the session even if the leader rejects the request.
         let needs_owner = op != OpCode::CLOSE_SESSION
             || authinfo.is_some() && quorum.zab.learner_has_extensions(from);
         let rejection = match op {
@@ -257,7 +264,8 @@ impl Engine {
                     quorum.session_owners.insert(session, from);
                 }
                 // Lock holders take a committed write as proof that their earlier pings were
-                // counted, but a connection that was kept through an election may have lost those.
+                // counted. A connection kept through an election may have lost those pings, so
+                // renew the session here.
                 prep.tracker.renew(session, at.now);
                 let requester = Requester {
                     session,
@@ -276,7 +284,10 @@ impl Engine {
         }
     }
 
-    /// The leader still leads, and the replica has all that was agreed on when it was asked.
+    /// Handles a completed sync.
+    ///
+    /// The leader has confirmed its leadership, and the replica has applied everything that was
+    /// committed when the sync was requested.
     pub(super) fn on_synced(&mut self, sync_id: u64, at: Timestamp) {
         let now = at.now;
         let Some(quorum) = &mut self.quorum else {
@@ -290,7 +301,7 @@ impl Engine {
         let conn = match quorum.sync_waiters.remove(&sync_id) {
             Some(SyncWaiter::Client(conn)) => conn,
             Some(SyncWaiter::SessionMove(to, session)) => return self.finish_move(session, to, at),
-            // No member can have created it before the revalidation arrived.
+            // The sync proves that no member had created the session when the revalidation arrived.
             Some(SyncWaiter::UnknownSession(from, session)) => {
                 return quorum.zab.reply_to_revalidation(from, session, false);
             }
@@ -321,7 +332,7 @@ impl Engine {
             zxid: self.replica.tree.last_zxid(),
             err: ErrorCode::OK,
         };
-        // It was read before it was sent.
+        // This cannot fail: the body was validated before the sync was forwarded.
         if let Ok(PathRequest { path }) = PathRequest::decode(&mut Reader::new(&body, "Sync")) {
             self.replica
                 .send_reply(conn, header, &PathResponse { path });
@@ -331,7 +342,7 @@ impl Engine {
     }
 }
 
-/// Whether a request can be read to its end.
+/// Returns whether the request body can be decoded.
 fn is_well_formed(op: OpCode, body: &Bytes) -> bool {
     let mut reader = Reader::new(body, "Request");
     match op {

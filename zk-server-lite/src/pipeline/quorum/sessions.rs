@@ -1,18 +1,18 @@
-//! Sessions that reconnect: revalidation with the leader, and fencing of older connections.
+//! Session reconnects: revalidation with the leader and fencing of older connections.
 //!
-//! Once a session has attached to a connection, no request from an older one may commit.
+//! Once a session has attached to a connection, no request from an older connection may commit.
 //!
 //! * **On one member**, the handshake closes the older connection.
 //! * **Within an epoch**, the leader rejects requests from any member but the session's owner, as
-//!   Apache ZooKeeper's does. The handshake completes only after everything proposed earlier has
-//!   been applied, so the new connection sees the outcome of the old one's requests.
-//! * **Across epochs**, ownership is lost with the leader. Apache closes all connections for an
-//!   election. To keep them, our leader logs each move as a no-op transaction. A member applies it
-//!   before it serves again, and closes its connection for that session. Where the log may lack a
-//!   move, the member closes them all.
-//! * **A delayed handshake** takes the session back from a newer connection. A write that the
-//!   client sends after the connect response is current all the same. A pipelined one may not be,
-//!   so it is rejected unless the handshake is known to be the newest (see `replica::moves`).
+//!   Apache ZooKeeper does. The handshake completes only after everything proposed earlier has been
+//!   applied, so the new connection sees the outcome of the old one's requests.
+//! * **Across epochs**, ownership is lost with the leader. Apache closes all connections during an
+//!   election. To keep them open, our leader logs each move as a no-op transaction. A member
+//!   applies it before serving again and closes its connection for that session. If the log may be
+//!   missing a move, the member closes all of its connections.
+//! * **A delayed handshake** takes the session back from a newer connection. A write sent after the
+//!   connect response is still current. A pipelined write may be stale, so it is rejected unless
+//!   the handshake is known to be the newest (see `replica::moves`).
 
 use zk_proto::quorum::TouchedSession;
 use zk_proto::session::ConnectRequest;
@@ -41,7 +41,8 @@ impl Engine {
     ) {
         let session = request.session_id;
         self.replica.counters.revalidations += 1;
-        // Checked before anything else: ids can be guessed, and a wrong guess must not cut the rightful client's connection.
+        // Check the password first: session ids can be guessed, and a wrong password must not close
+        // the legitimate client's connection.
         if !password::verify(
             self.config.secret.as_ref(),
             session,
@@ -51,8 +52,8 @@ impl Engine {
             self.replica.close(conn, CloseReason::SessionRejected);
             return;
         }
-        // The leader cannot tell this member's connections apart, so nothing from the old one may
-        // follow the revalidation.
+        // The leader cannot distinguish this member's client connections, so no request from the
+        // old one may follow the revalidation.
         self.replica.fence(session);
         let (Some(state), Some(quorum)) = (self.replica.conns.get_mut(&conn), &mut self.quorum)
         else {
@@ -73,14 +74,15 @@ impl Engine {
         self.flush_leader_requests(conn, now);
     }
 
-    /// On joining `epoch`, closes the connections unless the log shows every move since this member
-    /// last had a leader.
+    /// On joining `epoch`, closes client connections unless the log records every session move
+    /// since this member last had a leader.
     pub(super) fn fence_unverifiable_connections(&mut self, epoch: u32) {
         let Some(quorum) = &mut self.quorum else {
             return;
         };
-        // The new leader must be ours too. Apache's does not renew a session on a forwarded write,
-        // so the write would not prove to a lock holder that its earlier pings were counted.
+        // The new leader must also support our extensions. An Apache leader does not renew a
+        // session on a forwarded write, so the write would not prove to a lock holder that its
+        // earlier pings were counted.
         let current = quorum.zab.leader_has_extensions(epoch).then_some(epoch);
         let previous = std::mem::replace(&mut self.replica.moves.logged_epoch, current);
         if current.is_some() && previous.is_some_and(|previous| previous + 1 == epoch) {
@@ -97,8 +99,8 @@ impl Engine {
         self.replica.pending_closes.clear();
     }
 
-    /// Resumes the next connection that was kept through an election. Returns false if there is
-    /// nothing to do.
+    /// Resumes the next connection that was kept open through an election. Returns `false` if there
+    /// is nothing to do.
     pub(super) fn resume_next_conn(&mut self, now: Time) -> bool {
         let Some(quorum) = &mut self.quorum else {
             return false;
@@ -118,8 +120,9 @@ impl Engine {
 
     /// Handles REVALIDATE on the leader.
     ///
-    /// Either reply waits for a quorum. A deposed leader must not attach a session, nor report one
-    /// as expired that lives on under its successor (K2).
+    /// Both positive and negative replies wait for a quorum. A deposed leader, such as one resuming
+    /// after a long pause, must neither attach a session nor report a session as expired that is
+    /// still alive under its successor (K2).
     pub(super) fn on_revalidate(
         &mut self,
         from: QuorumConnId,
@@ -141,7 +144,7 @@ impl Engine {
                     self.start_move(id, from, at);
                 }
             }
-            // Answered when the closeSession commits.
+            // The reply is sent when the closeSession commits.
             TouchOutcome::Closing => drop(quorum.close_waiters.insert((id, from))),
             TouchOutcome::Unknown => {
                 self.start_leader_sync(SyncWaiter::UnknownSession(from, id), at.now)
@@ -154,7 +157,7 @@ impl Engine {
         let (Some(prep), Some(quorum)) = (&mut self.prep, &mut self.quorum) else {
             return;
         };
-        // The epoch is about to end, and the member revalidates in the next one.
+        // The epoch is about to end; the member will revalidate again in the next one.
         if quorum.zab.next_zxid().is_none() {
             return;
         }
@@ -164,10 +167,10 @@ impl Engine {
         self.start_leader_sync(SyncWaiter::SessionMove(to, session), at.now);
     }
 
-    /// Replies to the member that a session has moved to, and starts its next move.
+    /// Replies to the member that a session has moved to, and starts the session's next move.
     ///
-    /// Moves of one session take turns, so that a member receives this reply before the transaction
-    /// that takes the session away again.
+    /// Moves of one session are serialized, so that a member receives this reply before the
+    /// transaction that takes the session away again.
     pub(super) fn finish_move(&mut self, session: SessionId, to: QuorumConnId, at: Timestamp) {
         let Some(quorum) = &mut self.quorum else {
             return;
@@ -215,7 +218,7 @@ impl Engine {
             .remove(&session)
             .unwrap_or_default();
         if !is_valid {
-            // One reply covers all of them.
+            // One rejection applies to every waiting connection.
             for conn in waiting {
                 self.reject_handshake(conn);
             }
@@ -250,7 +253,8 @@ impl Engine {
         if self.replica.moves.logged_epoch.is_some() {
             return self.finish_handshake(conn);
         }
-        // Apache's leader replies at once, while the old connection's writes may be in flight.
+        // An Apache leader replies immediately, while the old connection's writes may still be in
+        // flight. Sync before completing the handshake.
         request.kind = LeaderRequestKind::RevalidateSync(quorum.request_ids.next_sync_id());
         request.is_sent = false;
         state
@@ -264,7 +268,7 @@ impl Engine {
         let Some(state) = self.replica.conns.get_mut(&conn) else {
             return;
         };
-        // One of them may have been closeSession.
+        // One of those requests may have been a closeSession.
         let session = state.session();
         let Some(session) = session.filter(|id| self.replica.sessions.contains_key(id)) else {
             return self.reject_handshake(conn);
@@ -284,7 +288,7 @@ impl Engine {
     }
 }
 
-/// Returns whether a connection waits for its createSession to commit.
+/// Returns whether a connection is waiting for its createSession to commit.
 fn is_awaiting_new_session(state: &Conn) -> bool {
     let head = state.queue.front_leader_request().map(|head| &head.kind);
     matches!(head, Some(LeaderRequestKind::Forward(request)) if request.op == OpCode::CREATE_SESSION)

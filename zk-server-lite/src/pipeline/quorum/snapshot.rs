@@ -1,9 +1,15 @@
-//! The state of a replica as a leader sends it to a member that cannot catch up otherwise: what a snapshot file has between its header and
-//! its checksum.
+//! Encoding and decoding of the snapshot that a leader sends during a SNAP sync.
 //!
-//! It is made in pieces, while transactions go on. So it may have something of transactions that are newer than its label. The learner gets
-//! those behind it and applies them again, as a server does that starts from a snapshot (disk-formats, 6.1). By the time it serves, it has all
-//! that the leader had applied when the image was complete. Each piece consists of whole records, and each table is in one.
+//! It uses the snapshot file format without the header and checksum.
+//!
+//! The snapshot is encoded in chunks while transactions keep being applied, so it is fuzzy: it may
+//! include effects of transactions after its zxid. The learner receives those transactions after
+//! the snapshot and replays them, like a server recovering from a snapshot file
+//! (disk-formats, 6.1). By the time it serves, it has everything that the leader had applied when
+//! the snapshot finished.
+//!
+//! Each chunk consists of whole records, and neither the session table nor the ACL table is split
+//! across chunks.
 
 use std::mem;
 
@@ -17,25 +23,25 @@ use crate::pipeline::replica::Replica;
 use crate::pipeline::{Database, Work};
 use crate::tree::SnapshotCursor;
 
-/// The path behind the last node, as it is encoded. No node has it: the root's path is empty here.
+/// The encoded path `/`, which terminates the node list. It cannot clash with a node, because the
+/// root's path is empty in a snapshot.
 const END_MARKER: [u8; 5] = *b"\0\0\0\x01/";
 
-/// Which part comes next.
+/// The section of the snapshot to process next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Section {
     Sessions,
     Acls,
     Nodes,
-    /// That was all.
     Done,
 }
 
-/// An image that is being made.
+/// An incremental encoder for a snapshot that is being sent to a learner.
 #[derive(Debug)]
 pub(super) struct SnapshotEncoder {
     cursor: SnapshotCursor,
     section: Section,
-    /// What was copied of a table, whose length comes before it.
+    /// The entries of the current table, buffered because their count must be sent first.
     table: BytesMut,
     session_count: usize,
     last_session: Option<SessionId>,
@@ -52,7 +58,9 @@ impl SnapshotEncoder {
         }
     }
 
-    /// Copies a piece, of which nothing may be ready to be sent. `None` when there is no more.
+    /// Encodes the next chunk, or returns `None` when the snapshot is complete.
+    ///
+    /// The chunk is empty while a table is still being buffered.
     pub(super) fn next_chunk(&mut self, replica: &Replica, limit: Work) -> Option<Bytes> {
         let (tree, mut out) = (&replica.tree, BytesMut::new());
         match self.section {
@@ -89,18 +97,20 @@ impl SnapshotEncoder {
     }
 }
 
-/// Why an image is not used.
+/// The reason why a snapshot received from the leader was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidSnapshot {
-    /// It cannot be read.
-    #[error("the image of the tree cannot be read: {0}")]
+    /// The snapshot could not be decoded.
+    #[error("failed to decode the leader's snapshot: {0}")]
     Decode(#[from] DecodeError),
-    /// No tree has such a node.
-    #[error("the image has a node that no tree can have: {0}")]
+    /// The snapshot contains a node that cannot be added to the tree.
+    #[error("invalid node in the leader's snapshot: {0}")]
     Node(#[from] crate::tree::RestoreError),
 }
 
-/// Reads an image while it comes. It belongs to no engine, so that no client has to wait for it.
+/// An incremental decoder for a snapshot received from the leader.
+///
+/// It is independent of the engine, so decoding does not block clients.
 #[derive(Debug)]
 pub struct SnapshotDecoder {
     zxid: Zxid,
@@ -110,7 +120,7 @@ pub struct SnapshotDecoder {
 }
 
 impl SnapshotDecoder {
-    /// For an image that has this label.
+    /// Creates a decoder for a snapshot taken at `zxid`.
     #[must_use]
     pub fn new(zxid: Zxid, extended_types: bool) -> Self {
         Self {
@@ -121,12 +131,13 @@ impl SnapshotDecoder {
         }
     }
 
-    /// Takes the next piece. True if it was the last one.
+    /// Decodes the next chunk and returns whether it was the last one.
     ///
     /// # Errors
-    /// When it is not whole, or is no state of any tree.
+    ///
+    /// Fails if the chunk does not consist of whole records or does not describe a valid tree.
     pub fn decode_chunk(&mut self, chunk: Bytes) -> Result<bool, InvalidSnapshot> {
-        let mut reader = Reader::new(&chunk, "Image");
+        let mut reader = Reader::new(&chunk, "Snapshot");
         while reader.remaining() > 0 {
             match self.section {
                 Section::Sessions => {
@@ -144,7 +155,7 @@ impl SnapshotDecoder {
                     }
                     self.section = Section::Nodes;
                 }
-                // The path behind the last node stands alone.
+                // The end marker is a bare path, not a full node record.
                 Section::Nodes if chunk[reader.position()..] == END_MARKER => {
                     self.section = Section::Done;
                     break;
@@ -159,11 +170,11 @@ impl SnapshotDecoder {
         Ok(self.section == Section::Done)
     }
 
-    /// The state, and the pieces for the disk.
+    /// Returns the decoded state and the raw chunks, which are to be written to disk.
     #[must_use]
     pub fn finish(mut self) -> (Database, Vec<Bytes>) {
         self.database.on_snapshot_loaded(self.zxid, None);
-        // Here, where nobody waits for it.
+        // Do this here, outside the engine lock, so that it does not delay clients.
         self.database.finish_quorum_recovery();
         (self.database, self.chunks)
     }

@@ -1,4 +1,5 @@
-//! What only somebody can test who can damage the tree of a leader.
+//! Ensemble member tests that need access to engine internals, such as corrupting the leader's
+//! tree.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::storage::memory::MemoryDisk;
 
 const CONN: ConnId = ConnId(1);
 
-/// A member that hears nothing of others, and its files.
+/// An ensemble member with an in-memory disk and no connections to peers.
 struct IsolatedMember {
     engine: Engine,
     store: MemberStore,
@@ -26,12 +27,12 @@ struct IsolatedMember {
 }
 
 impl IsolatedMember {
-    /// The only member of an ensemble.
+    /// Starts the only member of a single-server ensemble.
     fn start(config: EngineConfig) -> Self {
         Self::start_in_ensemble(config, 1)
     }
 
-    /// The first of so many members.
+    /// Starts server 1 of an ensemble with `ensemble_size` members.
     fn start_in_ensemble(config: EngineConfig, ensemble_size: i64) -> Self {
         let log = LogOptions {
             preallocate: 0,
@@ -45,7 +46,7 @@ impl IsolatedMember {
         };
         let disk = Arc::new(MemoryDisk::new());
         let (store, database, recovered) =
-            MemberStore::open(disk, store_options).expect("there is nothing");
+            MemberStore::open(disk, store_options).expect("an empty store opens");
         let timeouts = Timeouts {
             tick_time: Duration::from_secs(2),
             init_limit: 10,
@@ -71,7 +72,7 @@ impl IsolatedMember {
         member
     }
 
-    /// Does all that the member wants to have done.
+    /// Executes disk commands and pending work until the engine is idle.
     fn run_until_idle(&mut self) {
         loop {
             let mut commands = Vec::new();
@@ -83,13 +84,18 @@ impl IsolatedMember {
             for command in commands {
                 let event = match command {
                     Command::Write(ticket, write) => {
-                        self.store.write([write]).expect("the disk is sound");
+                        self.store
+                            .write([write])
+                            .expect("the in-memory disk does not fail");
                         PeerEvent::Persisted(ticket)
                     }
                     Command::Rebuild => {
-                        // A snapshot of the damaged tree would be read here.
+                        // A snapshot of the corrupt tree taken now would be loaded by the rebuild.
                         assert!(self.engine.is_state_being_replaced());
-                        let database = self.store.rebuild().expect("the disk is sound");
+                        let database = self
+                            .store
+                            .rebuild()
+                            .expect("the in-memory disk does not fail");
                         PeerEvent::Rebuilt(Box::new(database))
                     }
                     _ => continue,
@@ -139,7 +145,7 @@ impl IsolatedMember {
 
     fn root_data(&self) -> &[u8] {
         let tree = self.engine.tree();
-        let node = tree.node(tree.find("/").expect("there is always one"));
+        let node = tree.node(tree.find("/").expect("the root node always exists"));
         node.data().unwrap_or_default()
     }
 }
@@ -171,7 +177,7 @@ fn leader_with_corrupt_tree_steps_down_and_rebuilds_from_log() {
     assert_eq!(member.engine.role(), Some(Role::Leading(2)));
     assert_eq!(member.engine.tree().find("/never-agreed-on"), None);
     assert_eq!(member.root_data(), b"as it is");
-    // Its client asks again, and all is as before.
+    // The client is disconnected, and can write normally after reconnecting.
     assert_eq!(
         member.engine.close_reason(CONN),
         Some(CloseReason::StateReplaced)
@@ -254,7 +260,8 @@ fn full_event_backlog_pauses_applying_txns() {
         };
         member.send_request(conn, OpCode::SET_DATA, &request);
     }
-    // All of it becomes durable together, and other members have much to say.
+    // Persist all writes as one batch, then drive the engine with peer events only, as heavy peer
+    // traffic would.
     let (mut commands, mut last) = (Vec::new(), None);
     while member.engine.has_pending() {
         member.engine.run_pending(member.now, 0);
@@ -262,11 +269,14 @@ fn full_event_backlog_pauses_applying_txns() {
     member.engine.take_commands(&mut commands);
     for command in commands {
         if let Command::Write(ticket, write) = command {
-            member.store.write([write]).expect("the disk is sound");
+            member
+                .store
+                .write([write])
+                .expect("the in-memory disk does not fail");
             last = Some(ticket);
         }
     }
-    let (last, mut peak_bytes) = (last.expect("there are writes"), 0);
+    let (last, mut peak_bytes) = (last.expect("the requests produced log writes"), 0);
     loop {
         let event = PeerEvent::Persisted(last);
         member.engine.on_peer_event(event, member.now, 0);
@@ -277,7 +287,7 @@ fn full_event_backlog_pauses_applying_txns() {
     }
     assert!(
         (LIMIT_BYTES..LIMIT_BYTES + 2 * path.len()).contains(&peak_bytes),
-        "{peak_bytes}"
+        "event backlog peaked at {peak_bytes} bytes"
     );
     member.run_until_idle();
     assert_eq!(member.engine.replica.notifications.bytes(), 0);
@@ -286,14 +296,17 @@ fn full_event_backlog_pauses_applying_txns() {
 #[test]
 fn unexpected_snapshot_is_discarded() {
     let mut member = IsolatedMember::start(EngineConfig::default());
-    let peer_conn = member.engine.next_quorum_conn_id().expect("it is a member");
+    let peer_conn = member
+        .engine
+        .next_quorum_conn_id()
+        .expect("the engine is an ensemble member");
     assert!(!member.engine.expects_snapshot(peer_conn));
     let event = PeerEvent::SnapshotReceived(peer_conn, Box::new(Database::empty(true)));
     member.engine.on_peer_event(event, member.now, 0);
     let quorum = member.engine.quorum.as_ref();
     assert!(
         quorum
-            .expect("it is a member")
+            .expect("the engine is an ensemble member")
             .received_snapshots
             .is_empty()
     );

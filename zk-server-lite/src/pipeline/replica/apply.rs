@@ -1,5 +1,7 @@
-//! Applies transactions that are safe: the tree changes, events are sent, the write is answered, and requests that waited for it
-//! can be answered.
+//! Applies committed transactions to the replica.
+//!
+//! Applying a transaction updates the tree, triggers watches, replies to the write, and unblocks
+//! the requests queued after it.
 
 use std::ops::Range;
 
@@ -18,7 +20,7 @@ use crate::time::Time;
 use crate::tree::{Change, DataTree, NewNode};
 
 impl Replica {
-    /// Applies a transaction that was prepared elsewhere, or by an earlier leader.
+    /// Applies a transaction that was prepared by another server or in an earlier epoch.
     pub(crate) fn apply_encoded(
         &mut self,
         zxid: Zxid,
@@ -28,7 +30,7 @@ impl Replica {
     ) {
         let header = TxnHeader::decode(&mut Reader::new(&payload, "TxnHeader"));
         let pending = PendingTxn {
-            header: header.expect("a transaction is read before it is acknowledged"),
+            header: header.expect("transactions are validated before they are acknowledged"),
             payload,
             reply_to: ReplyTo::Member,
             received_at: now,
@@ -37,21 +39,22 @@ impl Replica {
         };
         debug_assert_eq!(pending.header.zxid, zxid);
         let digest = self.apply(&pending, prepared, now);
-        // An error has none, and changes nothing.
+        // An error transaction carries no digest and does not change the tree.
         if pending.header.op != OpCode::ERROR {
-            // Members of other versions may send none, or one of another kind.
+            // Other ZooKeeper versions may omit the digest or use a different digest version.
             let digest = digest.filter(|digest| digest.version == TxnDigest::VERSION);
             self.leader_digest = digest.map(|digest| digest.tree_digest.cast_unsigned());
         }
     }
 
-    /// Whether the tree is what the leader has after the last transaction, as far as it says so.
+    /// Returns whether the tree matches the leader's latest digest, or `true` if there is none.
     pub(crate) fn matches_leader_digest(&self) -> bool {
         self.leader_digest
             .is_none_or(|expected| expected == self.tree.digest())
     }
 
-    /// Who waits here for a transaction that the leader was asked for, and since when.
+    /// Finds the local client, if any, whose forwarded request produced this transaction, and
+    /// returns it with the time the request was received.
     fn find_requester(&self, header: &TxnHeader) -> (ReplyTo, Time) {
         let waiting = self.session_conns.get(&header.client_id).and_then(|conn| {
             let head = self.conns.get(conn)?.queue.front_leader_request()?;
@@ -69,7 +72,9 @@ impl Replica {
         }
     }
 
-    /// Applies a transaction and answers it. Returns the digest that it has, if it had to be decoded.
+    /// Applies a transaction and replies to its client.
+    ///
+    /// Returns the transaction's digest if it has one and the payload had to be decoded.
     pub(crate) fn apply(
         &mut self,
         pending: &PendingTxn,
@@ -82,10 +87,11 @@ impl Replica {
             ReplyTo::Member => self.find_requester(header),
             reply_to => (reply_to, pending.received_at),
         };
-        // Applied out of order, the tree would be another one than the log gives at the next start.
+        // Applying out of order would make the tree differ from what log replay produces on
+        // restart.
         assert!(
             zxid > self.tree.last_zxid(),
-            "transaction {zxid} comes after {}",
+            "transaction {zxid} applied out of order: the last applied zxid is {}",
             self.tree.last_zxid()
         );
         let mut changes = std::mem::take(&mut self.changes_buf);
@@ -95,9 +101,9 @@ impl Replica {
         let mut watched = (!self.watches.is_empty()).then_some(&mut changes);
         for operation in prepared.operations.clone() {
             if matches!(operation, PreparedOp::Encoded) {
-                // It was encoded here.
-                let (_, txn, digest) =
-                    decode_txn(&pending.payload).expect("an own transaction decodes");
+                // The payload was either encoded by this server or validated on receipt.
+                let (_, txn, digest) = decode_txn(&pending.payload)
+                    .expect("the transaction was encoded locally or validated on receipt");
                 txn_digest = digest;
                 match txn {
                     Txn::CreateSession { timeout } => {
@@ -119,7 +125,7 @@ impl Replica {
                 ));
             }
         }
-        // Moved only after the whole of it: a snapshot must not name a transaction that is half applied.
+        // Advance only after all operations: a snapshot must not claim a half-applied transaction.
         self.tree.advance_last_zxid(zxid);
         let is_move = has_moved && header.cxid == SESSION_MOVE_CXID;
         if is_move {
@@ -132,7 +138,8 @@ impl Replica {
             self.moves.record(header.client_id, zxid);
         }
         let reply_to = match reply_to {
-            // As in Apache ZooKeeper: its client is at another member, and is told by the end of this connection.
+            // The session has moved to another member. Like Apache ZooKeeper, close the connection
+            // instead of replying.
             ReplyTo::Request { conn, .. } if has_moved => {
                 self.close(conn, CloseReason::SessionMoved);
                 ReplyTo::None
@@ -150,12 +157,12 @@ impl Replica {
             self.reply_to_write(conn, pending, prepared, op, &stats);
             self.move_to_dirty_tail(conn, dirty_start);
         }
-        // Nobody who comes again has to wait for it.
+        // A reconnecting client no longer needs to wait for this write.
         if self.detached_writes.get(&header.client_id) == Some(&zxid) {
             self.detached_writes.remove(&header.client_id);
         }
         match reply_to {
-            // The session of a client that is silent ends at whichever member it is.
+            // The session expired, so close its connection if it is attached to this server.
             ReplyTo::None | ReplyTo::Member if header.op == OpCode::CLOSE_SESSION => {
                 if let Some(conn) = self.session_conns.get(&header.client_id).copied() {
                     self.close(conn, CloseReason::SessionExpired);
@@ -167,7 +174,7 @@ impl Replica {
                 self.record_latency(conn, OpCode::CREATE_SESSION, received, now);
                 self.send_connect_response(conn, Some(header.client_id));
                 self.complete_write(conn, zxid);
-                // Most sessions are idle: what the handshake took is given back.
+                // Most sessions are idle, so free the queue that the handshake allocated.
                 if let Some(state) = self.conns.get_mut(&conn)
                     && state.queue.is_empty()
                 {
@@ -192,8 +199,10 @@ impl Replica {
         txn_digest
     }
 
-    /// Moves a connection behind those that became dirty after the first `dirty_start`. Whoever made a change is sent its answer, and events
-    /// of its own, after the others are told: one of them may wait for a lock that was let go.
+    /// Moves the writer's connection after the others in `self.dirty[dirty_start..]`.
+    ///
+    /// Watchers are then sent their events before the writer gets its reply and events. This cuts
+    /// latency for a watcher that is waiting on a lock that the write released.
     fn move_to_dirty_tail(&mut self, conn: ConnId, dirty_start: usize) {
         let others = &mut self.dirty[dirty_start..];
         if let Some(index) = others.iter().position(|other| *other == conn) {
@@ -201,21 +210,22 @@ impl Replica {
         }
     }
 
-    /// The first unanswered request of a connection was answered. Lets the next ones go on.
+    /// Pops a completed write from the front of a connection's queue and schedules the requests
+    /// after it.
     fn complete_write(&mut self, conn: ConnId, zxid: Zxid) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
         };
-        // A connection that was closed meanwhile has an empty queue. Otherwise the head is this write, or replies would leave
-        // in another order than the requests came.
+        // The queue is empty if the connection has been closed. Otherwise this write must be at the
+        // front, or replies would be sent out of request order.
         debug_assert!(
             !state.queue.has_ready_request(),
-            "{zxid} is answered, and {:?} came before it",
+            "replied to write {zxid} ahead of the earlier request {:?}",
             state.queue.front()
         );
         let is_head = match state.queue.front() {
             Some(QueueItem::Write(head_zxid)) => *head_zxid == zxid,
-            // It was looked at before it was answered.
+            // `find_requester` has already matched this request to the transaction.
             Some(QueueItem::Leader(_)) => true,
             _ => false,
         };
@@ -225,7 +235,7 @@ impl Replica {
         }
     }
 
-    /// The first request of a connection was answered: the next ones may wait for nothing any more.
+    /// Marks a connection as ready if the request now at the front of its queue can be served.
     pub(crate) fn schedule_queued_requests(&mut self, conn: ConnId) {
         let state = self.conns.get(&conn);
         if state.is_some_and(|state| state.queue.has_ready_request()) {
@@ -234,7 +244,8 @@ impl Replica {
     }
 }
 
-/// Applies an operation of a transaction as it was prepared; returns the Stat it is answered with.
+/// Applies one prepared operation to the tree and returns the `Stat` for its reply, if it needs
+/// one.
 fn apply_operation(
     tree: &mut DataTree,
     changes: &OutstandingChanges,
@@ -266,7 +277,7 @@ fn apply_operation(
                 parent_cversion: Some(*parent_cversion),
             };
             let id = tree.create(zxid, time, &new, watched)?;
-            // A plain create is answered with its path alone.
+            // The reply to a plain create contains only the path.
             (*op != OpCode::CREATE).then(|| tree.stat(id))
         }
         PreparedOp::Delete { slot } => {

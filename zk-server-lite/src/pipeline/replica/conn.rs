@@ -1,4 +1,4 @@
-//! The state of one connection in the engine.
+//! The engine's per-connection state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -14,82 +14,84 @@ use crate::pipeline::quorum::InFlightGuard;
 use crate::time::Time;
 use crate::tree::acl::ip_identity;
 
-/// Why a connection is to be closed.
+/// The reason why the server closes a client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CloseReason {
-    /// Its first frame was no connect request.
+    /// The first frame was not a valid connect request.
     BadHandshake,
-    /// Its client has seen transactions that this server does not have.
+    /// The client has seen a newer zxid than this server has.
     ClientAhead,
-    /// Its session was refused.
+    /// The session could not be resumed because it has expired or the password is wrong.
     SessionRejected,
-    /// Its session was attached by another connection.
+    /// The session has moved to another connection.
     SessionMoved,
-    /// Its client closed its session.
+    /// The client closed its session.
     SessionClosed,
-    /// The server ended its session.
+    /// The server expired the session.
     SessionExpired,
-    /// A frame too short for a header.
+    /// A frame was too short to contain a request header.
     BadFrame,
-    /// An unknown operation.
+    /// The client sent an unknown opcode.
     UnknownOperation,
-    /// An identity was refused.
+    /// Authentication failed.
     AuthFailed,
-    /// Its client does not take its events.
+    /// The client did not read its watch events fast enough.
     SlowClient,
-    /// No member of the ensemble has led for a while.
+    /// This member has been without a leader for too long.
     NoLeader,
-    /// This member leads, and the configuration leaves clients to the others.
+    /// This member is the leader and is configured not to serve clients.
     DedicatedLeader,
-    /// The ensemble has another state than this member had.
+    /// This member replaced its state with a leader's snapshot or reloaded it from disk.
     StateReplaced,
-    /// Its session may have moved to another member while this one had no leader.
+    /// The session may have moved to another member while this one had no leader.
     OwnershipUnknown,
-    /// It pipelined requests on a handshake that may be older than its session's last reconnect.
+    /// The client pipelined requests after a handshake that may predate the session's last
+    /// reconnect.
     StaleHandshake,
 }
 
-/// A request that is not answered yet, in the order of arrival.
+/// A request that is waiting for its reply in a connection's FIFO queue.
 #[derive(Debug)]
 pub(crate) enum QueueItem {
-    /// A transaction; answered when it is applied.
+    /// A write, which completes when the transaction with this zxid is applied.
     Write(Zxid),
-    /// The end of the session, whose transaction is still to come. The connection ends with it.
+    /// A closeSession whose transaction has not been proposed yet. The connection closes when it
+    /// completes.
     CloseSession,
-    /// A request that waits for those before it.
+    /// A read that is waiting for earlier requests, with the time it was received.
     Read(Bytes, Time),
-    /// An answer that is known and waits for those before it.
+    /// A precomputed reply that is waiting for earlier requests.
     Reply(ImmediateReply),
-    /// A `setWatches` request that is partly done. It is always the first.
+    /// A partly processed `setWatches` request. It is always at the front of the queue.
     SetWatches(Box<PendingSetWatches>),
-    /// A request to the leader of the ensemble.
+    /// A request that must go through the ensemble's leader.
     Leader(Box<LeaderRequest>),
 }
 
-/// A request to the leader of an ensemble.
+/// A client request that must go through the ensemble's leader.
 #[derive(Debug)]
 pub(crate) struct LeaderRequest {
     pub(crate) kind: LeaderRequestKind,
-    /// The client's number for it.
+    /// The xid that the client assigned to the request.
     pub(crate) xid: Xid,
     pub(crate) received_at: Time,
-    /// Whether the present leader has it.
+    /// Whether the request has been sent to the current leader.
     pub(crate) is_sent: bool,
-    /// Its part in what all clients of this member wait for.
+    /// Counts the request toward this member's in-flight total until dropped.
     pub(crate) _in_flight: InFlightGuard,
 }
 
-/// What the leader is asked.
+/// The kinds of request that a member sends to the leader.
 #[derive(Debug)]
 pub(crate) enum LeaderRequestKind {
-    /// For a transaction.
+    /// A request that the leader turns into a transaction.
     Forward(ForwardedRequest),
-    /// Whether it still leads: a `sync`, with its number and its body.
+    /// A client's `sync`, with its sync id and request body.
     Sync(u64, Bytes),
-    /// Whether this session lives, which wants to go on here.
+    /// A check that a reconnecting client's session is still alive.
     Revalidate,
-    /// The sync, with its number, that follows a revalidation by Apache ZooKeeper's leader.
+    /// The sync that follows a revalidation by an Apache ZooKeeper leader, with its sync id.
     RevalidateSync(u64),
 }
 
@@ -108,32 +110,34 @@ impl QueueItem {
     }
 }
 
-/// An item, and how many bytes its reply may take.
+/// A queued request and the number of bytes reserved for its reply.
 #[derive(Debug)]
 struct QueueEntry(QueueItem, usize);
 
-/// An answer that depends on no node.
+/// A reply whose content does not depend on any node.
 #[derive(Debug)]
 pub(crate) struct ImmediateReply {
     pub(crate) xid: Xid,
-    /// `None` for the last transaction applied when it is sent.
+    /// The zxid for the reply header. `None` uses the last applied zxid at the time of sending.
     pub(crate) zxid: Option<Zxid>,
     pub(crate) err: ErrorCode,
     pub(crate) body: &'static [u8],
-    /// The connection ends with it.
+    /// If set, the connection is closed after this reply.
     pub(crate) close: Option<CloseReason>,
 }
 
-/// Requests that are not answered yet. Most connections have none, so the queue is allocated only when it is needed.
+/// A connection's requests that are waiting for a reply.
+///
+/// The queue is allocated lazily because most connections have none.
 #[derive(Debug, Default)]
 pub(crate) struct RequestQueue(Option<Box<QueueInner>>);
 
 #[derive(Debug, Default)]
 struct QueueInner {
     items: VecDeque<QueueEntry>,
-    /// Bytes of the reads.
+    /// The total size of the queued requests.
     bytes: usize,
-    /// Bytes that the replies may take.
+    /// The total bytes reserved for their replies.
     reserved_bytes: usize,
 }
 
@@ -146,17 +150,17 @@ impl RequestQueue {
         self.0.as_ref().map_or(0, |inner| inner.items.len())
     }
 
-    /// Bytes of the reads that wait.
+    /// Returns the total size of the queued requests.
     pub(crate) fn bytes(&self) -> usize {
         self.0.as_ref().map_or(0, |inner| inner.bytes)
     }
 
-    /// Bytes that the replies may take.
+    /// Returns the total bytes reserved for replies.
     pub(crate) fn reserved_bytes(&self) -> usize {
         self.0.as_ref().map_or(0, |inner| inner.reserved_bytes)
     }
 
-    /// Adds a request whose reply takes no more than `reserved` bytes.
+    /// Appends a request whose reply takes at most `reserved` bytes.
     pub(crate) fn push_back(&mut self, item: QueueItem, reserved: usize) {
         let inner = self.0.get_or_insert_default();
         inner.bytes += item.bytes();
@@ -164,7 +168,7 @@ impl RequestQueue {
         inner.items.push_back(QueueEntry(item, reserved));
     }
 
-    /// As [`push_back`](Self::push_back), for a request that is begun and not done.
+    /// Puts a partly processed request back at the front of the queue.
     pub(crate) fn push_front(&mut self, item: QueueItem, reserved: usize) {
         let inner = self.0.get_or_insert_default();
         inner.bytes += item.bytes();
@@ -172,7 +176,7 @@ impl RequestQueue {
         inner.items.push_front(QueueEntry(item, reserved));
     }
 
-    /// Whether the first is a request that waits for no transaction.
+    /// Returns whether the first request can be served without waiting for a transaction.
     pub(crate) fn has_ready_request(&self) -> bool {
         matches!(
             self.front(),
@@ -192,7 +196,7 @@ impl RequestQueue {
         Some(item)
     }
 
-    /// The first, if it is a request to the leader.
+    /// Returns the first request if it is a leader request.
     pub(crate) fn front_leader_request(&self) -> Option<&LeaderRequest> {
         match self.front() {
             Some(QueueItem::Leader(leader_request)) => Some(leader_request),
@@ -200,7 +204,7 @@ impl RequestQueue {
         }
     }
 
-    /// Takes the first, if it is this request to the leader.
+    /// Pops the first request if it is a leader request that matches `predicate`.
     pub(crate) fn pop_leader_request_if(
         &mut self,
         predicate: impl FnOnce(&LeaderRequest) -> bool,
@@ -214,7 +218,8 @@ impl RequestQueue {
         }
     }
 
-    /// The session whose end the leader is asked for, and whether the present leader has the request.
+    /// Returns the session of a queued closeSession and whether the request has been sent to the
+    /// current leader.
     pub(crate) fn pending_close_session(&self) -> Option<(SessionId, bool)> {
         let items = &self.0.as_ref()?.items;
         items.iter().find_map(|item| match &item.0 {
@@ -228,11 +233,13 @@ impl RequestQueue {
         })
     }
 
-    /// Requests that the present leader does not have, and may have now: in order, up to the first that others have to wait for.
+    /// Returns the unsent leader requests in order, up to and including the first barrier.
+    ///
+    /// Yields nothing while a barrier that has already been sent is outstanding.
     pub(crate) fn sendable_leader_requests(&mut self) -> impl Iterator<Item = &mut LeaderRequest> {
         let items = self.0.as_mut().map(|inner| &mut inner.items);
         let first = items.as_ref().map_or(0, |items| {
-            // What is sent comes first, so the search from the end is short.
+            // Sent requests precede unsent ones, so searching from the back is short.
             let is_sent = |item: &QueueEntry| match &item.0 {
                 QueueItem::Leader(leader_request) => leader_request.is_sent,
                 _ => false,
@@ -259,7 +266,8 @@ impl RequestQueue {
         })
     }
 
-    /// There is another leader, who has nothing of it.
+    /// Marks all leader requests as unsent after the leader is lost, so that they are sent to the
+    /// next one.
     pub(crate) fn mark_all_unsent(&mut self) {
         let items = self.0.iter_mut().flat_map(|inner| &mut inner.items);
         for item in items {
@@ -269,47 +277,53 @@ impl RequestQueue {
         }
     }
 
-    /// Forgets what waits, and gives its room back.
+    /// Drops all queued requests and frees the queue's memory.
     pub(crate) fn clear(&mut self) {
         self.0 = None;
     }
 }
 
-/// Whether what comes behind it is sent when it is answered: on a leader, a later transaction could overtake it.
+/// Returns whether later requests must be held back until this one completes.
+///
+/// This applies to syncs and revalidations, which a later transaction could overtake on the leader.
 fn is_barrier(item: &QueueItem) -> bool {
     matches!(item, QueueItem::Leader(leader_request) if !matches!(leader_request.kind, LeaderRequestKind::Forward(_)))
 }
 
 #[derive(Debug)]
 pub(crate) struct Conn {
-    /// 0 without one, as on the wire.
+    /// The session id, or 0 if there is no session (as on the wire).
     session: SessionId,
-    /// The negotiated timeout in milliseconds; meaningful with a session.
+    /// The negotiated session timeout. Only meaningful once there is a session.
     pub(crate) timeout_ms: i32,
     pub(crate) connect_received: bool,
     /// The handshake's `lastZxidSeen`.
     pub(crate) last_zxid_seen: Zxid,
-    /// Whether the client sent more without waiting for the connect response.
+    /// Whether the client sent requests without waiting for the connect response.
     pub(crate) is_pipelined: bool,
-    /// Whether its writes may predate another connection of its session, and must be rejected.
+    /// Whether this connection's writes must be rejected because they may predate a newer
+    /// connection of the same session.
     pub(crate) may_be_stale: bool,
-    /// Whether the connect request had the read-only byte, so that the response has it too.
+    /// Whether the connect request included the `readOnly` byte, in which case the response
+    /// includes it too.
     pub(crate) wants_read_only: bool,
-    /// The identities of the client: its address, and those that it added. Connections from the same address share the list.
+    /// The client's IP identity and any identities it added with auth packets. Connections from one
+    /// address share the list until they add to it.
     pub(crate) ids: Arc<[Id]>,
     pub(crate) queue: RequestQueue,
-    /// Whether an answer in the queue ends the connection. Later requests are ignored.
+    /// Whether a queued reply will close the connection. If so, later requests are ignored.
     pub(crate) is_closing: bool,
     pub(crate) out: BytesMut,
-    /// Bytes of `out` that are events, since it was empty: these cannot wait.
+    /// The bytes of watch events written to `out` since it was last empty. Unlike replies, events
+    /// cannot be held back by backpressure.
     pub(crate) event_bytes: usize,
-    /// Bytes that the driver took from `out` and could not send yet.
+    /// The bytes that the driver has taken from `out` but not sent yet.
     pub(crate) unsent_bytes: usize,
     pub(crate) dirty: bool,
     pub(crate) close_reason: Option<CloseReason>,
-    /// The last write it asked for.
+    /// The zxid of the last write submitted on this connection.
     pub(crate) last_write: Zxid,
-    /// The number of the last notification that this connection was told of.
+    /// The sequence number up to which notifications have been flushed to this connection.
     pub(crate) last_notification_seq: u64,
     pub(crate) established: Time,
     pub(crate) received: u64,
@@ -358,9 +372,9 @@ impl Conn {
         (self.session != SessionId(0)).then_some(self.session)
     }
 
-    /// Returns whether a handshake for an existing session waits for the leader.
+    /// Returns whether a handshake for an existing session is waiting for the leader.
     pub(crate) fn is_reattaching(&self) -> bool {
-        let kind = self.queue.front_leader_request().map(|kind| &kind.kind);
+        let kind = self.queue.front_leader_request().map(|head| &head.kind);
         matches!(
             kind,
             Some(LeaderRequestKind::Revalidate | LeaderRequestKind::RevalidateSync(_))
@@ -372,22 +386,22 @@ impl Conn {
     }
 }
 
-/// What connections are by their address alone: one list for all of the same address.
+/// A cache that lets all connections from one IP address share an identity list.
 #[derive(Debug, Default)]
 pub(crate) struct IpIdentityCache {
     by_addr: BTreeMap<IpAddr, Arc<[Id]>>,
-    /// How many may be there before those that nobody uses are looked for.
+    /// The cache size at which unused entries are pruned.
     prune_threshold: usize,
 }
 
 impl IpIdentityCache {
-    /// Lists kept without looking whether they are used.
+    /// The cache size below which entries are never pruned.
     const MIN_PRUNE_THRESHOLD: usize = 64;
 
     pub(crate) fn identities(&mut self, peer: IpAddr) -> Arc<[Id]> {
         if self.by_addr.len() >= self.prune_threshold {
             self.by_addr.retain(|_, ids| Arc::strong_count(ids) > 1);
-            // Not again before as many came as there are, so the search costs each of them a constant.
+            // Doubling the threshold keeps the amortized cost of pruning constant per connection.
             self.prune_threshold = (2 * self.by_addr.len()).max(Self::MIN_PRUNE_THRESHOLD);
         }
         let ids = self

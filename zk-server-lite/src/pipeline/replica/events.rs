@@ -1,8 +1,9 @@
-//! Turns changes into events, and sends them to the connections that watch and may read the node.
+//! Turns tree changes into watch events and delivers them to the watchers that may read the node.
 //!
-//! An event for many connections is kept as a [`Notification`], and some of them are told at a time. Before a connection gets
-//! anything else, or registers a watch, it is told of all its notifications ([`Replica::flush_notifications`]). So no client sees a
-//! change before its event.
+//! An event with many receivers is queued as a [`Notification`] and delivered in batches. Before a
+//! connection is sent anything else or registers a watch, its pending notifications are flushed
+//! ([`Replica::flush_notifications`]), so a client never sees a change before the corresponding
+//! event.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,23 +21,23 @@ use crate::tree::acl;
 use crate::tree::watches::{EventReceiver, TableKind};
 use crate::tree::{Change, ChangeKind};
 
-/// An event for so many connections or fewer is sent at once.
+/// The maximum number of receivers for which an event is sent immediately instead of being queued.
 const MAX_INLINE_RECEIVERS: usize = 8;
 
-/// How many connections are told in one step.
+/// The maximum number of receivers notified in one step.
 const RECEIVERS_PER_STEP: usize = 32;
 
-/// An event on its way to many connections.
+/// A queued watch event with many receivers.
 #[derive(Debug)]
 struct Notification {
-    /// They are counted from 1.
+    /// The sequence number, starting at 1.
     seq: u64,
     path: Box<str>,
     acl: Arc<[Acl]>,
     frame: BytesMut,
-    /// In order of connection.
+    /// Sorted by connection id.
     receivers: Vec<EventReceiver>,
-    /// How many of these have had their turn.
+    /// The number of receivers processed so far.
     delivered: usize,
 }
 
@@ -50,39 +51,39 @@ impl Notification {
     }
 }
 
-/// What is sent, and to whom it may be.
+/// An encoded watch event and the ACL that determines who may receive it.
 #[derive(Debug, Clone, Copy)]
 struct Event<'a> {
     path: &'a str,
-    /// The access list of the node; `None` for a missed event, which was checked before.
+    /// The node's ACL, or `None` for a missed event, whose ACL the caller has already checked.
     acl: Option<&'a [Acl]>,
     frame: &'a [u8],
 }
 
-/// All notifications on their way, oldest first.
+/// The queue of pending notifications, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Notifications {
     queue: VecDeque<Notification>,
-    /// The number of the newest there was.
+    /// The sequence number of the most recently queued notification.
     last_seq: u64,
     undelivered: usize,
     bytes: usize,
 }
 
 impl Notifications {
-    /// How many receivers have not had their turn.
+    /// Returns the number of deliveries that are still pending.
     pub(crate) fn undelivered(&self) -> usize {
         self.undelivered
     }
 
-    /// What the events take that some receivers have not been told of.
+    /// Returns the total size of the queued events.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 }
 
 impl Replica {
-    /// Fires what the changes of one transaction trigger, in order.
+    /// Triggers the watches for one transaction's changes, in order.
     pub(crate) fn trigger_watches(&mut self, changes: &[Change], zxid: Zxid) {
         if self.watches.is_empty() {
             return;
@@ -116,7 +117,9 @@ impl Replica {
         self.receivers_buf = receivers;
     }
 
-    /// Sends an event to few connections, or notes it for many. `receivers` is left in any state.
+    /// Sends an event immediately if it has few receivers, and queues it otherwise.
+    ///
+    /// The contents of `receivers` are unspecified afterward.
     fn dispatch_event(
         &mut self,
         receivers: &mut Vec<EventReceiver>,
@@ -166,17 +169,18 @@ impl Replica {
         self.notify(EventReceiver::new(conn), event);
     }
 
-    /// Gives the next receivers of the oldest notification their turn. False if there is none.
+    /// Delivers the oldest notification to its next batch of receivers. Returns `false` if the
+    /// queue is empty.
     pub(crate) fn notify_next(&mut self) -> bool {
         let Some(mut oldest) = self.notifications.queue.pop_front() else {
             return false;
         };
-        // With a long access list each takes longer.
+        // Use smaller batches for long ACLs, which take longer to check.
         let step = (RECEIVERS_PER_STEP / (1 + oldest.acl.len() / 100)).max(1);
         let end = oldest.receivers.len().min(oldest.delivered + step);
         for receiver in &oldest.receivers[oldest.delivered..end] {
             let state = self.conns.get(&receiver.conn);
-            // Who was told ahead of the others has it.
+            // Skip connections that already got this event from `flush_notifications`.
             if state.is_some_and(|state| state.last_notification_seq < oldest.seq) {
                 self.notify(*receiver, oldest.event());
             }
@@ -192,8 +196,9 @@ impl Replica {
         true
     }
 
-    /// Tells a connection of all notifications that it has coming, ahead of the others: it is about to be sent something
-    /// else, or to register watches.
+    /// Delivers all of a connection's pending notifications ahead of the other receivers.
+    ///
+    /// Must be called before sending the connection anything else or registering its watches.
     pub(crate) fn flush_notifications(&mut self, conn: ConnId) {
         if self.notifications.undelivered == 0 {
             return;
@@ -217,7 +222,7 @@ impl Replica {
         self.notifications.queue = queue;
     }
 
-    /// Appends an event to the output of a connection, if it may read the node.
+    /// Appends an event to a connection's output if the client may read the node.
     fn notify(&mut self, receiver: EventReceiver, event: Event<'_>) {
         self.watches.on_delivered(receiver, event.path);
         let conn = receiver.conn;
@@ -239,7 +244,8 @@ impl Replica {
             state.event_bytes = 0;
         }
         state.out.extend_from_slice(event.frame);
-        // What a client has missed is bounded by its request to be told.
+        // Missed events do not count toward the limit, because the size of the setWatches request
+        // already bounds them.
         if event.acl.is_some() {
             state.event_bytes += size;
         }

@@ -1,7 +1,7 @@
-//! What every member of an ensemble has: the tree, the connections of its clients, and their watches.
+//! The state that every server has: the data tree, client connections and their watches.
 //!
-//! The replica answers reads, and applies transactions that are safe, in their order, whoever prepared them. It decides nothing
-//! about writes; see [`Prep`](super::prep::Prep).
+//! The replica serves reads and applies committed transactions in order, regardless of which server
+//! prepared them. Writes are validated by [`Prep`](super::prep::Prep), not here.
 
 mod apply;
 pub(crate) mod conn;
@@ -30,49 +30,52 @@ use conn::{CloseReason, Conn, IpIdentityCache};
 use events::Notifications;
 use moves::SessionMoves;
 
-/// Bytes of replies that a connection may have coming before its next request is taken.
+/// The maximum reply bytes that a connection may have outstanding before the server stops accepting
+/// its requests.
 const MAX_WINDOW_BYTES: usize = 4 << 20;
 
-/// See the [module page](self).
+/// One server's copy of the data and its clients. See the [module documentation](self).
 #[derive(Debug)]
 pub(crate) struct Replica {
     config: Arc<EngineConfig>,
     pub(crate) tree: DataTree,
-    /// The sessions that transactions have made, and their timeouts in milliseconds.
+    /// The committed sessions and their timeouts in milliseconds.
     pub(crate) sessions: BTreeMap<SessionId, i32>,
-    /// The ids that this server gives to new sessions.
     pub(crate) session_ids: SessionIdGenerator,
     pub(crate) watches: WatchManager,
-    /// Boxed, because a `BTreeMap` allocates up to twice the entries that it has.
+    /// Boxed because a `BTreeMap` allocates room for up to twice as many entries as it holds.
     pub(crate) conns: BTreeMap<ConnId, Box<Conn>>,
     ip_identities: IpIdentityCache,
-    /// The connection each session is attached by.
+    /// The connection that each session is attached to.
     pub(crate) session_conns: BTreeMap<SessionId, ConnId>,
-    /// Sessions whose connection ended before their last write was applied, with the zxid of that write.
+    /// Sessions whose connection closed before their last write was applied, with the zxid of that
+    /// write.
     pub(crate) detached_writes: BTreeMap<SessionId, Zxid>,
-    /// Sessions of an ensemble whose clients have asked for their end and are gone. Nobody but this member asks for it again.
+    /// In an ensemble: sessions whose client sent closeSession and then disconnected. This member
+    /// must forward the request again after a leader change, because the client will not.
     pub(crate) pending_closes: BTreeSet<SessionId>,
     pub(crate) moves: SessionMoves,
-    /// Connections that wait for a write which their session made on an earlier connection, by the zxid of the write.
+    /// Connections waiting for a write that their session made on an earlier connection, keyed by
+    /// the write's zxid.
     pub(crate) reattached_waiters: BTreeMap<Zxid, ConnId>,
-    /// Connections with a waiting request that can be answered now.
+    /// Connections whose next queued request can be served now.
     pub(crate) ready: VecDeque<ConnId>,
-    /// Connections that are registering the many watches of a `setWatches` request.
+    /// Connections with a partly processed `setWatches` request.
     pub(crate) pending_set_watches: VecDeque<ConnId>,
     pub(crate) notifications: Notifications,
     dirty: Vec<ConnId>,
-    /// Connections that are not read because the whole server has too many unanswered writes.
+    /// Connections whose reading is paused because the server has too many outstanding writes.
     pub(crate) paused_by_load: BTreeSet<ConnId>,
-    /// Connections that are not read because they themselves have too many unanswered requests.
+    /// Connections whose reading is paused because their own request queue is full.
     pub(crate) paused_by_queue: BTreeSet<ConnId>,
-    /// Connections that are not read until their clients have read their answers.
+    /// Connections whose reading is paused until the client drains its replies.
     pub(crate) paused_by_output: BTreeSet<ConnId>,
     pub(crate) counters: Counters,
     pub(crate) work: Work,
-    /// The digest of the tree after the last transaction, in the words of the leader that has prepared it. `None` if it says nothing, or is this
-    /// server.
+    /// The tree digest that the leader sent with the last transaction. `None` if the leader sent
+    /// none or this server is the leader.
     pub(crate) leader_digest: Option<u64>,
-    /// The changes of the transaction that is being applied. Kept to use its memory again.
+    /// Scratch buffer for the changes made by the transaction being applied.
     changes_buf: Vec<Change>,
     stats_buf: Vec<Option<Stat>>,
     receivers_buf: Vec<EventReceiver>,
@@ -114,13 +117,13 @@ impl Replica {
         }
     }
 
-    /// A connection was accepted.
+    /// Registers a newly accepted connection.
     pub(crate) fn attach(&mut self, conn: ConnId, peer: IpAddr, now: Time) {
         let ids = self.ip_identities.identities(peer);
         self.conns.insert(conn, Box::new(Conn::new(ids, now)));
     }
 
-    /// A connection has ended. Its session stays alive, but its watches are removed.
+    /// Removes a closed connection and its watches. Its session stays alive.
     pub(crate) fn detach(&mut self, conn: ConnId) {
         self.record_pending_close(conn);
         self.unbind_session(conn);
@@ -129,7 +132,10 @@ impl Replica {
         self.set_pause_reason(conn, None);
     }
 
-    /// Connections that have new output, or are to be closed, or are to be read or not read any more, since the last call.
+    /// Appends to `into` the connections that have needed the driver's attention since the last
+    /// call.
+    ///
+    /// These have new output, must be closed, or must pause or resume reading.
     pub(crate) fn take_dirty(&mut self, into: &mut Vec<ConnId>) {
         for conn in &self.dirty {
             if let Some(conn) = self.conns.get_mut(conn) {
@@ -139,7 +145,7 @@ impl Replica {
         into.append(&mut self.dirty);
     }
 
-    /// The output of a connection.
+    /// Returns a connection's output buffer.
     pub(crate) fn output(&mut self, conn: ConnId) -> Option<&mut BytesMut> {
         self.conns.get_mut(&conn).map(|conn| &mut conn.out)
     }
@@ -173,7 +179,8 @@ impl Replica {
         self.pending_closes.remove(&session);
     }
 
-    /// A client that has asked for the end of its session need not wait for it. If the leader dies meanwhile, the next one has to be asked.
+    /// Remembers a connection's uncommitted closeSession so that it can be forwarded to the next
+    /// leader if the current one fails. The client may disconnect without waiting for the reply.
     fn record_pending_close(&mut self, conn: ConnId) {
         let state = self.conns.get(&conn);
         if let Some((session, _)) = state.and_then(|state| state.queue.pending_close_session())
@@ -183,7 +190,7 @@ impl Replica {
         }
     }
 
-    /// Separates a connection from its session, which can continue on another one.
+    /// Unbinds a connection from its session, which can then resume on another connection.
     fn unbind_session(&mut self, conn: ConnId) {
         let Some(state) = self.conns.get(&conn) else {
             return;
@@ -198,7 +205,7 @@ impl Replica {
         }
     }
 
-    /// Notes whether and why a connection is not read.
+    /// Records why reading from a connection is paused, or that it no longer is.
     pub(crate) fn set_pause_reason(&mut self, conn: ConnId, reason: Option<PauseReason>) {
         for (set, set_reason) in [
             (&mut self.paused_by_load, PauseReason::ServerOverloaded),
@@ -213,13 +220,14 @@ impl Replica {
         }
     }
 
-    /// Bytes of replies that a connection may have coming, if a configured bound is not smaller. It is never nothing: no
-    /// request would ever be taken.
+    /// Returns the maximum reply bytes that a connection may have outstanding.
+    ///
+    /// The result is at least 1, because a window of 0 would never admit a request.
     pub(crate) fn window_bytes(&self) -> usize {
         self.config.max_unsent_bytes.clamp(1, MAX_WINDOW_BYTES)
     }
 
-    /// Bytes of the longest reply to a read.
+    /// Returns the maximum size of a reply to a read.
     fn max_reply_bytes(&self) -> usize {
         self.config.max_unsent_bytes.min(i32::MAX as usize / 2)
     }

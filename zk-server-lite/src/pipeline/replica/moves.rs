@@ -1,22 +1,23 @@
-//! What the log shows of each session's reconnects.
+//! Tracks each session's reconnects (moves) as recorded in the transaction log.
 //!
-//! A handshake does not number its connection, so a delayed one looks like the newest. Its
-//! `lastZxidSeen` is the only evidence of age: if that predates the session's previous reconnect,
-//! the client may have abandoned the handshake before that reconnect.
+//! Handshakes carry no sequence number, so a delayed one looks like the newest. Its `lastZxidSeen`
+//! is the only evidence of its age: if that predates the session's previous reconnect, the client
+//! may have abandoned the handshake before that reconnect.
 
 use std::collections::BTreeMap;
 
 use zk_proto::{SessionId, Xid, Zxid};
 
-/// The cxid of the `SessionMoved` error transaction by which our leader logs that a session has
-/// attached to a new connection. No request has this xid.
+/// The cxid of the `SessionMoved` error transaction that our leader logs when a session attaches to
+/// a new connection. No client request uses this xid.
 pub(crate) const SESSION_MOVE_CXID: Xid = Xid::NOTIFICATION;
 
 /// The last two moves of each session that has reconnected.
 #[derive(Debug, Default)]
 pub(crate) struct SessionMoves {
-    /// The epoch of this member's latest role, if its leader was ours and so logged moves. In other
-    /// epochs, any transaction of a session may have come from a new connection.
+    /// The epoch of this member's latest role, if that epoch's leader supports our extensions and
+    /// so logs moves. In other epochs, any transaction of a session may have come from a new
+    /// connection.
     pub(crate) logged_epoch: Option<u32>,
     /// Moves up to this zxid are unknown, because the state came from a snapshot or from disk.
     floor: Zxid,
@@ -30,10 +31,11 @@ impl SessionMoves {
         *moves = [moves[1], zxid];
     }
 
-    /// Returns the zxid that a completing handshake must have seen to be the session's newest.
+    /// Returns the lowest `lastZxidSeen` that proves a completing handshake to be the session's
+    /// newest.
     pub(crate) fn min_zxid_seen(&self, session: SessionId) -> Zxid {
         let [previous, last] = self.latest.get(&session).copied().unwrap_or_default();
-        // If moves are logged, the last one is that handshake's own.
+        // If moves are logged, the last move belongs to this handshake, so use the one before it.
         self.floor.max(self.logged_epoch.map_or(last, |_| previous))
     }
 
@@ -41,7 +43,7 @@ impl SessionMoves {
         self.latest.remove(&session);
     }
 
-    /// Starts over from a state that was loaded up to `last_zxid`.
+    /// Forgets all moves after the state was loaded up to `last_zxid`.
     pub(crate) fn reset(&mut self, last_zxid: Zxid) {
         self.floor = last_zxid;
         self.latest.clear();

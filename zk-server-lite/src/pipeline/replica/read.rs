@@ -1,7 +1,7 @@
-//! Answers reads, pings and all other requests that change nothing in the tree.
+//! Handles reads, pings and all other requests that do not modify the tree.
 //!
-//! A short request can ask for a very long answer. If an answer would exceed its limit, that is noticed while it is written,
-//! and the request is refused.
+//! A small request can produce a very large reply. The size limit is enforced while the reply is
+//! being written, and the request fails if the limit is exceeded.
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{begin_frame, end_frame};
@@ -24,7 +24,9 @@ use crate::tree::watches::{TableKind, WatchModes};
 use crate::tree::{DataTree, NodeId, acl};
 
 impl Replica {
-    /// Answers one request that makes no transaction. Its session is ending if it does not `live`.
+    /// Handles a request that does not produce a transaction.
+    ///
+    /// Replies with `SessionExpired` unless `is_session_alive` is set.
     pub(crate) fn handle_read(
         &mut self,
         conn: ConnId,
@@ -88,7 +90,7 @@ impl Replica {
                 if let Some(id) = found {
                     self.check_acl(conn, id, Perms::READ)?;
                 }
-                // The watch stays also when there is no node: it waits for one.
+                // `exists` sets the watch even on a missing node, so that it fires on creation.
                 if request.watch {
                     self.watches
                         .add(conn, TableKind::Data, path, WatchModes::STANDARD);
@@ -146,7 +148,7 @@ impl Replica {
                 let request: PathRequest<'_> = decode_body(reader)?;
                 let (path, id) = self.find_readable(conn, &request.path)?;
                 let descendants = self.tree.descendants(id);
-                // Java counts the root itself under its other name.
+                // For the empty path, Apache ZooKeeper also counts the root, under its alias `/`.
                 let total = if path.is_empty() {
                     descendants + 1
                 } else {
@@ -161,7 +163,7 @@ impl Replica {
                 );
             }
             OpCode::SYNC => {
-                // A standalone server is always up to date; whatever the path, it is given back.
+                // A standalone server is always up to date, so echo the path without validating it.
                 let request: PathRequest<'_> = decode_body(reader)?;
                 self.send_reply(conn, ok, &PathResponse { path: request.path });
             }
@@ -174,7 +176,7 @@ impl Replica {
                     .get(&conn)
                     .and_then(|state| state.session())
                     .unwrap_or_default();
-                // Only those that begin so are looked at: a session may have very many others.
+                // Visit only the paths with this prefix, since a session may own many other nodes.
                 let prefix = if matches_all { "" } else { prefix };
                 let mut visited = 0;
                 let result =
@@ -222,7 +224,7 @@ impl Replica {
         Ok(())
     }
 
-    /// A node the connection may read.
+    /// Looks up a node and checks that the connection has read permission on it.
     fn find_readable<'p>(
         &mut self,
         conn: ConnId,
@@ -261,7 +263,9 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// Answers with what `body` writes from the tree, straight into the connection's output: `max_len` bytes at most.
+    /// Sends a reply that `body` encodes from the tree directly into the connection's output.
+    ///
+    /// Fails and writes nothing if the reply would exceed `max_len` bytes.
     fn reply_from_tree(
         &mut self,
         conn: ConnId,
@@ -289,7 +293,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Reads one after the other, each with its own result; watches are not left.
+    /// Handles a multiRead. Each read succeeds or fails independently, and no watches are set.
     fn multi_read(
         &mut self,
         conn: ConnId,
@@ -298,11 +302,12 @@ impl Replica {
     ) -> Result<(), ErrorCode> {
         let request: MultiRequest<'_> = decode_body(reader)?;
         if request.ops.iter().any(|op| !op.is_read()) {
-            // Reads and writes together are no list that Java can read.
+            // Apache ZooKeeper fails to decode a list that mixes reads and writes.
             if request.ops.iter().any(MultiOp::is_read) {
                 return Err(ErrorCode::MARSHALLING_ERROR);
             }
-            // Writes alone are: it sends the end of an empty list along with this error.
+            // It can decode a list of only writes, and then replies with this error followed by an
+            // empty result list.
             let header = ReplyHeader {
                 err: ErrorCode::MARSHALLING_ERROR,
                 ..ok
@@ -323,7 +328,8 @@ impl Replica {
                 return Err(ErrorCode::MARSHALLING_ERROR);
             }
         }
-        // Reads that can be asked for one by one get no more room together than those have.
+        // Clients can issue these reads separately, so a multiRead gets no more buffer space than
+        // separate reads would.
         let max_len = self.window_bytes().max(self.config.max_txn_bytes);
         self.reply_from_tree(conn, ok, max_len, |tree, writer| {
             for (op, node) in results {
@@ -353,19 +359,20 @@ impl Replica {
     }
 }
 
-/// What a result of a multi begins with, the whole of one that failed, or the end behind the last.
+/// The encoded size of a failed multi result, which also covers a result header or the end-of-list
+/// marker.
 const MULTI_HEADER_LEN: usize = 13;
-/// The metadata of a node.
+/// The encoded size of a `Stat`.
 const STAT_LEN: usize = 68;
 
-/// The end of an output, as far as a reply may go.
+/// A writer that appends a reply to an output buffer and enforces a size limit.
 struct ReplyWriter<'a> {
     out: &'a mut BytesMut,
     limit: usize,
 }
 
 impl ReplyWriter<'_> {
-    /// Refuses a reply that would be longer than it may with so many more bytes.
+    /// Fails if `additional` more bytes would exceed the reply size limit.
     fn check_capacity(&self, additional: usize) -> Result<(), ErrorCode> {
         if self.out.len().saturating_add(additional) > self.limit {
             return Err(ErrorCode::MARSHALLING_ERROR);
@@ -387,12 +394,13 @@ impl ReplyWriter<'_> {
     }
 
     fn put_children(&mut self, tree: &DataTree, id: NodeId) -> Result<(), ErrorCode> {
-        // Each takes a length and at least a byte: most of what is too long is so at first sight.
+        // Each child takes at least 5 bytes (a length and one character), so most oversized replies
+        // are rejected before any name is encoded.
         self.check_capacity(tree.node(id).child_count() as usize * 5)?;
         self.put_strings(tree.children(id))
     }
 
-    /// A list of texts.
+    /// Encodes a count-prefixed list of strings.
     fn put_strings<'t>(&mut self, strings: impl Iterator<Item = &'t str>) -> Result<(), ErrorCode> {
         self.check_capacity(4)?;
         let count_offset = self.out.len();
@@ -408,7 +416,9 @@ impl ReplyWriter<'_> {
     }
 }
 
-/// Decodes a request's body; what does not decode is answered, and the connection goes on.
+/// Decodes a request body.
+///
+/// A malformed body yields a `MarshallingError` reply and does not close the connection.
 pub(crate) fn decode_body<'a, T: Decode<'a>>(reader: &mut Reader<'a>) -> Result<T, ErrorCode> {
     T::decode(reader).map_err(|_| ErrorCode::MARSHALLING_ERROR)
 }

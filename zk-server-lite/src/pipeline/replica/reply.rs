@@ -1,5 +1,4 @@
-//! What is sent to clients beside the answers from the tree, the identities that they add, and how replies are written and
-//! counted.
+//! Reply encoding and accounting, plus the handling of auth packets and connect responses.
 
 use std::sync::Arc;
 
@@ -17,13 +16,13 @@ use crate::session::password;
 use crate::time::Time;
 use crate::tree::acl;
 
-/// Identities one connection may have.
+/// The maximum number of auth identities per connection.
 const MAX_IDENTITIES: usize = 128;
-/// Bytes these may take.
+/// The maximum total size of a connection's auth identities.
 const MAX_IDENTITY_BYTES: usize = 64 << 10;
 
 impl Replica {
-    /// Sends an answer after those to earlier requests.
+    /// Sends a reply, or queues it if earlier requests are still waiting for theirs.
     pub(crate) fn reply_in_order(&mut self, conn: ConnId, reply: ImmediateReply) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
@@ -49,7 +48,10 @@ impl Replica {
         }
     }
 
-    /// Identities are added at once; the answer keeps its turn, which is after the answer to the handshake.
+    /// Handles an auth packet.
+    ///
+    /// The identity takes effect immediately, but the reply is sent in order, and so never before
+    /// the connect response.
     pub(crate) fn handle_auth(&mut self, conn: ConnId, xid: Xid, reader: &mut Reader<'_>) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
@@ -73,7 +75,7 @@ impl Replica {
                         let super_id = is_super.then(|| Id::new("super", ""));
                         add_identities(&mut state.ids, super_id.into_iter().chain([id]))
                     }
-                    // The address is there from the start; asking again changes nothing.
+                    // Every connection already has its IP identity, so this is a no-op.
                     "ip" => true,
                     _ => false,
                 };
@@ -101,7 +103,7 @@ impl Replica {
         self.mark_dirty(conn);
     }
 
-    /// Notes that a request was answered, for the statistics.
+    /// Updates the latency statistics for a completed request.
     pub(crate) fn record_latency(&mut self, conn: ConnId, op: OpCode, received: Time, now: Time) {
         let latency = now.since(received).as_millis() as u64;
         self.counters.latency.add(latency);
@@ -113,7 +115,7 @@ impl Replica {
         }
     }
 
-    /// Answers a handshake; `None` refuses it.
+    /// Sends the connect response. A `session` of `None` rejects the handshake.
     pub(crate) fn send_connect_response(&mut self, conn: ConnId, session: Option<SessionId>) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
@@ -148,7 +150,8 @@ impl Replica {
     }
 }
 
-/// Adds identities to those a connection has; false if it has so many that it can only mean harm.
+/// Adds identities to a connection's list. Returns `false` and leaves the list unchanged if that
+/// would exceed the limits.
 fn add_identities(ids: &mut Arc<[Id]>, additional: impl Iterator<Item = Id>) -> bool {
     let new: Vec<Id> = additional.filter(|id| !ids.contains(id)).collect();
     if new.is_empty() {
@@ -163,7 +166,7 @@ fn add_identities(ids: &mut Arc<[Id]>, additional: impl Iterator<Item = Id>) -> 
     within_limits
 }
 
-/// Writes a reply frame into a connection's output, and counts it.
+/// Appends a reply frame to a connection's output and updates the statistics.
 pub(crate) fn append_reply(
     state: &mut Conn,
     (counters, work): (&mut Counters, &mut Work),
@@ -178,7 +181,7 @@ pub(crate) fn append_reply(
     count_reply(state, (counters, work), header, before);
 }
 
-/// Counts a reply that was written into a connection's output from `start` on.
+/// Updates the statistics for the reply that starts at offset `start` in a connection's output.
 pub(crate) fn count_reply(
     state: &mut Conn,
     (counters, work): (&mut Counters, &mut Work),
@@ -195,14 +198,14 @@ pub(crate) fn count_reply(
     state.last_cxid = header.xid;
 }
 
-/// The body of a reply that has none.
+/// An empty reply body.
 pub(crate) struct EmptyBody;
 
 impl Encode for EmptyBody {
     fn encode(&self, _out: &mut BytesMut) {}
 }
 
-/// A body that is encoded already.
+/// A reply body that is already encoded.
 pub(crate) struct RawBody<'a>(pub(crate) &'a [u8]);
 
 impl Encode for RawBody<'_> {

@@ -1,5 +1,4 @@
-//! Requests about watches: adding persistent watches, registering watches again after a client has connected again, checking
-//! and removing them.
+//! Handles the watch requests: addWatch, setWatches, checkWatches and removeWatches.
 
 use bytes::Bytes;
 use zk_proto::jute::{Reader, Ustring};
@@ -17,7 +16,9 @@ use crate::pipeline::{Budget, ConnId};
 use crate::tree::watches::{TableKind, WatchModes};
 
 impl Replica {
-    /// Neither the node's existence nor its access list is looked at: events are filtered one by one.
+    /// Adds a persistent watch.
+    ///
+    /// The node need not exist. Its ACL is not checked here, but for each event on delivery.
     pub(crate) fn add_watch(
         &mut self,
         conn: ConnId,
@@ -60,7 +61,10 @@ impl Replica {
         }
     }
 
-    /// Registers a reconnected client's watches: a few at once, and the rest as a [`PendingSetWatches`].
+    /// Restores a reconnected client's watches.
+    ///
+    /// The first batch is registered immediately, and the rest is queued as a
+    /// [`PendingSetWatches`].
     pub(crate) fn set_watches(
         &mut self,
         conn: ConnId,
@@ -81,12 +85,12 @@ impl Replica {
             current: None,
             paths: reader.rest(),
         };
-        // Nothing is registered of a request that cannot be read to its end.
+        // Validate the whole request first, so that a malformed one registers no watches.
         pending
             .validate()
             .map_err(|_| ErrorCode::MARSHALLING_ERROR)?;
         if !self.register_batch(conn, &mut pending) {
-            // A copy: the frame is a piece of a receive buffer that may be much larger.
+            // Copy the paths so that they do not keep a much larger receive buffer alive.
             pending.paths = Bytes::copy_from_slice(&pending.paths);
             let window = self.window_bytes();
             if let Some(state) = self.conns.get_mut(&conn) {
@@ -98,7 +102,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Goes on with the setWatches that a connection is at. False if it is at none.
+    /// Processes the next batch of a connection's pending setWatches. Returns `false` if it has
+    /// none.
     pub(crate) fn resume_set_watches(&mut self, conn: ConnId) -> bool {
         let Some(state) = self.conns.get_mut(&conn) else {
             return false;
@@ -124,15 +129,17 @@ impl Replica {
         true
     }
 
-    /// Registers some of the paths. What changed since the zxid the client had seen is told at once, and such a one-shot
-    /// watch is not registered again. Persistent watches get no word of what they missed. Answers after the last, and says
-    /// whether that was so.
+    /// Registers the next batch of watches. After the last one, sends the reply and returns `true`.
+    ///
+    /// If a node has changed since the client's last seen zxid, its one-shot watch fires
+    /// immediately instead of being registered. Persistent watches are not notified of missed
+    /// changes.
     fn register_batch(&mut self, conn: ConnId, pending: &mut PendingSetWatches) -> bool {
         let rest = pending.paths.clone();
         let mut reader = Reader::new(&rest, "SetWatches");
         let budget = Budget::new(self.work);
         for _ in 0..PATHS_PER_BATCH {
-            // It was read to its end before.
+            // The request has been validated, so decoding cannot fail here.
             let Ok(Some((list, path))) = pending.next_path(&mut reader) else {
                 let header = ReplyHeader {
                     xid: pending.xid,
@@ -146,7 +153,7 @@ impl Replica {
             if let Some(path) = path.as_str() {
                 self.register_path(conn, list, path, pending.relative_zxid);
             }
-            // Each path can cost the check of a long ACL.
+            // Each path may require checking a long ACL.
             if budget.is_spent(self.work) {
                 break;
             }
@@ -176,18 +183,19 @@ impl Replica {
         let Some(event) = missed else {
             return self.watches.add(conn, table, path, WatchModes::STANDARD);
         };
-        // As with a live event, the watch is used up even if the client may not see it
-        // (CVE-2026-59739). A missing node has no ACL, and `exists` reveals its absence anyway.
+        // As with a live event, the watch is consumed even if the client is not allowed to see the
+        // event (CVE-2026-59739). A missing node has no ACL, and `exists` reveals its absence
+        // anyway.
         if found.is_none_or(|id| self.check_acl(conn, id, Perms::READ).is_ok()) {
             self.notify_missed(conn, event, path);
         }
     }
 }
 
-/// Paths of a setWatches that are registered in one step.
+/// The maximum number of setWatches paths registered in one step.
 const PATHS_PER_BATCH: usize = 200;
 
-/// The lists of a setWatches.
+/// One of the path lists in a setWatches request.
 #[derive(Debug, Clone, Copy)]
 enum WatchList {
     Data,
@@ -197,7 +205,7 @@ enum WatchList {
     Recursive,
 }
 
-/// Those of setWatches2; the older request has the first three.
+/// The lists of a setWatches2 request in wire order. The older setWatches has only the first three.
 const WATCH_LISTS: [WatchList; 5] = [
     WatchList::Data,
     WatchList::Exist,
@@ -206,28 +214,30 @@ const WATCH_LISTS: [WatchList; 5] = [
     WatchList::Recursive,
 ];
 
-/// A setWatches as far as it is not worked through. Transactions may come in between: each path is compared with the tree
-/// when it is registered, so no change is missed.
+/// The unprocessed remainder of a setWatches request.
+///
+/// Transactions may be applied between batches. No change is missed, because each path is compared
+/// with the tree when it is registered.
 #[derive(Debug, Clone)]
 pub(crate) struct PendingSetWatches {
     xid: Xid,
-    /// The zxid the client had seen.
+    /// The last zxid that the client has seen.
     relative_zxid: i64,
-    /// The lists not begun yet.
+    /// The lists that have not been started yet.
     lists: &'static [WatchList],
-    /// The one that was begun, and how many of its paths are left.
+    /// The current list and the number of paths remaining in it.
     current: Option<(WatchList, i32)>,
-    /// The bytes from there on.
+    /// The rest of the request body, still encoded.
     paths: Bytes,
 }
 
 impl PendingSetWatches {
-    /// What it keeps in memory.
+    /// Returns the size of the buffered request data.
     pub(crate) fn bytes(&self) -> usize {
         self.paths.len()
     }
 
-    /// Whether it can be read to its end.
+    /// Checks that the rest of the request can be decoded.
     fn validate(&self) -> Result<(), DecodeError> {
         let mut probe = self.clone();
         let mut reader = Reader::new(&self.paths, "SetWatches");
@@ -235,7 +245,7 @@ impl PendingSetWatches {
         Ok(())
     }
 
-    /// The next path, with its list.
+    /// Decodes the next path and returns it with the list it belongs to.
     fn next_path<'a>(
         &mut self,
         reader: &mut Reader<'a>,
@@ -251,7 +261,7 @@ impl PendingSetWatches {
                 return Ok(None);
             };
             self.lists = others;
-            // A negative count is a list that is null.
+            // A negative count encodes a null list, which is treated as empty.
             self.current = Some((*next, reader.int("paths")?));
         }
     }

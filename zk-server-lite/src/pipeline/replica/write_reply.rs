@@ -1,6 +1,7 @@
-//! The replies to writes.
+//! Encoding of replies to writes.
 //!
-//! A leader knows what it has prepared. Every other member reads in the transaction what the reply has to say.
+//! The server that prepared a transaction builds the reply from the prepared operations. Any other
+//! member builds it from the decoded transaction.
 
 use bytes::BytesMut;
 use zk_proto::jute::{Encode, Ustring};
@@ -17,7 +18,8 @@ use crate::pipeline::prep::PreparedTxn;
 use crate::pipeline::prep::outstanding::{OutstandingChanges, PendingTxn, PreparedOp};
 
 impl Replica {
-    /// Answers the first request of a connection, whose transaction was applied.
+    /// Replies to the write at the front of a connection's queue after its transaction has been
+    /// applied.
     pub(super) fn reply_to_write(
         &mut self,
         conn: ConnId,
@@ -36,7 +38,7 @@ impl Replica {
         };
         let is_multi = pending.header.op == OpCode::MULTI;
         let mut operations = prepared.operations.clone();
-        // The end of a session, or whatever another member has prepared.
+        // Decoding is needed for closeSession and for transactions prepared by another member.
         let decoded = match operations.clone().next() {
             Some(PreparedOp::Encoded) => decode_txn(&pending.payload).ok().map(|(_, txn, _)| txn),
             _ => None,
@@ -46,7 +48,7 @@ impl Replica {
             (_, Some(Txn::Error(code))) => *code,
             _ => ErrorCode::OK,
         };
-        // A member counts the requests of its clients by itself.
+        // A forwarded request has a cxid assigned by this member, so restore the client's xid.
         let xid = state
             .queue
             .front_leader_request()
@@ -77,7 +79,7 @@ impl Replica {
                 Some(PreparedOp::SetData { .. } | PreparedOp::SetAcl { .. }) => {
                     StatResponse { stat }.encode(out);
                 }
-                // A delete, the end of a session, or an error: the header says it all.
+                // Replies to delete and closeSession have no body, and neither do errors.
                 _ => {}
             }
         });
@@ -85,7 +87,7 @@ impl Replica {
     }
 }
 
-/// Writes the body of the reply to a request of this kind from its transaction, and from the Stats that applying it gave.
+/// Encodes the reply body for an `op` request from its transaction and the resulting stats.
 fn put_reply_from_txn(txn: &Txn<'_>, op: OpCode, stats: &[Option<Stat>], out: &mut BytesMut) {
     let stat = stats.first().copied().flatten().unwrap_or_default();
     match txn {
@@ -94,7 +96,7 @@ fn put_reply_from_txn(txn: &Txn<'_>, op: OpCode, stats: &[Option<Stat>], out: &m
         _ => match created_path(txn) {
             Some(path) if op == OpCode::CREATE => PathResponse { path }.encode(out),
             Some(path) => CreateResponse { path, stat }.encode(out),
-            // A delete, the end of a session, or an error: the header says it all.
+            // Replies to delete and closeSession have no body, and neither do errors.
             None => {}
         },
     }
@@ -109,7 +111,7 @@ fn put_multi_reply_from_txns(txns: &[Txn<'_>], stats: &[Option<Stat>], out: &mut
                 failed = true;
                 MultiResult::Error(*code)
             }
-            // What came before the operation that failed is logged, and not done.
+            // The operations before the failed one are logged but not applied.
             _ if failed => MultiResult::Error(ErrorCode::OK),
             Txn::Create(create) => MultiResult::Create(create.path.clone()),
             Txn::SetData(_) => MultiResult::SetData(stat),
@@ -124,7 +126,7 @@ fn put_multi_reply_from_txns(txns: &[Txn<'_>], stats: &[Option<Stat>], out: &mut
     put_multi_end(out);
 }
 
-/// The path of the node that a transaction creates.
+/// Returns the path of the node that a transaction creates, if any.
 fn created_path<'a>(txn: &Txn<'a>) -> Option<Ustring<'a>> {
     match txn {
         Txn::Create(create) | Txn::Create2(create) => Some(create.path.clone()),
@@ -134,7 +136,7 @@ fn created_path<'a>(txn: &Txn<'a>) -> Option<Ustring<'a>> {
     }
 }
 
-/// Writes the body of a multi's reply, from its operations and the Stats that applying them gave.
+/// Encodes the reply body for a multi from its prepared operations and the resulting stats.
 fn put_multi_reply<'a>(
     operations: impl Iterator<Item = &'a PreparedOp>,
     changes: &OutstandingChanges,
@@ -155,7 +157,7 @@ fn put_multi_reply<'a>(
             PreparedOp::SetData { .. } => MultiResult::SetData(stat),
             PreparedOp::Check => MultiResult::Check,
             PreparedOp::Error(code) => MultiResult::Error(*code),
-            // A multi sets no access list and has no record to be read again.
+            // `SetAcl` and `Encoded` never occur in a multi.
             PreparedOp::Delete { .. } | PreparedOp::SetAcl { .. } | PreparedOp::Encoded => {
                 MultiResult::Delete
             }
