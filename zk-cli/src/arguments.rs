@@ -1,6 +1,6 @@
-//! The command line: what all commands have in common, and how values are written.
+//! Command-line parsing: global options and shared value parsers.
 //!
-//! It starts nothing and sends nothing.
+//! Parsing does not spawn tasks or open connections.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -19,35 +19,37 @@ use crate::session::{Session, Settings};
 mod suggestions;
 mod zkcli;
 
-/// A command that was read, and what it needs.
+/// A parsed command, with the session and output that it runs against.
 pub(crate) struct Invocation {
     pub(crate) session: Session,
     pub(crate) output: Output,
     pub(crate) command: Command,
 }
 
-/// The heading of options that stand before a command or behind it.
-const GLOBAL_OPTIONS_HEADING: &str = "Options for all commands";
+/// The help heading for options that are accepted both before and after the subcommand.
+const GLOBAL_OPTIONS_HEADING: &str = "Global options";
 const SERVERS: &str = "servers";
 const SERVERS_HELP: &str =
-    "The servers, as host:port[,host:port…][/chroot] [default: the environment's ZK_SERVERS]";
+    "Connect string, as host:port[,host:port…][/chroot] [default: $ZK_SERVERS]";
 
-/// Nodes, watches and locks of an Apache ZooKeeper ensemble.
+/// Command-line client for Apache ZooKeeper nodes, watches and locks.
 #[derive(Parser)]
 #[command(
     name = "zk",
     version,
-    // The last one counts, as with an alias that names some.
+    // The last occurrence of an option wins, so users can override options set by a shell alias.
     args_override_self = true,
-    after_help = "Exit status: 0 if all went well, 1 if the command failed, 2 if the command line is wrong, \
-                  69 if no server answered.\nCommands that hold something: that of the command that they run; 75 if it \
-                  was not granted, 76 if it was lost.\n\n\
+    after_help = "Exit status: 0 on success, 1 on failure, 2 on a usage error, 69 if no server \
+                  responded.\n\
+                  Commands that hold a lock or similar resource exit with the status of the child \
+                  command,\n\
+                  75 if the resource was not acquired, or 76 if it was lost.\n\n\
                   Example: zk -s zk1:2181,zk2:2181 lock /locks/report -- ./report.sh"
 )]
 struct Arguments {
     #[arg(short, long = SERVERS, value_name = "SERVERS", help = SERVERS_HELP, help_heading = GLOBAL_OPTIONS_HEADING)]
     servers: Option<String>,
-    /// How answers are printed
+    /// Output format
     #[arg(
         short,
         long,
@@ -58,10 +60,10 @@ struct Arguments {
         value_name = "FORMAT"
     )]
     output: Format,
-    /// Do not say what is held, and for whom this waits
+    /// Suppress status messages about holding and waiting
     #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     quiet: bool,
-    /// How long the session, with its locks, outlives a lost connection
+    /// How long the session and its locks survive a lost connection
     #[arg(
         long,
         global = true,
@@ -71,22 +73,24 @@ struct Arguments {
         value_name = "DURATION"
     )]
     session_timeout: Duration,
-    /// Credentials, such as digest:user:password; can be repeated [default: the lines of the environment's ZK_AUTH, which other users cannot see]
+    /// Authenticate, e.g. with digest:user:password (repeatable) [default: $ZK_AUTH, one per line]
+    ///
+    /// Prefer ZK_AUTH for passwords, because other users can see the command line.
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_name = "SCHEME:CREDENTIALS")]
     auth: Vec<SecretString>,
-    /// Read from a server that is cut off from its ensemble, if there is no other
+    /// Fall back to a read-only server if no server with a quorum is reachable
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     read_only: bool,
-    /// Connect with TLS, as this file for ZooKeeper's Java clients says [default: the environment's ZK_CLIENT_CONFIGURATION]
+    /// Read TLS settings from a Java client properties file [default: $ZK_CLIENT_CONFIGURATION]
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_name = "FILE")]
     client_configuration: Option<PathBuf>,
     #[command(subcommand)]
     command: Command,
 }
 
-/// Reads the words of a command line, the program's name first.
+/// Parses a full command line, starting with the program name.
 ///
-/// What `--help` and `--version` ask for is printed; the failure that is returned then has no text and the status 0.
+/// For `--help` and `--version`, prints the text and returns a silent [`Failure`] with status 0.
 pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, Failure> {
     let mut args = args.into_iter();
     let program = args.next();
@@ -101,7 +105,7 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocati
     })
 }
 
-/// Reads a line of a shell, which `definition` describes.
+/// Parses the arguments of a `zk shell` line against `definition`.
 pub(crate) fn parse_shell_line<T: FromArgMatches>(
     definition: clap::Command,
     args: Vec<OsString>,
@@ -140,7 +144,7 @@ fn hide_input(error: &mut clap::Error, definition: &clap::Command) {
     let Some(ContextValue::String(input)) = error.get(kind) else {
         return;
     };
-    // Mistyped options and commands stay, so that the user can find them.
+    // Keep mistyped option and command names visible so that the user can spot the typo.
     let is_name = input
         .chars()
         .all(|char| char.is_ascii_alphabetic() || char == '-')
@@ -150,7 +154,7 @@ fn hide_input(error: &mut clap::Error, definition: &clap::Command) {
     }
 }
 
-/// Where to connect, and as whom.
+/// Builds the session settings from the options, falling back to environment variables.
 fn session_settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Settings, Failure> {
     let mut subcommand_servers = None;
     let mut inner = matches.subcommand();
@@ -175,7 +179,9 @@ fn session_settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Setti
     })
 }
 
-/// Schemes and credentials: those that are named, or else the lines of a variable.
+/// Splits each `scheme:credentials` entry in `explicit` into its scheme and credentials.
+///
+/// If `explicit` is empty, reads the entries from the variable `env_name`, one per line.
 pub(crate) fn parse_credentials(
     explicit: &[SecretString],
     env_name: &str,
@@ -190,14 +196,15 @@ pub(crate) fn parse_credentials(
     let credentials = lines.lines().map(|line| match line.split_once(':') {
         Some((scheme, auth)) => Ok((scheme.to_owned(), auth.into())),
         None => {
-            let message = "credentials have no scheme; write them as digest:user:password";
+            let message = "credentials are missing a scheme; expected SCHEME:CREDENTIALS, such as \
+                digest:user:password";
             Err(Failure::usage(message))
         }
     });
     credentials.collect()
 }
 
-/// The session of a command line that is not complete yet.
+/// Builds a session from the connection options of an incomplete command line, for tab completion.
 pub(crate) fn session_from_partial_args(args: &[OsString]) -> Result<Session, Failure> {
     const CLIENT_CONFIG_FLAG: &str = "--client-configuration";
     let args = args.iter().skip(1).cloned().collect();
@@ -205,7 +212,7 @@ pub(crate) fn session_from_partial_args(args: &[OsString]) -> Result<Session, Fa
     let (mut servers, mut configuration) = (None, None);
     while let Some(arg) = args.next() {
         let text = arg.to_string_lossy();
-        // Behind some commands `-s` means something else, and a path follows.
+        // In commands such as `ls` and `get`, `-s` is a different flag and is followed by a path.
         let is_path = |next: &OsString| next.as_encoded_bytes().starts_with(b"/");
         if text == "--servers" || text == "-s" && !args.peek().is_some_and(is_path) {
             servers = args.next().or(servers);
@@ -222,7 +229,7 @@ pub(crate) fn session_from_partial_args(args: &[OsString]) -> Result<Session, Fa
         session_args.extend(["--servers".into(), servers]);
     }
     if let Some(file) = configuration {
-        // The shell asks before it has put the home directory in place of this.
+        // Shells request completions before they expand `~`.
         let file = match (
             file.to_str().and_then(|file| file.strip_prefix("~/")),
             std::env::home_dir(),
@@ -236,12 +243,12 @@ pub(crate) fn session_from_partial_args(args: &[OsString]) -> Result<Session, Fa
     parse(session_args).map(|invocation| invocation.session)
 }
 
-/// The whole command line.
+/// Returns the clap definition of the full command line.
 pub(crate) fn cli_definition() -> clap::Command {
     Arguments::command().mut_subcommands(add_servers_arg)
 }
 
-/// The servers can be named behind each command, too; in short where `-s` has no other meaning there.
+/// Adds `--servers` to `command` and its subcommands, with the short form `-s` where it is unused.
 fn add_servers_arg(command: clap::Command) -> clap::Command {
     let is_short_flag_free = command
         .get_arguments()
@@ -258,12 +265,13 @@ fn add_servers_arg(command: clap::Command) -> clap::Command {
     command.arg(servers).mut_subcommands(add_servers_arg)
 }
 
-/// An environment variable that is set to something.
+/// Returns the value of an environment variable, treating an empty value as unset.
 fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// In one line; the help says the rest.
+/// Converts a clap error into a one-line failure with a hint, or prints the requested help or
+/// version.
 fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => match error.print() {
@@ -272,7 +280,8 @@ fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
         },
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand | ErrorKind::MissingSubcommand => {
             Failure::usage(
-                "no command is given; zk --help lists them, and zk shell takes them line by line",
+                "no command given; run `zk --help` to list the commands, or `zk shell` for an \
+                 interactive session",
             )
         }
         _ => {
@@ -289,7 +298,7 @@ fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
                 ErrorKind::InvalidSubcommand => context(ContextKind::InvalidSubcommand)
                     .map(|arg| suggestions::for_command(&arg, definition)),
                 ErrorKind::UnknownArgument => {
-                    // "Usage: zk lock …" names the command.
+                    // The third word of "Usage: zk lock …" is the subcommand.
                     let usage = context(ContextKind::Usage).unwrap_or_default();
                     let command = usage.split_whitespace().nth(2);
                     let command = command.and_then(|name| definition.find_subcommand(name));
@@ -298,15 +307,13 @@ fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
                 }
                 _ => None,
             };
-            let suggestion = suggestion
-                .as_deref()
-                .unwrap_or("--help shows how to write it");
+            let suggestion = suggestion.as_deref().unwrap_or("see --help for usage");
             Failure::usage(format!("{reason}; {suggestion}"))
         }
     }
 }
 
-/// Reads `500ms`, `5s`, `2m`, `1h` or `30d`.
+/// Parses a duration such as `500ms`, `5s`, `2m`, `1h` or `30d`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let unit = text.find(|c: char| !c.is_ascii_digit());
     let (number, unit) = text.split_at(unit.unwrap_or(text.len()));
@@ -324,7 +331,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         .zip(ms_per_unit)
         .and_then(|(number, factor)| number.checked_mul(factor));
     ms.map(Duration::from_millis)
-        .ok_or_else(|| "a duration is written 500ms, 5s or 2m".to_owned())
+        .ok_or_else(|| "expected a duration such as 500ms, 5s or 2m".to_owned())
 }
 
 #[cfg(test)]

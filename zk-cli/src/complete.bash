@@ -1,7 +1,7 @@
-# Completes the words behind zk, nodes among them: source <(zk completion bash)
+# Bash completion for zk, including node paths. Enable with: source <(zk completion bash)
 
-# Readline takes colons and equals signs for the ends of words. Servers and nodes have them, so the pieces are put together here, and what stands before
-# the last piece is taken off again.
+# Readline splits words at colons and equals signs, which occur in server addresses and node paths.
+# Rejoin the fragments before completing, then strip the preceding fragments from each candidate.
 _zk() {
     local line=$COMP_LINE at rest piece current words=() found=() word
     for ((at = 0; at <= COMP_CWORD; at++)); do
@@ -26,7 +26,7 @@ _zk() {
     )
     COMPREPLY=()
     for word in "${found[@]}"; do
-        # Names of nodes are text that others wrote: none of it may be run.
+        # Node names are untrusted input; quote them so that the shell never evaluates them.
         case $current in
             \'*) word=${word//\'/\'\\\'\'} ;;
             \"*)

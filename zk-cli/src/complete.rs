@@ -1,7 +1,8 @@
-//! What can follow the words that were typed: commands, their options, and the paths of nodes.
+//! Tab completion for commands, options and node paths.
 //!
-//! `zk shell` asks [`candidates`]. Other shells ask `zk` itself at each press of Tab, with an environment variable that [`try_complete`] finds; the
-//! files that make them do so are those of `zk completion`.
+//! `zk shell` calls [`candidates`] directly. Bash, zsh and fish use the scripts from
+//! `zk completion`, which run `zk` on each Tab press with an environment variable that
+//! [`try_complete`] detects.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -15,14 +16,14 @@ use zk_client::Client;
 use crate::arguments;
 use crate::failure::Failure;
 
-/// The variable that names the shell that asks. It is that of `clap_complete`.
+/// The variable that names the shell requesting completions. The name is `clap_complete`'s default.
 const COMPLETE_ENV_VAR: &str = "COMPLETE";
-/// How long the names of nodes may take. Whoever presses Tab waits.
+/// Timeout for listing a node's children, kept short because the prompt blocks until it completes.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The arguments that are nodes, by the names of their values.
+/// Value names of the arguments that are completed as node paths.
 const PATH_VALUE_NAMES: [&str; 5] = ["PATH", "FROM", "TO", "FIRST", "SECOND"];
 
-/// What can stand in place of the last word. `children` names those of a node.
+/// Returns the completions for the last argument, using `children` to list the children of a node.
 pub(crate) fn candidates(
     definition: clap::Command,
     args: Vec<String>,
@@ -36,7 +37,7 @@ pub(crate) fn candidates(
         last,
         None,
     );
-    // It fails only for files, and where the line is wrong already.
+    // The engine only fails on file completion, or if the line is already invalid.
     let found = found.unwrap_or_default();
     let found = found.iter().filter(|candidate| !candidate.is_hide_set());
     found
@@ -44,7 +45,7 @@ pub(crate) fn candidates(
         .collect()
 }
 
-/// The names of a node's children; none if there is no answer in time.
+/// Returns the names of a node's children, or an empty list on error or timeout.
 pub(crate) async fn fetch_children(client: &Client, path: &str) -> Vec<String> {
     match tokio::time::timeout(LOOKUP_TIMEOUT, client.get_children(path).send()).await {
         Ok(Ok(children)) => children.names,
@@ -52,7 +53,7 @@ pub(crate) async fn fetch_children(client: &Client, path: &str) -> Vec<String> {
     }
 }
 
-/// Whether another shell has asked for candidates, which are printed then.
+/// Prints completions if a shell requested them, and returns whether it did.
 pub(crate) fn try_complete() -> Result<bool, Failure> {
     if std::env::var_os(COMPLETE_ENV_VAR).is_none() {
         return Ok(false);
@@ -79,12 +80,12 @@ pub(crate) fn try_complete() -> Result<bool, Failure> {
     completed.map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// The same as for `zk shell`, without a session that is there already.
+/// Lists a node's children in a temporary session with the servers on the partial command line.
 fn fetch_children_blocking(typed: &[OsString], path: &str) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    // Without a runtime, or servers, no nodes are offered. Whoever runs the command then learns why.
+    // Offer no paths if setup fails. The user sees the error when the command actually runs.
     let (Ok(session), Ok(runtime)) = (arguments::session_from_partial_args(typed), runtime) else {
         return Vec::new();
     };
@@ -97,7 +98,9 @@ fn fetch_children_blocking(typed: &[OsString], path: &str) -> Vec<String> {
     names.unwrap_or_default()
 }
 
-/// The definition of a command line whose paths are completed by `children`, and nothing else by the names of files that are none.
+/// Attaches node path completion to `definition` and its subcommands.
+///
+/// Also disables file name completion for all arguments except `FILE` and `CMD`.
 fn with_path_completion(
     definition: clap::Command,
     children: impl Fn(&str) -> Vec<String> + Clone + Send + Sync + 'static,
@@ -126,7 +129,10 @@ fn with_path_completion(
     })
 }
 
-/// The paths that begin with what was typed. If there is only one, also those of its children: the word may go on then.
+/// Returns the node paths that start with `typed`.
+///
+/// A unique match is returned together with its children, so that the shell does not end the
+/// argument with a space.
 fn complete_path(typed: &str, children: impl Fn(&str) -> Vec<String>) -> Vec<String> {
     let (parent, name) = typed.rsplit_once('/').unwrap_or_default();
     if !typed.is_empty() && !typed.starts_with('/') {
@@ -150,9 +156,9 @@ fn complete_path(typed: &str, children: impl Fn(&str) -> Vec<String>) -> Vec<Str
     paths.into_iter().collect()
 }
 
-/// What a shell will read when the word is finished. Bash and zsh hand it over as it was typed.
+/// Removes quotes and backslash escapes from an argument, which bash and zsh pass exactly as typed.
 fn unquote(arg: OsString) -> OsString {
-    // Nobody types bytes that are no text.
+    // Typed input is valid UTF-8 in practice, so leave anything else unchanged.
     let Some(text) = arg.to_str() else {
         return arg;
     };
@@ -168,7 +174,7 @@ fn unquote(arg: OsString) -> OsString {
     plain.into()
 }
 
-/// What a shell has to read so that it completes the words behind `zk`.
+/// Returns the script that registers `zk` completion with `shell`.
 pub(crate) fn registration_script(shell: &str) -> Result<Vec<u8>, Failure> {
     if shell == "bash" {
         return Ok(include_bytes!("complete.bash").to_vec());
@@ -176,7 +182,7 @@ pub(crate) fn registration_script(shell: &str) -> Result<Vec<u8>, Failure> {
     let shells = Shells::builtins();
     let shell = shells
         .completer(shell)
-        .expect("the argument has no other values");
+        .expect("clap only accepts shells that have a built-in completer");
     let mut script = Vec::new();
     shell.write_registration(COMPLETE_ENV_VAR, "zk", "zk", "zk", &mut script)?;
     Ok(script)
@@ -238,7 +244,7 @@ mod tests {
         assert_eq!(complete(&["printwatches", "o"]), ["on", "off"]);
         assert!(
             complete(&["set", "/app", "Car"]).is_empty(),
-            "data are no names of files"
+            "node data must not be completed as a file name"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Why a command failed: one line that says what to do, and the exit status.
+//! The CLI's error type and exit statuses.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -7,61 +7,70 @@ use zk_client::{ErrorCode, ErrorKind, OpCode};
 
 use crate::session::Session;
 
-/// A command that was done, or could not be.
+/// The command failed.
 pub(crate) const EXIT_FAILURE: u8 = 1;
-/// A command line that cannot be read.
+/// The command line is invalid.
 pub(crate) const EXIT_USAGE: u8 = 2;
-/// What `grep`, `diff` and their like say of a failure, because 1 is an answer there.
+/// The failure status of `grep` and `diff`, which use 1 for "no match" and "differences found".
 const EXIT_TROUBLE: u8 = 2;
-/// No server could be reached, or none answered in time (`EX_UNAVAILABLE` of `sysexits.h`).
+/// No server was reachable or responded in time (`EX_UNAVAILABLE` in `sysexits.h`).
 pub(crate) const EXIT_UNREACHABLE: u8 = 69;
-/// A lock that was not granted (`EX_TEMPFAIL` of `sysexits.h`: try again later).
+/// A lock was not acquired, but a retry may succeed (`EX_TEMPFAIL` in `sysexits.h`).
 pub(crate) const EXIT_NOT_ACQUIRED: u8 = 75;
-/// A lock that was lost while it was held.
+/// A lock was lost while held.
 pub(crate) const EXIT_LOST: u8 = 76;
-/// What a shell says of a command that is there and does not start.
+/// The child command exists but could not be executed (shell convention).
 pub(crate) const EXIT_CANNOT_EXECUTE: u8 = 126;
-/// What a shell says of a command that is not there.
+/// The child command was not found (shell convention).
 pub(crate) const EXIT_NOT_FOUND: u8 = 127;
-/// What a shell says of a command that a signal ended, plus the signal's number.
+/// Added to the signal number when a signal terminates a command (shell convention).
 pub(crate) const EXIT_SIGNAL_BASE: u8 = 128;
 
-/// How the texts call the servers that the user has named.
+/// The phrase that messages use for the source of the connect string.
 const SERVERS_SOURCE: &str = "-s or ZK_SERVERS";
-const NO_NODE_MESSAGE: &str = "the node does not exist; ls shows which there are";
-const NO_AUTH_MESSAGE: &str = "no permission; --auth SCHEME:CREDENTIALS adds credentials";
-/// What is said of the servers of `--servers`, and of those of `--to`.
+const NO_NODE_MESSAGE: &str =
+    "the node does not exist (NoNode); use `ls` to list the existing nodes";
+const NO_AUTH_MESSAGE: &str =
+    "permission denied (NoAuth); use --auth SCHEME:CREDENTIALS to authenticate";
+/// Substitutions that make a message refer to the `--to` ensemble instead of `--servers`.
+///
+/// Each pattern must match the original message exactly, including those in `command::transfer`.
 const TARGET_REPLACEMENTS: [(&str, &str); 4] = [
     (SERVERS_SOURCE, "--to"),
     (
         NO_AUTH_MESSAGE,
-        "no permission; --to-auth SCHEME:CREDENTIALS names another user",
+        "permission denied (NoAuth); use --to-auth SCHEME:CREDENTIALS to authenticate as another \
+         user",
     ),
     ("with --auth who", "with --to-auth who"),
     (
         NO_NODE_MESSAGE,
-        "the node does not exist on the servers of --to; ls shows which there are",
+        "the node does not exist on the --to servers (NoNode); use `ls` to list the existing nodes",
     ),
 ];
-/// What commands say and lines of a shell cannot do, and what they can do.
+/// Substitutions that replace command-line hints with their `zk shell` equivalents.
 const SHELL_REPLACEMENTS: [(&str, &str); 2] = [
     (
         NO_AUTH_MESSAGE,
-        "no permission; addauth SCHEME CREDENTIALS adds credentials",
+        "permission denied (NoAuth); use `addauth SCHEME CREDENTIALS` to authenticate",
     ),
-    ("zk --help lists all commands", "help lists all commands"),
+    (
+        "run `zk --help` to list all commands",
+        "run `help` to list all commands",
+    ),
 ];
-const NO_CHROOT_MESSAGE: &str = "the path behind the servers, of -s or ZK_SERVERS, does not exist; create it without naming it there";
+const NO_CHROOT_MESSAGE: &str = "the chroot in -s or ZK_SERVERS does not exist (NoNode); connect \
+    without the chroot to create it";
 
-/// What the user is told.
+/// A command error, consisting of a one-line message and an exit status.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    /// `None` where nobody is there to read it.
+    /// `None` if the process should exit without printing anything.
     message: Option<String>,
-    /// What else there is to know, behind that.
+    /// Additional context, printed after the message.
     notes: String,
     status: u8,
-    /// The path behind the servers does not exist.
+    /// Whether the command failed because the chroot node does not exist.
     is_chroot_missing: bool,
 }
 
@@ -71,7 +80,7 @@ impl Failure {
     }
 
     pub(crate) fn with_status(status: u8, message: impl Display) -> Self {
-        // The texts of servers and of the system may have several lines.
+        // Server and OS error messages can span multiple lines.
         let lines: Vec<_> = message
             .to_string()
             .lines()
@@ -93,13 +102,14 @@ impl Failure {
         Self::new(format!("{path}: {NO_NODE_MESSAGE}"))
     }
 
-    /// No server was reached, or none answered; `reason` says more.
+    /// Creates a failure for an ensemble that could not be reached or did not respond.
     pub(crate) fn unreachable(reason: impl Display) -> Self {
-        let message = format!("{reason}; check the servers of -s or ZK_SERVERS");
+        let message = format!("{reason}; check the connect string in -s or ZK_SERVERS");
         Self::with_status(EXIT_UNREACHABLE, message)
     }
 
-    /// For those who have been told, or are not there any more.
+    /// Creates a failure without a message, for errors that were already reported or need no
+    /// report.
     pub(crate) fn silent(status: u8) -> Self {
         Self {
             message: None,
@@ -109,13 +119,14 @@ impl Failure {
         }
     }
 
-    /// Adds what else the user has to know.
+    /// Appends a note to the message.
     pub(crate) fn with_note(mut self, note: impl Display) -> Self {
         self.notes.push_str(&format!("; {note}"));
         self
     }
 
-    /// For commands whose status 1 is an answer, such as that of `grep` or `diff`.
+    /// Changes exit status 1 to 2, for commands such as `grep` and `diff` where 1 is a normal
+    /// result.
     pub(crate) fn with_trouble_status(mut self) -> Self {
         if self.status == EXIT_FAILURE {
             self.status = EXIT_TROUBLE;
@@ -123,18 +134,18 @@ impl Failure {
         self
     }
 
-    /// Adds what the user can do about it on these servers.
+    /// If the chroot is missing, appends the command that creates it on the servers of `session`.
     pub(crate) fn with_chroot_hint(mut self, session: &Session) -> Self {
         let command = session
             .create_chroot_command()
             .filter(|_| self.is_chroot_missing);
         if let (Some(message), Some(command)) = (&mut self.message, command) {
-            message.push_str(&format!(", as in {command}"));
+            message.push_str(&format!(", for example with `{command}`"));
         }
         self
     }
 
-    /// The same, for the servers that `--to` names.
+    /// Rewrites the message to refer to the `--to` ensemble.
     pub(crate) fn for_target(self, target: &Session) -> Self {
         let mut failure = self.with_chroot_hint(target);
         failure.is_chroot_missing = false;
@@ -144,13 +155,13 @@ impl Failure {
         failure
     }
 
-    /// The same with other words.
+    /// Replaces every occurrence of `from` in the message with `to`. Notes are not affected.
     pub(crate) fn replace_in_message(mut self, from: &str, to: &str) -> Self {
         self.message = self.message.map(|message| message.replace(from, to));
         self
     }
 
-    /// The same for a line of a shell.
+    /// Rewrites the hints in the message for `zk shell`.
     pub(crate) fn for_shell(mut self) -> Self {
         for (from, to) in SHELL_REPLACEMENTS {
             self = self.replace_in_message(from, to);
@@ -158,7 +169,7 @@ impl Failure {
         self
     }
 
-    /// Adds where in a script it was.
+    /// Prefixes the message with a script line number.
     pub(crate) fn at_line(mut self, number: usize) -> Self {
         if let Some(message) = &mut self.message {
             *message = format!("line {number}: {message}");
@@ -166,25 +177,25 @@ impl Failure {
         self
     }
 
-    /// Tells the user, and returns the exit status.
+    /// Prints the message to stderr and returns the exit status.
     pub(crate) fn report(&self) -> u8 {
         if let Some(message) = &self.message {
-            // The status counts, also where nobody reads the text: `eprintln!` would panic there.
+            // `eprintln!` panics if stderr is closed, which would change the exit status.
             drop(writeln!(io::stderr(), "zk: {message}{}", self.notes));
         }
         self.status
     }
 }
 
-/// Of what was printed.
+/// Treats the I/O error as a failure to write the command's output.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
-            // The reader has seen enough, as `head` does. Other commands end by the signal then.
+            // The reader closed the pipe, as `head` does. Exit silently, as if killed by SIGPIPE.
             let signal = u8::try_from(nix::sys::signal::Signal::SIGPIPE as i32).unwrap_or_default();
             return Self::silent(EXIT_SIGNAL_BASE + signal);
         }
-        Self::new(format!("the output cannot be written: {error}"))
+        Self::new(format!("failed to write output: {error}"))
     }
 }
 
@@ -194,7 +205,7 @@ impl From<zk_client::Error> for Failure {
             return Self::unreachable(tried);
         }
         if let ErrorKind::BadPath(reason) = error.kind() {
-            // Where in the path it is can be seen.
+            // Drop the byte offset, which adds little when the message already quotes the path.
             let reason = reason.to_string();
             let end = reason.rfind(" (byte ").unwrap_or(reason.len());
             return Self::new(&reason[..end]);
@@ -215,11 +226,13 @@ impl From<zk_client::Error> for Failure {
 
 impl From<zk_recipes::Error> for Failure {
     fn from(error: zk_recipes::Error) -> Self {
-        // Commands look for others before they queue. These came at the same time.
+        // Commands check for conflicting recipes before they queue, so this is a race with another
+        // client.
         if let zk_recipes::ErrorKind::RecipeConflict { node } = error.kind() {
             let path = error.path();
             let message = format!(
-                "{path}: not granted, because another kind of lock or election uses the path, as {node} shows; take another path"
+                "{path}: not acquired because a different kind of lock or election uses this path \
+                 (found {node}); use another path"
             );
             return Self::with_status(EXIT_NOT_ACQUIRED, message);
         }
@@ -230,7 +243,9 @@ impl From<zk_recipes::Error> for Failure {
     }
 }
 
-/// The library's texts name its methods; here are those that name commands.
+/// Returns a CLI-specific message for `error`, if there is one.
+///
+/// The client library's hints refer to Rust methods, whereas these refer to `zk` commands.
 fn cli_message(error: &zk_client::Error) -> Option<&'static str> {
     let is_create = matches!(
         error.op(),
@@ -238,32 +253,42 @@ fn cli_message(error: &zk_client::Error) -> Option<&'static str> {
     );
     if let ErrorKind::AuthFailed = error.kind() {
         return Some(
-            "the servers refuse the credentials; they are written as digest:user:password, with --auth or in ZK_AUTH",
+            "the server rejected the credentials (AuthFailed); pass them as digest:user:password \
+             in --auth or ZK_AUTH",
         );
     }
     if let ErrorKind::RequestTooLarge { .. } = error.kind() {
         return Some(
-            "more than the servers take in one request (their jute.maxbuffer); write less at once",
+            "the request exceeds the server's size limit (jute.maxbuffer); write less data at a \
+             time",
         );
     }
     let path = error.path().unwrap_or_default();
     let root_is_parent = path.rfind('/') == Some(0);
     Some(match error.code()? {
-        // Only a chroot can be missing there.
+        // The root always exists, so the missing node must be the chroot.
         ErrorCode::NO_NODE if path == "/" || is_create && root_is_parent => NO_CHROOT_MESSAGE,
         ErrorCode::NO_NODE if is_create => {
-            "the parent node does not exist; create -p creates it, too"
+            "the parent node does not exist (NoNode); use `create -p` to create missing parents"
         }
         ErrorCode::NO_NODE => NO_NODE_MESSAGE,
-        ErrorCode::NODE_EXISTS => "the node exists already; set changes its data",
-        ErrorCode::BAD_VERSION => "the node has another version; stat shows which",
-        ErrorCode::NOT_EMPTY => "the node has children; deleteall deletes them, too",
+        ErrorCode::NODE_EXISTS => {
+            "the node already exists (NodeExists); use `set` to change its data"
+        }
+        ErrorCode::BAD_VERSION => {
+            "the node's version does not match (BadVersion); use `stat` to see the current version"
+        }
+        ErrorCode::NOT_EMPTY => {
+            "the node has children (NotEmpty); use `deleteall` to delete recursively"
+        }
         ErrorCode::NO_CHILDREN_FOR_EPHEMERALS => {
-            "its parent is ephemeral and cannot have children; choose another parent"
+            "the parent node is ephemeral and cannot have children (NoChildrenForEphemerals); use \
+             a persistent parent"
         }
         ErrorCode::NO_AUTH => NO_AUTH_MESSAGE,
         ErrorCode::INVALID_ACL => {
-            "the servers refuse the access list; auth: needs credentials, and each scheme must be one that they know"
+            "the server rejected the ACL (InvalidACL); the auth scheme requires credentials, and \
+             every scheme must be supported by the server"
         }
         _ => return None,
     })

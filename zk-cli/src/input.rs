@@ -1,4 +1,4 @@
-//! `LineReader`: standard input or a file, line by line, while the session goes on.
+//! Line-by-line input from stdin or a file that does not block the runtime.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -9,27 +9,27 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::failure::Failure;
 
-/// Lines are handed over as they come, up to so many together.
+/// Line count at which a batch stops growing.
 const MAX_BATCH_LINES: usize = 256;
-/// How many bytes they have then, but for the last one.
+/// Size at which a batch stops growing. The last chunk added may take it over this limit.
 const MAX_BATCH_BYTES: usize = 4 << 20;
-/// How many parts are read ahead. Each is what a buffer holds, or one line that is longer.
+/// Number of chunks to read ahead. A chunk is about one buffer of lines, or a single longer line.
 const READ_AHEAD_CHUNKS: usize = 4;
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The name of standard input, as for other commands.
+/// The conventional file name for stdin or stdout.
 pub(crate) const STDIO_PATH: &str = "-";
 
-/// Lines, without their ends.
+/// A reader that yields batches of lines, with the trailing `\n` removed.
 pub(crate) struct LineReader {
     chunks: mpsc::Receiver<Vec<Bytes>>,
-    /// Why they were not read to the end.
+    /// The error that stopped the reader thread before EOF, if any.
     error_rx: oneshot::Receiver<io::Error>,
     name: String,
 }
 
 impl LineReader {
-    /// Those of a file, or of standard input if none is named, or `-`.
+    /// Starts reading `file`, or stdin if `file` is `None` or `-`.
     pub(crate) fn open(file: Option<PathBuf>) -> Result<Self, Failure> {
         let file = file.filter(|file| file != Path::new(STDIO_PATH));
         let name = match &file {
@@ -52,17 +52,18 @@ impl LineReader {
                 }
                 line.pop_if(|last| *last == b'\n');
                 chunk.push(line.into());
-                // Nobody waits for a line that is there because the next one is not.
+                // Send the chunk before a read that could block, so that complete lines are never
+                // delayed.
                 let has_more = chunk.len() < MAX_BATCH_LINES && source.buffer().contains(&b'\n');
                 if !has_more && chunk_tx.blocking_send(std::mem::take(&mut chunk)).is_err() {
                     return Ok(());
                 }
             }
         };
-        // A thread of its own, because the runtime would wait for its own at the end of the process.
+        // Use a dedicated thread, because runtime shutdown would wait for a `spawn_blocking` task.
         let reader = std::thread::Builder::new().spawn(move || {
             if let Err(error) = read() {
-                // Whoever does not ask any more does not need to know.
+                // The send only fails if the `LineReader` was dropped.
                 let _ = error_tx.send(error);
             }
         });
@@ -73,20 +74,23 @@ impl LineReader {
                 name,
             }),
             Err(error) => Err(Failure::new(format!(
-                "{name} cannot be read: {error}; end some processes"
+                "failed to spawn a thread to read {name}: {error}; check the process limit"
             ))),
         }
     }
 
-    /// Waits for a line, and returns it with those behind it that are there already; nothing at the end.
+    /// Waits for the next line and returns it along with any further lines that are ready.
+    ///
+    /// Returns an empty batch at EOF.
     ///
     /// # Cancellation
-    /// Safe.
+    ///
+    /// Cancel safe. No lines are lost if the future is dropped.
     pub(crate) async fn next_batch(&mut self) -> Result<Vec<Bytes>, Failure> {
         let Some(mut lines) = self.chunks.recv().await else {
             return match (&mut self.error_rx).await {
                 Ok(error) => Err(Failure::new(format!(
-                    "{} cannot be read: {error}",
+                    "failed to read {}: {error}",
                     self.name
                 ))),
                 Err(_) => Ok(Vec::new()),

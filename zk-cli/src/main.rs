@@ -1,13 +1,14 @@
-//! `zk`: nodes, watches and locks of an Apache ZooKeeper ensemble, from the command line.
+//! `zk`, a command-line client for Apache ZooKeeper nodes, watches and recipes.
 //!
-//! A command is parsed, done and printed in three places, so that other callers than the command line can use it, too:
+//! Parsing, execution and formatting are separate, so that commands can also run from `zk shell`:
 //!
-//! * [`arguments`] reads the command line. Each command is a struct with its arguments, in [`command`].
-//! * The command's `run` takes a [`Session`](session::Session) and an [`Output`](output::Output), and does the work.
-//! * [`output`] knows how answers look, as text and as JSON; no command does.
+//! * [`arguments`] parses the command line. Each command is a clap struct in [`command`].
+//! * The command's `run` method executes it against a [`Session`](session::Session) and an
+//!   [`Output`](output::Output).
+//! * [`output`] renders results as text or JSON. Commands never format their own output.
 //!
-//! Whatever a command holds for its user it holds by the rules of [`hold`]. A command that fails returns a
-//! [`Failure`]: one line for the user, and the exit status.
+//! Commands that hold a lock, lease or node on the user's behalf follow the rules in [`hold`]. A
+//! failed command returns a [`Failure`], which carries a one-line message and the exit status.
 
 mod arguments;
 mod command;
@@ -29,7 +30,7 @@ use std::time::Duration;
 use arguments::Invocation;
 use failure::Failure;
 
-/// How long threads that still look up the names of servers may keep the process from its end.
+/// Maximum time that pending DNS lookups on blocking threads may delay process exit.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 fn main() -> ExitCode {
@@ -48,7 +49,7 @@ fn main() -> ExitCode {
     result.unwrap_or_else(|failure| failure.report()).into()
 }
 
-/// The exit status.
+/// Runs the command on a single-threaded runtime and returns the exit status.
 fn run(
     Invocation {
         session,
@@ -60,7 +61,9 @@ fn run(
         .enable_all()
         .build()
         .map_err(|error| {
-            Failure::new(format!("no runtime: {error}; free some file descriptors"))
+            Failure::new(format!(
+                "failed to start the async runtime: {error}; check the open file limit"
+            ))
         })?;
     let result = runtime.block_on(async {
         let result = command.run(&session, &mut output).await;

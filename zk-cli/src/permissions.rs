@@ -1,4 +1,4 @@
-//! Access lists as text: the letters of permissions, and entries as `scheme:id:letters`, as `zkCli.sh` reads them.
+//! Parsing and formatting of ACLs in the `scheme:id:perms` syntax of `zkCli.sh`.
 
 use zk_client::{Acl, Id, Perms};
 
@@ -12,7 +12,7 @@ const PERM_LETTERS: [(Perms, char); 5] = [
     (Perms::ADMIN, 'a'),
 ];
 
-/// `cdrwa`, or some of it.
+/// Formats permissions as a subset of the letters `cdrwa`.
 pub(crate) fn format_perms(perms: Perms) -> String {
     let letters = PERM_LETTERS
         .iter()
@@ -20,36 +20,40 @@ pub(crate) fn format_perms(perms: Perms) -> String {
     letters.map(|(_, letter)| letter).collect()
 }
 
-/// Or why it is none.
+/// Parses permissions from a subset of the letters `cdrwa`.
 pub(crate) fn parse_perms(letters: &str) -> Result<Perms, String> {
     letters.chars().try_fold(Perms::default(), |perms, letter| {
         let known = PERM_LETTERS.iter().find(|(_, known)| *known == letter);
-        let (perm, _) = known.ok_or_else(|| format!("there is no permission {letter:?}"))?;
+        let (perm, _) = known.ok_or_else(|| format!("unknown permission {letter:?}"))?;
         Ok(perms | *perm)
     })
 }
 
-/// One entry.
+/// Formats an ACL entry as `scheme:id:perms`.
 pub(crate) fn format_entry(acl: &Acl) -> String {
     let Acl { perms, id } = acl;
     format!("{}:{}:{}", id.scheme, id.id, format_perms(*perms))
 }
 
-/// Entries with commas between them.
+/// Parses a comma-separated list of ACL entries.
 pub(crate) fn parse_acl(text: &str) -> Result<Vec<Acl>, String> {
     let entries = (1..).zip(text.split(','));
     entries
         .map(|(number, entry)| {
-            // A comma or colon in a password can make any part of it the cause.
+            // A password may contain commas or colons, so quoting any fragment could leak part of
+            // it.
             parse_entry(entry).map_err(|reason| match suggests_credentials(text) {
-                true => format!("ACL entry {number} is not scheme:id:perms, with perms from cdrwa"),
+                true => format!(
+                    "invalid ACL entry {number}: expected scheme:id:perms, where perms is a subset \
+                     of cdrwa"
+                ),
                 false => reason,
             })
         })
         .collect()
 }
 
-/// The id may have colons, as addresses have.
+/// Parses `scheme:id:perms`. The id may contain colons, as in IPv6 addresses.
 fn parse_entry(text: &str) -> Result<Acl, String> {
     if let Some((scheme, rest)) = text.split_once(':')
         && let Some((id, perms)) = rest.rsplit_once(':')
@@ -59,7 +63,9 @@ fn parse_entry(text: &str) -> Result<Acl, String> {
             id: Id::new(scheme.to_owned(), id.to_owned()),
         });
     }
-    Err(format!("{text:?} does not have the form scheme:id:perms"))
+    Err(format!(
+        "invalid ACL entry {text:?}: expected scheme:id:perms"
+    ))
 }
 
 #[cfg(test)]
@@ -82,9 +88,9 @@ mod tests {
         );
         assert_eq!(acl[2].id, Id::new("ip", "::1"));
         for (text, reason) in [
-            ("", "does not have the form"),
-            ("world:r", "does not have the form"),
-            ("world:anyone:x", "no permission 'x'"),
+            ("", "expected scheme:id:perms"),
+            ("world:r", "expected scheme:id:perms"),
+            ("world:anyone:x", "unknown permission 'x'"),
         ] {
             assert!(parse_acl(text).unwrap_err().contains(reason), "{text}");
         }

@@ -1,18 +1,20 @@
-//! Recognises arguments that may hold a password, so that errors and the shell's history omit them.
+//! Detection of arguments that may contain a password, to keep them out of errors and shell
+//! history.
 //!
-//! The test is textual, because a command line that does not parse is the one that gets quoted.
+//! The check works on raw text, because errors quote exactly those command lines that fail to
+//! parse.
 
-/// Stands in for text that is not shown.
+/// The placeholder for redacted text.
 pub(crate) const HIDDEN: &str = "<hidden>";
 
-/// Returns whether an argument holds credentials, or suggests that another one does.
+/// Returns whether `argument` contains credentials or suggests that another argument does.
 pub(crate) fn suggests_credentials(argument: &str) -> bool {
     let argument = argument.to_ascii_lowercase();
     let keywords = ["addauth", "digest", "--auth", "--to-auth"];
     // `auth::cdrwa` is an ACL entry without a password.
     let has_id =
         |(index, scheme): (usize, &str)| !argument[index + scheme.len()..].starts_with(':');
-    // `scheme:user:password:perms`, also with a mistyped scheme.
+    // Matches `scheme:user:password:perms`, even if the scheme is mistyped.
     let is_acl_entry = |entry: &str| {
         let perms = entry.rsplit(':').next().unwrap_or_default();
         entry.matches(':').count() >= 3

@@ -1,4 +1,6 @@
-//! The session that commands share. It is begun by the first one that needs it: a wrong command line costs no connection.
+//! The ZooKeeper session shared by commands.
+//!
+//! The client starts on first use, so an invalid command line never opens a connection.
 
 use std::cell::{OnceCell, RefCell};
 use std::io;
@@ -14,40 +16,41 @@ use crate::failure::Failure;
 use crate::tls;
 use crate::watches::Watches;
 
-/// How long requests wait for a connection.
+/// How long a request waits for a connection before it fails.
 const DEFAULT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the end of a session may keep the process from its own. What is not closed by then ends with the session timeout.
+/// Maximum time to wait for a session to close. After that, the session is left to expire.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Where to connect, and as whom.
+/// Connection and authentication settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) servers: Option<String>,
     pub(crate) session_timeout: Duration,
-    /// Schemes and credentials.
+    /// `(scheme, credentials)` pairs.
     pub(crate) auth: Vec<(String, SecretString)>,
-    /// Whether a server that takes no writes will do.
+    /// Whether the client may connect to a read-only server.
     pub(crate) read_only: bool,
-    /// What describes connections with TLS: they are without it if there is none.
+    /// The Java client properties file with the TLS settings. Connections are plaintext without
+    /// one.
     pub(crate) tls_config_file: Option<PathBuf>,
 }
 
-/// Where to connect, and the client that did.
+/// Connection settings and the lazily started client that uses them.
 #[derive(Debug)]
 pub(crate) struct Session {
     settings: Settings,
-    /// Credentials that were added later.
+    /// Credentials added with `addauth`.
     added_auth: RefCell<Vec<(String, SecretString)>>,
     client: OnceCell<Client>,
     tls: OnceCell<Option<Arc<ClientConfig>>>,
-    /// With the same servers and without the path behind them.
+    /// A second session with the same servers but no chroot.
     root_session: OnceCell<Box<Self>>,
-    /// Those of a shell, whose session goes on after each command.
+    /// The active watches in `zk shell`, where the session outlives each command. `None` otherwise.
     watches: Option<Watches>,
 }
 
 impl Session {
-    /// Sends nothing.
+    /// Creates a session without connecting.
     pub(crate) fn new(settings: Settings) -> Self {
         Self {
             settings,
@@ -59,7 +62,7 @@ impl Session {
         }
     }
 
-    /// The same for a shell.
+    /// Creates a `zk shell` session without connecting.
     pub(crate) fn for_shell(settings: Settings, watches: Watches) -> Self {
         Self {
             watches: Some(watches),
@@ -67,7 +70,7 @@ impl Session {
         }
     }
 
-    /// A session of its own on other servers, as the same user.
+    /// Creates a separate session with `servers`, using the same credentials.
     pub(crate) fn with_servers(&self, servers: &str) -> Self {
         Self::new(Settings {
             servers: Some(servers.to_owned()),
@@ -75,7 +78,7 @@ impl Session {
         })
     }
 
-    /// The same as another user.
+    /// Creates a separate session with `servers`, using `auth` as the only credentials.
     pub(crate) fn with_servers_and_auth(
         &self,
         servers: &str,
@@ -88,7 +91,7 @@ impl Session {
         })
     }
 
-    /// With the credentials that were added later.
+    /// Returns the settings, including credentials added with [`add_auth`](Self::add_auth).
     pub(crate) fn settings(&self) -> Settings {
         let mut settings = self.settings.clone();
         settings
@@ -97,9 +100,10 @@ impl Session {
         settings
     }
 
-    /// Adds credentials, also for those who take the [`settings`](Self::settings) later.
+    /// Adds credentials to the session and to its [`settings`](Self::settings).
     ///
-    /// Servers close the connection of whoever gives wrong ones, and the session would be lost. So another session tries them first.
+    /// The credentials are first tested in a temporary session, because the server closes the
+    /// connection if it rejects them, and this session would be lost.
     pub(crate) async fn add_auth(&self, scheme: &str, auth: &SecretString) -> Result<(), Failure> {
         let probe = Self::new(Settings {
             auth: vec![(scheme.to_owned(), auth.clone())],
@@ -107,7 +111,7 @@ impl Session {
         });
         let result = probe.client()?.who_am_i().await;
         probe.close().await;
-        // Servers before 3.7 do not tell, and have taken the credentials if they answer at all.
+        // Servers before 3.7 lack `whoAmI`, but any reply shows that they accepted the credentials.
         if let Err(error) = result
             && error.code() != Some(ErrorCode::UNIMPLEMENTED)
         {
@@ -127,17 +131,21 @@ impl Session {
         Ok(())
     }
 
-    /// Nothing unless this is the session of a shell.
+    /// Returns the shell's watches, or `None` outside `zk shell`.
     pub(crate) fn watches(&self) -> Option<&Watches> {
         self.watches.as_ref()
     }
 
-    /// The client, which connects while its first request waits. On a runtime.
+    /// Returns the client, starting it on first use.
+    ///
+    /// The client connects in the background. Must be called within a Tokio runtime.
     pub(crate) fn client(&self) -> Result<&Client, Failure> {
         self.client_with_timeout(DEFAULT_CONNECTION_TIMEOUT)
     }
 
-    /// The same, if this is the first one to ask; its requests wait no longer than this for a connection.
+    /// Like [`client`](Self::client), but with a custom connection timeout.
+    ///
+    /// The timeout is ignored if the client has already started.
     pub(crate) fn client_with_timeout(
         &self,
         connection_timeout: Duration,
@@ -155,15 +163,17 @@ impl Session {
             builder = builder.auth(scheme, auth.expose_secret().to_owned());
         }
         if self.watches.is_some() {
-            // Whoever reads the answers may take his time, as at a terminal that Ctrl-S holds up. The session goes on.
+            // Keep the session alive while the shell is blocked on output, for example after
+            // Ctrl-S.
             builder = builder.dedicated_thread();
         }
         let client = builder.start()?;
         Ok(self.client.get_or_init(|| client))
     }
 
-    /// A client of the same servers whose paths begin at the root of the ensemble, for what lies above the path behind the servers. Without such a path
-    /// it is the same client.
+    /// Returns a client for the same servers that ignores the chroot.
+    ///
+    /// If there is no chroot, this is the regular client.
     pub(crate) fn root_client(&self) -> Result<&Client, Failure> {
         if self.chroot()?.is_none() {
             return self.client();
@@ -175,25 +185,25 @@ impl Session {
         root_session.client()
     }
 
-    /// A connection without a session to one of the [`hosts`](Self::hosts), for the words that servers answer before one begins.
+    /// Opens a raw connection to one of the [`hosts`](Self::hosts), for sending a four-letter word.
     pub(crate) async fn open_stream(&self, host: &Host) -> io::Result<Box<dyn Transport>> {
-        // What could be wrong was told when the hosts were asked for.
+        // Any configuration error was already reported when the caller fetched the hosts.
         let builder = self.builder().map_err(|_| io::ErrorKind::InvalidInput)?;
         builder.open(host).await
     }
 
-    /// The servers that the user names.
+    /// Returns the hosts in the connect string.
     pub(crate) fn hosts(&self) -> Result<Vec<Host>, Failure> {
         Ok(self.builder()?.hosts().to_vec())
     }
 
-    /// The path behind the servers, if they have one.
+    /// Returns the chroot in the connect string, if any.
     pub(crate) fn chroot(&self) -> Result<Option<String>, Failure> {
         let chroot = self.builder()?.chroot().to_string();
         Ok(Some(chroot).filter(|chroot| chroot != "/"))
     }
 
-    /// The command that creates it.
+    /// Returns the `zk` command line that creates the chroot node, if there is a chroot.
     pub(crate) fn create_chroot_command(&self) -> Option<String> {
         let chroot = self.chroot().ok()??;
         let hosts: Vec<_> = self.hosts().ok()?.iter().map(Host::to_string).collect();
@@ -202,7 +212,7 @@ impl Session {
 
     fn builder(&self) -> Result<ClientBuilder, Failure> {
         let Some(servers) = &self.settings.servers else {
-            let message = "no server is named; write zk -s host:port COMMAND, or set ZK_SERVERS";
+            let message = "no servers specified; use `zk -s host:port COMMAND` or set ZK_SERVERS";
             return Err(Failure::usage(message));
         };
         let builder = Client::builder(servers).map_err(Failure::usage)?;
@@ -212,7 +222,7 @@ impl Session {
         })
     }
 
-    /// How connections are encrypted, if they are. The file is read once.
+    /// Returns the TLS configuration, or `None` for plaintext. The result is cached.
     fn tls_config(&self) -> Result<Option<Arc<ClientConfig>>, Failure> {
         if let Some(config) = self.tls.get() {
             return Ok(config.clone());
@@ -224,14 +234,14 @@ impl Session {
         Ok(self.tls.get_or_init(|| config).clone())
     }
 
-    /// Ends the session, and with it all that was held.
+    /// Closes the session, which deletes its ephemeral nodes and so releases its locks.
     pub(crate) async fn close(&self) {
         let root_client = self
             .root_session
             .get()
             .and_then(|session| session.client.get());
         for client in [self.client.get(), root_client].into_iter().flatten() {
-            // A failure changes nothing for the user: the session ends by its timeout, as without this.
+            // Errors can be ignored, because an unclosed session expires after its timeout.
             drop(tokio::time::timeout(CLOSE_TIMEOUT, client.close()).await);
         }
     }

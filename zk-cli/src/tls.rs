@@ -1,6 +1,8 @@
-//! TLS, as a file says that ZooKeeper's own clients are given with `-client-configuration`.
+//! TLS configuration from a Java client properties file, as used by
+//! `zkCli.sh -client-configuration`.
 //!
-//! Whatever such a file asks for is done or refused: a line without an effect could leave a connection less safe than it says.
+//! Unsupported properties are rejected, because ignoring one could make the connection less secure
+//! than the file specifies.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,18 +32,18 @@ use zk_proto::properties::{Property, parse};
 
 use crate::failure::Failure;
 
-/// A file of certificates or keys, and of which kind it is if the name does not say that.
+/// The location of a key store or trust store, and its type if set explicitly.
 #[derive(Debug, Default)]
 struct Store {
     location: Option<PathBuf>,
     kind: Option<String>,
 }
 
-/// What a file says.
+/// The TLS settings parsed from a properties file.
 #[derive(Debug, Default)]
 struct TlsSettings {
     is_secure: Option<bool>,
-    /// Whether there is a line about TLS.
+    /// Whether the file sets any `zookeeper.ssl.*` property.
     has_ssl_properties: bool,
     key_store: Store,
     trust_store: Store,
@@ -52,18 +54,18 @@ struct TlsSettings {
 
 type Versions = Vec<&'static SupportedProtocolVersion>;
 
-/// What connections have to be like; nothing if they are without TLS.
+/// Loads the TLS configuration from `file`. Returns `None` if the file does not enable TLS.
 pub(crate) fn load_config(file: &Path) -> Result<Option<Arc<ClientConfig>>, Failure> {
     let to_failure = |reason: String| Failure::usage(format!("{}: {reason}", file.display()));
     let bytes = std::fs::read(file)
-        .map_err(|error| to_failure(format!("{error}; name a file that can be read")))?;
-    // As Java writes such files, each byte is a character.
+        .map_err(|error| to_failure(format!("failed to read the client configuration: {error}")))?;
+    // Fall back to ISO 8859-1, the encoding in which Java writes properties files.
     let text = String::from_utf8(bytes)
         .unwrap_or_else(|error| error.as_bytes().iter().copied().map(char::from).collect());
     let mut settings = TlsSettings::default();
     for property in parse(&text).map_err(|error| to_failure(error.to_string()))? {
         settings.apply_property(&property).map_err(|reason| {
-            // The value may be a password.
+            // Omit the value, which may be a password.
             to_failure(format!(
                 "line {}: {}: {reason}",
                 property.line, property.key
@@ -106,16 +108,16 @@ impl TlsSettings {
                 let parsed = value.split(',').map(|name| parse_versions(name.trim()));
                 self.enabled_protocols = Some(parsed.collect::<Result<Vec<_>, _>>()?.concat());
             }
-            // Which of its own sockets a Java client takes.
+            // Selects the Java client's socket implementation, which is irrelevant here.
             "zookeeper.clientCnxnSocket" => {}
             "zookeeper.sasl.client" if !parse_bool()? => {}
-            "zookeeper.sasl.client" => return Err("zk has no SASL".to_owned()),
-            // They mean nothing to a file that is not encrypted, and others are refused when they are read.
+            "zookeeper.sasl.client" => return Err("SASL is not supported".to_owned()),
+            // Unencrypted PEM files need no password, and other stores are rejected when loaded.
             "zookeeper.ssl.keyStore.password"
             | "zookeeper.ssl.keyStore.passwordPath"
             | "zookeeper.ssl.trustStore.password"
             | "zookeeper.ssl.trustStore.passwordPath" => {}
-            _ => return Err("zk does not know this; take the line out".to_owned()),
+            _ => return Err("unsupported property; remove this line".to_owned()),
         }
         Ok(())
     }
@@ -124,16 +126,16 @@ impl TlsSettings {
         match self.is_secure {
             Some(true) => {}
             None if self.has_ssl_properties => {
-                let message =
-                    "TLS is described, and not asked for; add zookeeper.client.secure=true";
+                let message = "zookeeper.ssl.* properties are set, but TLS is not enabled; add \
+                    zookeeper.client.secure=true";
                 return Err(message.to_owned());
             }
             _ => return Ok(None),
         }
         let Some(trust_file) = self.trust_store.into_pem_file()? else {
             return Err(
-                "nobody is trusted; add zookeeper.ssl.trustStore.location=FILE, which can be the system's own \
-                 (/etc/ssl/certs/ca-certificates.crt on Debian)"
+                "no trust store configured; set zookeeper.ssl.trustStore.location to a PEM file, \
+                 such as the system CA bundle (/etc/ssl/certs/ca-certificates.crt on Debian)"
                     .to_owned(),
             );
         };
@@ -155,8 +157,9 @@ impl TlsSettings {
             Some(key_file) => {
                 let key = PrivateKeyDer::from_pem_file(&key_file).map_err(|_| {
                     format!(
-                        "{} has no private key that zk can read; if it is encrypted, write it with `openssl pkey -in FILE -out PLAIN.pem`, and \
-                         append the certificates to that",
+                        "no usable private key in {}; if the key is encrypted, decrypt it with \
+                         `openssl pkey -in FILE -out PLAIN.pem` and append the certificates to \
+                         PLAIN.pem",
                         key_file.display()
                     )
                 })?;
@@ -171,12 +174,12 @@ impl TlsSettings {
 }
 
 impl Store {
-    /// The file, if there is one: in the PEM format.
+    /// Returns the store's location, if set, or an error if the store is not in PEM format.
     fn into_pem_file(self) -> Result<Option<PathBuf>, String> {
         let Some(file) = self.location else {
             return Ok(None);
         };
-        // As in Java, the name says the kind where nothing else does.
+        // Like the Java client, infer the type from the file extension unless it is set explicitly.
         let extension = file.extension().unwrap_or_default().to_string_lossy();
         let kind = match (self.kind, &*extension.to_ascii_lowercase()) {
             (Some(kind), _) => kind,
@@ -188,12 +191,14 @@ impl Store {
             "PEM" => return Ok(Some(file)),
             "PKCS12" => "",
             _ => {
-                "`keytool -importkeystore -srckeystore STORE -destkeystore NEW.p12 -deststoretype PKCS12`, and then "
+                "`keytool -importkeystore -srckeystore STORE -destkeystore NEW.p12 -deststoretype \
+                 PKCS12` followed by "
             }
         };
         Err(format!(
-            "{} is a store of Java's ({kind}), and zk reads PEM files; write its certificates with `keytool -list -rfc -keystore STORE > \
-             FILE.pem`, and a key with its certificates with {conversion}`openssl pkcs12 -nodes -in NEW.p12 -out FILE.pem`",
+            "{} is a Java keystore ({kind}), but zk only reads PEM files; to export certificates, \
+             run `keytool -list -rfc -keystore STORE > FILE.pem`; to export a key and its \
+             certificates, run {conversion}`openssl pkcs12 -nodes -in NEW.p12 -out FILE.pem`",
             file.display()
         ))
     }
@@ -207,13 +212,13 @@ fn crypto_provider() -> CryptoProvider {
 #[cfg(not(feature = "aws-lc-rs"))]
 #[allow(
     deprecated,
-    reason = "`ring` lacks post-quantum key exchange; the feature `aws-lc-rs` adds it"
+    reason = "`ring` lacks post-quantum key exchange; enable the `aws-lc-rs` feature to get it"
 )]
 fn crypto_provider() -> CryptoProvider {
     tokio_rustls::rustls::crypto::ring::default_provider()
 }
 
-/// All that there are here. Java's `TLS` is any of them.
+/// All supported TLS versions. Java's protocol name `TLS` allows any of them.
 const ALL_VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS13, &TLS12];
 
 fn parse_versions(name: &str) -> Result<Versions, String> {
@@ -221,7 +226,7 @@ fn parse_versions(name: &str) -> Result<Versions, String> {
         "TLS" => Ok(ALL_VERSIONS.to_vec()),
         "TLSv1.2" => Ok(vec![&TLS12]),
         "TLSv1.3" => Ok(vec![&TLS13]),
-        _ => Err("zk has TLSv1.2 and TLSv1.3".to_owned()),
+        _ => Err("unsupported protocol; expected TLS, TLSv1.2 or TLSv1.3".to_owned()),
     }
 }
 
@@ -230,7 +235,7 @@ fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
     let found = CertificateDer::pem_file_iter(file).map_err(|error| unreadable(&error))?;
     let found: Result<Vec<_>, _> = found.collect();
     match found {
-        Ok(found) if found.is_empty() => Err(unreadable(&"there is no certificate in it")),
+        Ok(found) if found.is_empty() => Err(unreadable(&"no certificates found")),
         Ok(found) => Ok(found),
         Err(error) => Err(unreadable(&error)),
     }
@@ -268,10 +273,10 @@ fn with_public_point(
     Some(PrivateKeyDer::Pkcs8(info.to_der().ok()?.into()))
 }
 
-/// Returns whether a trusted certificate may sign others.
+/// Returns whether a trusted certificate may sign other certificates.
 ///
-/// A version 1 certificate has no extensions to say so. As in OpenSSL, it counts as a CA if it is
-/// self-issued.
+/// Version 1 certificates have no extensions to indicate this. As in OpenSSL, they count as CAs if
+/// they are self-issued.
 fn is_ca(certificate: &[u8]) -> x509_cert::der::Result<bool> {
     let certificate = CertificateInner::<Raw>::from_der(certificate)?;
     let fields = certificate.tbs_certificate();
@@ -284,15 +289,17 @@ fn is_ca(certificate: &[u8]) -> x509_cert::der::Result<bool> {
         && usage.is_none_or(|(_, usage)| usage.key_cert_sign()))
 }
 
-/// Decides whom to trust, as Java does.
+/// A server certificate verifier that follows Java's trust store semantics.
 #[derive(Debug)]
 struct TrustStoreVerifier {
-    /// Those of the trusted ones that may certify others. There need not be any.
+    /// Verifies chains against the CA certificates in the trust store. `None` if it contains no
+    /// CAs.
     ca_verifier: Option<Arc<WebPkiServerVerifier>>,
-    /// A certificate that is among these needs no authority, whatever it was made for.
+    /// Certificates that are trusted directly, regardless of their issuer or key usage.
     trusted: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
-    /// Whether a certificate will do that names another host: `zookeeper.ssl.hostnameVerification=false`.
+    /// Whether to accept a certificate issued for another host
+    /// (`zookeeper.ssl.hostnameVerification=false`).
     skip_hostname_verification: bool,
 }
 
@@ -304,7 +311,8 @@ impl TrustStoreVerifier {
     ) -> Result<Self, String> {
         let trusted = load_certificates(file)?;
         let mut roots = RootCertStore::empty();
-        // With the key of any other a server could be certified as every other one: the library takes each root for an authority.
+        // Add only CA certificates as roots. webpki treats every root as a CA, so the key of a
+        // trusted leaf certificate could otherwise be used to impersonate any server.
         for (number, certificate) in (1..).zip(&trusted) {
             let invalid = |error: &dyn std::fmt::Display| {
                 format!(
@@ -348,7 +356,7 @@ impl ServerCertVerifier for TrustStoreVerifier {
             let certificate = ParsedCertificate::try_from(certificate)?;
             verify_server_name(&certificate, name).map(|()| ServerCertVerified::assertion())
         } else if let Some(ca_verifier) = &self.ca_verifier {
-            // The name is looked at last.
+            // The hostname is checked last, so a name mismatch implies that the chain is valid.
             ca_verifier.verify_server_cert(certificate, intermediates, name, ocsp, now)
         } else {
             Err(CertificateError::UnknownIssuer.into())

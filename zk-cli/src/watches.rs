@@ -1,7 +1,8 @@
-//! What becomes of the watches that commands set.
+//! Reporting of events from the watches that commands set.
 //!
-//! A command of its own waits for what it watches, tells it, and ends. In a shell the command ends at once, and its [`Watches`] tell the
-//! event whenever it comes: beside the line that is typed, or between the answers of a script.
+//! A standalone command waits for its watch to fire, prints the event and exits. In `zk shell`, the
+//! command returns immediately and [`Watches`] prints the event when it arrives, either alongside
+//! the prompt or between the outputs of a script's commands.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -15,28 +16,28 @@ use crate::failure::Failure;
 use crate::output::{Output, View, view};
 use crate::session::Session;
 
-/// What a watch is about, as `removewatches` names it.
+/// The type of a watch, as selected by the options of `removewatches`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WatchKind {
-    /// A node's data.
+    /// A one-shot watch on a node's data.
     Data,
-    /// The list of its children.
+    /// A one-shot watch on a node's children.
     Children,
-    /// Both, for more than one event.
+    /// A persistent watch on both data and children.
     Persistent,
 }
 
-/// Tells what happens while something else is done.
+/// A handle for printing asynchronous notifications in the shell.
 #[derive(Clone, Debug)]
 pub(crate) struct Notifier {
     output: Output,
     lines: mpsc::Sender<Vec<u8>>,
-    /// Whether anybody wants to know.
+    /// Whether notifications are printed or discarded.
     pub(crate) is_enabled: Rc<Cell<bool>>,
 }
 
 impl Notifier {
-    /// Whoever has the other end of `lines` writes them.
+    /// Creates a notifier that sends rendered lines to `lines`, for the receiver to print.
     pub(crate) fn new(output: Output, lines: mpsc::Sender<Vec<u8>>) -> Self {
         let is_enabled = Rc::new(Cell::new(true));
         Self {
@@ -46,18 +47,21 @@ impl Notifier {
         }
     }
 
+    /// Renders `view` and queues it for printing, unless notifications are disabled.
+    ///
     /// # Cancellation
-    /// It may not be told then.
+    ///
+    /// The notification may be lost if the future is dropped.
     pub(crate) async fn notify(&self, view: &dyn View) {
         if self.is_enabled.get() {
             let line = self.output.render(view);
-            // Nobody reads it when the shell ends.
+            // The send only fails when the shell is exiting.
             drop(self.lines.send(line).await);
         }
     }
 }
 
-/// A watch that is set, and the task that waits for it.
+/// A registered watch and the task that waits for its events.
 #[derive(Debug)]
 struct ActiveWatch {
     path: String,
@@ -71,7 +75,7 @@ impl Drop for ActiveWatch {
     }
 }
 
-/// Those of a shell. Dropping them removes them.
+/// The active watches of a shell session. Dropping this value removes them.
 #[derive(Debug)]
 pub(crate) struct Watches {
     pub(crate) notifier: Notifier,
@@ -92,7 +96,7 @@ impl Watches {
         active.push(ActiveWatch { path, kind, task });
     }
 
-    /// Tells each change from now on, also in later sessions.
+    /// Reports every event of a persistent watch, and re-adds the watch after session expiry.
     pub(crate) fn add_persistent(
         &self,
         session: &Session,
@@ -107,7 +111,8 @@ impl Watches {
                 while let Some(event) = watch.next().await {
                     notifier.notify(&event_view(&event)).await;
                 }
-                // The session is over. The next one has no watches yet, and whatever changes until it has is told as a gap.
+                // The session ended, so add the watch again in the next one. Changes missed in
+                // between are reported as a gap.
                 let mut states = client.state_changes();
                 states.wait_for(|state| state.is_connected()).await;
                 next = watch::add_persistent_watch(&client, &watched_path, is_recursive)
@@ -122,12 +127,11 @@ impl Watches {
         Ok(())
     }
 
-    /// Removes all.
     pub(crate) fn clear(&self) {
         self.active.borrow_mut().clear();
     }
 
-    /// Removes those of these kinds at a path, and says how many there were.
+    /// Removes the watches of the given kinds on `path` and returns how many were removed.
     pub(crate) fn remove(&self, path: &str, kinds: &[WatchKind]) -> usize {
         let mut active = self.active.borrow_mut();
         active.retain(|watch| !watch.task.is_finished());
@@ -137,7 +141,7 @@ impl Watches {
     }
 }
 
-/// Tells the event of a watch, if there is one: now, or in a shell when it comes.
+/// Reports the event of a one-shot watch, if one was set. See [`report_event`].
 pub(crate) async fn report_watch(
     watch: Option<OneshotWatch>,
     kind: WatchKind,
@@ -150,7 +154,9 @@ pub(crate) async fn report_watch(
     }
 }
 
-/// The same for any event at a path.
+/// Waits for `event` and prints it.
+///
+/// In `zk shell`, returns immediately and prints the event from a background task.
 pub(crate) async fn report_event(
     path: String,
     event: impl Future<Output = WatchedEvent> + 'static,
@@ -168,7 +174,7 @@ pub(crate) async fn report_event(
     Ok(output.print(&event_view(&event.await))?)
 }
 
-/// The words of `zk watch`.
+/// Converts a watch event to the format that `zk watch` prints.
 pub(crate) fn event_view(event: &WatchedEvent) -> view::Event<'_> {
     view::Event {
         event: match event.kind {
@@ -176,7 +182,8 @@ pub(crate) fn event_view(event: &WatchedEvent) -> view::Event<'_> {
             EventKind::Deleted => "deleted",
             EventKind::DataChanged => "changed",
             EventKind::ChildrenChanged => "children",
-            // After the end of a session the next watch begins with what may have been missed.
+            // Events may be missed between the end of a session and the next watch, so report a
+            // gap.
             EventKind::Gap | EventKind::Closed => "gap",
         },
         path: event.path.as_str(),

@@ -1,8 +1,8 @@
-//! What to write in place of a word that is no command or argument here. Pure.
+//! Hints for unknown commands and arguments.
 
 use clap::Command;
 
-/// Commands of `zkCli.sh`, `etcdctl` and shells, and those that do the same here.
+/// Commands from `zkCli.sh`, `etcdctl` and Unix shells, paired with their `zk` equivalents.
 const COMMAND_EQUIVALENTS: [(&str, &str); 6] = [
     ("put", "set"),
     ("del", "delete"),
@@ -11,45 +11,48 @@ const COMMAND_EQUIVALENTS: [(&str, &str); 6] = [
     ("ls2", "ls -s"),
     ("cat", "get"),
 ];
-/// Their options.
+/// Options from other tools, paired with a hint at the `zk` equivalent.
 const OPTION_HINTS: [(&str, &str); 4] = [
-    ("-w", "watch PATH prints the changes of a node"),
-    ("--watch", "watch PATH prints the changes of a node"),
-    ("--prefix", "ls -R PATH lists all nodes below one"),
-    ("--endpoints", "--servers names the servers"),
+    ("-w", "use `watch PATH` to print the changes to a node"),
+    ("--watch", "use `watch PATH` to print the changes to a node"),
+    (
+        "--prefix",
+        "use `ls -R PATH` to list all descendants of a node",
+    ),
+    ("--endpoints", "use --servers to specify the servers"),
 ];
 
-/// No command has more letters.
+/// Upper bound on the length of a command name, in bytes.
 const MAX_COMMAND_LEN: usize = 40;
 
-/// For a word in the place of a command.
+/// Returns a hint for the unknown command `arg`.
 pub(super) fn for_command(arg: &str, definition: &Command) -> String {
     if let Some((_, equivalent)) = COMMAND_EQUIVALENTS
         .iter()
         .find(|(foreign, _)| *foreign == arg)
     {
-        return format!("{equivalent} does that here");
+        return format!("use `{equivalent}` instead");
     }
     match nearest_command(arg, definition) {
-        Some(name) => format!("did you mean {name}?"),
-        None => "zk --help lists all commands".to_owned(),
+        Some(name) => format!("did you mean `{name}`?"),
+        None => "run `zk --help` to list all commands".to_owned(),
     }
 }
 
 /// Returns the command that `arg` is a misspelling of, if any.
 pub(super) fn nearest_command<'a>(arg: &str, definition: &'a Command) -> Option<&'a str> {
-    // Whoever pastes a book means no command.
+    // Very long input is not a typo, so avoid computing its edit distance.
     let arg = if arg.len() > MAX_COMMAND_LEN { "" } else { arg };
     let names = definition.get_subcommands().map(Command::get_name);
     names
         .map(|name| (edit_distance(arg, name), name))
         .min()
-        // Half of the letters, at least, are right.
+        // Allow at most two edits, affecting less than half of the name.
         .filter(|(distance, name)| *distance <= 2 && distance * 2 < name.len())
         .map(|(_, name)| name)
 }
 
-/// For a word that `command` does not take.
+/// Returns a hint for an argument that `command` does not accept, if one applies.
 pub(super) fn for_argument(arg: &str, command: Option<&Command>) -> Option<String> {
     if let Some((_, hint)) = OPTION_HINTS.iter().find(|(foreign, _)| *foreign == arg) {
         return Some((*hint).to_owned());
@@ -57,16 +60,16 @@ pub(super) fn for_argument(arg: &str, command: Option<&Command>) -> Option<Strin
     let command = command?;
     let suggestion = match (command.get_name(), arg) {
         (name @ ("find" | "grep" | "du" | "diff"), "-r" | "-R") => {
-            Some(format!("{name} takes all nodes below in any case"))
+            Some(format!("`{name}` is always recursive"))
         }
         ("find", _) if arg.starts_with('-') && !arg.starts_with("--") => {
-            Some("its options have two hyphens, as in --name".to_owned())
+            Some("`find` options start with two hyphens, as in --name".to_owned())
         }
         ("set" | "create", _) if !arg.starts_with('-') => {
-            Some("data with spaces need quotation marks, as in 'hello world'".to_owned())
+            Some("quote data that contains spaces, as in 'hello world'".to_owned())
         }
         ("grep", _) if arg.starts_with('-') => {
-            Some("write -- before a pattern that begins with a hyphen".to_owned())
+            Some("put -- before a pattern that starts with a hyphen".to_owned())
         }
         _ => None,
     };
@@ -78,19 +81,21 @@ pub(super) fn for_argument(arg: &str, command: Option<&Command>) -> Option<Strin
         let actions = command.get_subcommands().map(Command::get_name);
         let actions: Vec<_> = actions.filter(|action| *action != "help").collect();
         let actions = actions.join("|");
-        return Some(format!("the path comes first: zk {name} {arg} {actions}"));
+        return Some(format!(
+            "the path goes before the subcommand: zk {name} {arg} {actions}"
+        ));
     }
     let runs_child_command = command.get_arguments().any(clap::Arg::is_last_set);
     (runs_child_command && !arg.starts_with('-')).then(|| {
         let name = command.get_name();
-        format!("write -- before the command that is to run, as in zk {name} … -- {arg}")
+        format!("put -- before the command to run, as in `zk {name} … -- {arg}`")
     })
 }
 
-/// How many letters have to be added, left out or changed.
+/// Returns the Levenshtein distance between two strings.
 fn edit_distance(left: &str, right: &str) -> usize {
     let right: Vec<_> = right.chars().collect();
-    // The distances between what was read of `left`, and each beginning of `other`.
+    // `row[j]` is the distance between the processed prefix of `left` and `right[..j]`.
     let mut row: Vec<_> = (0..=right.len()).collect();
     for (i, ch) in left.chars().enumerate() {
         let mut diagonal = row[0];

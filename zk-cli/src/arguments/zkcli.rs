@@ -1,31 +1,34 @@
-//! The ways to write a command that only `zkCli.sh` has. Pure.
+//! Translation of `zkCli.sh` syntax into native `zk` syntax.
 //!
-//! Its options of several letters have one hyphen, and some of its older forms have words in place of options.
+//! `zkCli.sh` spells long options with a single hyphen, and some of its legacy forms use positional
+//! arguments instead of options.
 
 use std::ffi::OsString;
 
-/// The options before a command: how `zkCli.sh` writes them, and how they are written here.
+/// Global `zkCli.sh` options, paired with their native equivalents.
 const GLOBAL_FLAG_ALIASES: [(&str, &str); 3] = [
     ("-server", "--servers"),
     (CLIENT_CONFIG_FLAG, "--client-configuration"),
     ("-r", "--read-only"),
 ];
 const CLIENT_CONFIG_FLAG: &str = "-client-configuration";
-/// Its timeout has no unit.
+/// The `zkCli.sh` session timeout option, whose value is in milliseconds without a unit suffix.
 const TIMEOUT_FLAG: &str = "-timeout";
-/// Here every command waits for a connection.
+/// Accepted and ignored, because `zk` always waits for a connection.
 const WAIT_FOR_CONNECTION_FLAG: &str = "-waitforconnection";
-/// Options of `reconfig`.
+/// The `reconfig` options that only need a second hyphen.
 const RECONFIG_FLAGS: [&str; 4] = ["-add", "-remove", "-members", "-file"];
 
-/// What says that a watch is wanted, behind a path. `zkCli.sh` takes any word for it, also one that was meant otherwise.
+/// Arguments after the path that request a watch, as in `get /a true`.
+///
+/// `zkCli.sh` treats any extra argument this way, even one that was passed by mistake.
 const LEGACY_WATCH_ARGS: [&str; 3] = ["true", "watch", "1"];
 
-/// The words of a command line, without the program's name, as they are written here.
+/// Translates a full command line, excluding the program name, into native syntax.
 pub(super) fn translate_command_line(args: Vec<OsString>) -> Vec<OsString> {
     let mut args = args.into_iter().peekable();
     let mut translated: Vec<OsString> = Vec::new();
-    // Without a command it is a shell.
+    // Like `zkCli.sh`, start a shell if `-server` is given without a command.
     let mut has_zkcli_server_flag = false;
     while let Some(arg) = args.next_if(|arg| arg.as_encoded_bytes().starts_with(b"-")) {
         if let Some((_, native)) = GLOBAL_FLAG_ALIASES.iter().find(|(zkcli, _)| arg == *zkcli) {
@@ -55,7 +58,7 @@ pub(super) fn translate_command_line(args: Vec<OsString>) -> Vec<OsString> {
     translated
 }
 
-/// Our options before a command that have their value in the next word.
+/// Native global options that take their value from the next argument.
 const GLOBAL_FLAGS_WITH_VALUE: [&str; 7] = [
     "-s",
     "--servers",
@@ -66,7 +69,7 @@ const GLOBAL_FLAGS_WITH_VALUE: [&str; 7] = [
     "--client-configuration",
 ];
 
-/// A command and its arguments, as they are written here.
+/// Translates a command and its arguments into native syntax.
 pub(super) fn translate_command(mut args: Vec<OsString>) -> Vec<OsString> {
     let name = args
         .first()
@@ -89,7 +92,7 @@ pub(super) fn translate_command(mut args: Vec<OsString>) -> Vec<OsString> {
             args.truncate(2);
             args.push("-w".into());
         }
-        // It is the version.
+        // The legacy form `delete PATH VERSION`.
         ("delete", 3) if !has_options && is_number(&args[2]) => args.insert(2, "-v".into()),
         _ => {}
     }

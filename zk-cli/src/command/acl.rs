@@ -1,4 +1,4 @@
-//! Who may do what with a node, and as whom a server knows this session.
+//! ACL and authentication commands: `getAcl`, `setAcl`, `addauth` and `whoami`.
 
 use clap::Args;
 use secrecy::SecretString;
@@ -8,16 +8,16 @@ use crate::output::{Output, view};
 use crate::permissions::parse_acl;
 use crate::session::Session;
 
-/// Show who may do what with a node
+/// Print a node's ACL
 ///
-/// Each line is as setAcl takes it. A server hides the hashes of passwords from those who may not
-/// change the list.
+/// Prints one entry per line, in the format that setAcl accepts. The server hides password hashes
+/// from clients without the admin permission.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk getAcl /app/config")]
 pub(crate) struct GetAcl {
-    /// The node
+    /// Path of the node
     path: String,
-    /// Show the node's metadata, too
+    /// Also print the node's stat
     #[arg(short)]
     stat: bool,
 }
@@ -33,19 +33,20 @@ impl GetAcl {
     }
 }
 
-/// Add credentials to those of this session
+/// Add credentials to the current session
 ///
-/// Outside of zk shell this only tells whether a server takes them: give --auth to the command that
-/// needs them. Other users of the host can see the command line, but not the environment's ZK_AUTH.
+/// Outside zk shell, this only checks that the server accepts the credentials. To authenticate a
+/// single command, pass --auth or set ZK_AUTH. Unlike the command line, ZK_AUTH is not visible to
+/// other users of the host.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
-    after_help = "Example: zk shell, and there addauth digest bob:secret"
+    after_help = "Example: zk shell, then addauth digest bob:secret"
 )]
 pub(crate) struct AddAuth {
-    /// Such as digest
+    /// Authentication scheme, such as digest
     scheme: String,
-    /// Such as bob:secret
+    /// Credentials for the scheme, such as bob:secret
     #[arg(default_value = "", hide_default_value = true)]
     credentials: SecretString,
 }
@@ -56,27 +57,29 @@ impl AddAuth {
     }
 }
 
-/// Replace the list of who may do what with a node
+/// Set a node's ACL
 ///
-/// An entry is scheme:id:perms, with perms out of cdrwa: create and delete children, read, write,
-/// and administer, which is to use this command. Entries are separated by commas.
+/// The ACL is a comma-separated list of scheme:id:perms entries and replaces the current one. The
+/// permissions are c (create children), d (delete children), r (read), w (write) and a (admin,
+/// required to set the ACL).
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
-    after_help = "Example: zk --auth digest:bob:secret setAcl /app/config auth::cdrwa,world:anyone:r"
+    after_help = "Example: zk --auth digest:bob:secret setAcl /app/config \
+        auth::cdrwa,world:anyone:r"
 )]
 pub(crate) struct SetAcl {
-    /// The node
+    /// Path of the node
     path: String,
-    /// The entries
+    /// Comma-separated scheme:id:perms entries
     acl: String,
-    /// Only if this is the version of the node's own list
+    /// Fail unless the node's ACL version matches (descendants are not checked)
     #[arg(short, value_name = "VERSION", allow_negative_numbers = true)]
     version: Option<i32>,
-    /// Do so for all nodes below it, too
+    /// Also set the ACL of all descendants
     #[arg(short = 'R')]
     recursive: bool,
-    /// Show the node's metadata afterwards
+    /// Print the node's stat after the update
     #[arg(short)]
     stat: bool,
 }
@@ -97,7 +100,7 @@ impl SetAcl {
         while let Some(parent) = pending.pop() {
             let children = match client.get_children(&parent).await {
                 Ok(children) => children.names,
-                // Deleted meanwhile.
+                // The node was deleted concurrently.
                 Err(error) if error.is_no_node() => continue,
                 Err(error) => return Err(error.into()),
             };
@@ -119,9 +122,9 @@ impl SetAcl {
     }
 }
 
-/// Show as whom a server knows this session
+/// Print the identities that this session is authenticated as
 ///
-/// Servers before 3.7 do not tell it.
+/// Requires ZooKeeper 3.7 or later.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,

@@ -1,4 +1,4 @@
-//! `barrier`: hold others up until it is removed.
+//! The `barrier` command, which blocks waiters until a barrier node is removed.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use crate::arguments::parse_duration;
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::session::Session;
 
-/// Hold others up for a while: set a barrier, remove it, or wait until it is removed
+/// Set, remove or wait on a barrier
 ///
-/// The barrier is a node, which stays when this command ends. Java programs can use the same one
-/// with Curator's DistributedBarrier.
+/// The barrier is a persistent node, so it remains after this command exits. Compatible with
+/// Curator's DistributedBarrier.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk barrier /app/migration wait && ./serve"
 )]
 pub(crate) struct Barrier {
-    /// The path of the barrier
+    /// Path of the barrier
     path: String,
     #[command(subcommand)]
     action: Action,
@@ -27,16 +27,16 @@ pub(crate) struct Barrier {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Hold up whoever waits from now on
+    /// Set the barrier, blocking waiters until it is removed
     #[command(after_help = "Example: zk barrier /app/migration set")]
     Set,
-    /// Let all go on
+    /// Remove the barrier, releasing all waiters
     #[command(after_help = "Example: zk barrier /app/migration remove")]
     Remove,
-    /// Wait until the barrier is removed, or is not there
+    /// Wait until the barrier is not set
     #[command(after_help = "Example: zk barrier /app/migration wait --timeout 2m")]
     Wait {
-        /// Wait no longer than this (500ms, 5s, 2m); the exit status is 75 then
+        /// Exit with status 75 if the barrier is still set after this long (e.g. 500ms, 5s, 2m)
         #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
         timeout: Option<Duration>,
     },
@@ -50,7 +50,7 @@ impl Barrier {
             Action::Set => barrier.set().await?,
             Action::Remove => barrier.remove().await?,
             Action::Wait { timeout: None } => {
-                // A wait alone would go on for ever where there is no server.
+                // Fail if no server is reachable, because `wait` would retry forever.
                 client.exists(path).await?;
                 barrier.wait().await?;
             }
@@ -62,10 +62,11 @@ impl Barrier {
                 }
                 if !client.state().is_connected() {
                     return Err(Failure::unreachable(format!(
-                        "{path}: no server answers in time"
+                        "{path}: timed out waiting for a server"
                     )));
                 }
-                let message = "not removed in time; a longer --timeout waits longer";
+                let message = "timed out waiting for the barrier to be removed; increase --timeout \
+                    to wait longer";
                 return Err(Failure::with_status(
                     EXIT_NOT_ACQUIRED,
                     format!("{path}: {message}"),

@@ -1,4 +1,4 @@
-//! `cache`: a copy of all nodes below a path, told as lines.
+//! The `cache` command, which prints the events of a `CuratorCache`.
 
 use clap::Args;
 use zk_recipes::{CacheChange, CuratorCache};
@@ -7,18 +7,19 @@ use crate::failure::Failure;
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Print a node and all below it with their data, and a line for each change
+/// Print a subtree with its data, then stream changes
 ///
-/// A line is "created", "changed" or "deleted" with the path and the data, and tabs between them.
-/// "live PATH" follows when all that the server has was told, and "stale PATH" says that the
-/// connection is lost: what changes meanwhile is told when it is back. Unlike watch, this misses
-/// nothing, and tells changes that follow each other quickly as one.
+/// Each line has three tab-separated fields: "created", "changed" or "deleted", the path, and the
+/// data. "live PATH" means that the output has caught up with the server. "stale PATH" means that
+/// the connection was lost; changes made in the meantime are printed after reconnecting.
+///
+/// Unlike watch, this command leaves no gaps, but it may merge rapid changes into one event.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk cache /app/config")]
 pub(crate) struct Cache {
-    /// The node, which need not exist
+    /// Root of the subtree (need not exist)
     path: String,
-    /// Only so many levels below the node; 0 is the node itself
+    /// Descend at most this many levels (0 is the node itself)
     #[arg(long, value_name = "LEVELS")]
     depth: Option<usize>,
 }
@@ -26,7 +27,7 @@ pub(crate) struct Cache {
 impl Cache {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let (client, path) = (session.client()?, self.path.as_str());
-        // The recipe would wait for a server for ever.
+        // Fail if no server is reachable, because the recipe would retry forever.
         client.exists(path).await?;
         let cache = CuratorCache::builder(client, path);
         let cache = cache.max_depth(self.depth.unwrap_or(usize::MAX)).start()?;
@@ -35,7 +36,7 @@ impl Cache {
             let change = tokio::select! {
                 biased;
                 change = changes.next() => change,
-                // The recipe would go on trying.
+                // Exit on errors that the recipe would keep retrying.
                 Err(error) = cache.wait_live() => return Err(error.into()),
             };
             let Some(change) = change else {

@@ -1,4 +1,4 @@
-//! `count` and `atomic-long`: numbers that many clients set, or add to.
+//! The shared counter commands `count` and `atomic-long`.
 
 use clap::{Args, Subcommand};
 use zk_client::Outcome;
@@ -8,16 +8,16 @@ use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Read, set or follow a number, such as the leases of a semaphore
+/// Get, set or watch a shared 32-bit count
 ///
-/// It is Curator's SharedCount: a node with a number of 32 bits.
+/// A typical use is the number of leases of a semaphore. Compatible with Curator's SharedCount.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk count /app/uploads-limit set 5"
 )]
 pub(crate) struct Count {
-    /// The path of the number
+    /// Path of the count
     path: String,
     #[command(subcommand)]
     action: CountAction,
@@ -25,17 +25,17 @@ pub(crate) struct Count {
 
 #[derive(Debug, Subcommand)]
 enum CountAction {
-    /// Print the number
+    /// Print the count
     #[command(after_help = "Example: zk count /app/uploads-limit get")]
     Get,
-    /// Set the number, and create the node if it is missing
+    /// Set the count, creating the node if needed
     #[command(after_help = "Example: zk count /app/uploads-limit set 5")]
     Set {
-        /// The number
+        /// New value
         #[arg(allow_negative_numbers = true)]
         number: i32,
     },
-    /// Print the number, and each other one that it is set to
+    /// Print the count, then each new value
     #[command(after_help = "Example: zk count /app/uploads-limit watch")]
     Watch,
 }
@@ -43,7 +43,7 @@ enum CountAction {
 impl Count {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let (client, path) = (session.client()?, &self.path);
-        // Who only looks creates no node.
+        // `get` and `watch` must not create the node.
         let exists = client.exists(path).await?.is_some();
         let count = SharedCount::new(client, path, 0)?;
         let mut print = |number: i32| {
@@ -67,16 +67,17 @@ impl Count {
     }
 }
 
-/// Read a number that many clients change, or change it once, whatever is lost
+/// Read or atomically update a 64-bit counter
 ///
-/// It is Curator's DistributedAtomicLong: a node with a number of 64 bits. A missing one is 0.
+/// An update is never applied twice, even if the connection is lost. A missing node counts as 0.
+/// Compatible with Curator's DistributedAtomicLong.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk atomic-long /app/builds add 1"
 )]
 pub(crate) struct AtomicLong {
-    /// The path of the number
+    /// Path of the counter
     path: String,
     #[command(subcommand)]
     action: AtomicAction,
@@ -84,30 +85,30 @@ pub(crate) struct AtomicLong {
 
 #[derive(Debug, Subcommand)]
 enum AtomicAction {
-    /// Print the number
+    /// Print the value
     #[command(after_help = "Example: zk atomic-long /app/builds get")]
     Get,
-    /// Set the number, whatever it was
+    /// Set the value unconditionally
     #[command(after_help = "Example: zk atomic-long /app/builds set 100")]
     Set {
-        /// The number
+        /// New value
         #[arg(allow_negative_numbers = true)]
         number: i64,
     },
-    /// Add to the number, and print the sum
+    /// Add to the value and print the result
     #[command(after_help = "Example: zk atomic-long /app/builds add -1")]
     Add {
-        /// What to add
+        /// Amount to add (may be negative)
         #[arg(allow_negative_numbers = true)]
         number: i64,
     },
-    /// Set the number if it is the old one; if not, the exit status is 75
+    /// Compare and set; exit with status 75 if the value is not OLD
     #[command(after_help = "Example: zk atomic-long /app/builds cas 7 8")]
     Cas {
-        /// What it has to be
+        /// Expected current value
         #[arg(allow_negative_numbers = true)]
         old: i64,
-        /// What it is to be
+        /// New value
         #[arg(allow_negative_numbers = true)]
         new: i64,
     },
@@ -116,19 +117,22 @@ enum AtomicAction {
 impl AtomicLong {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let (client, path) = (session.client()?, &self.path);
-        // The recipe would wait for a server for ever.
+        // Fail if no server is reachable, because the recipe would retry forever.
         client.exists(path).await?;
         let atomic = DistributedAtomicLong::new(client, path)?;
         let to_failure = |error: zk_recipes::Error| {
             if let ErrorKind::OutOfRange = error.kind() {
-                let message = "the sum is out of the range of 64 bits; nothing was added";
+                let message =
+                    "the sum would overflow a 64-bit integer; the counter was not changed";
                 return Failure::new(format!("{path}: {message}"));
             }
             let outcome = error.client_error().map(zk_client::Error::outcome);
             let is_unknown = outcome == Some(Outcome::Unknown);
             let failure = Failure::from(error);
             if is_unknown {
-                return failure.with_note("the number may be changed; get shows what it is");
+                return failure.with_note(
+                    "the update may have been applied; use `get` to check the current value",
+                );
             }
             failure
         };
@@ -140,7 +144,10 @@ impl AtomicLong {
                 if atomic.compare_and_set(old, new).await.map_err(to_failure)? {
                     return Ok(());
                 }
-                let message = format!("{path}: the number is not {old}; get shows what it is");
+                let message = format!(
+                    "{path}: the value is not {old}, so it was not changed; use `get` to see the \
+                     current value"
+                );
                 return Err(Failure::with_status(EXIT_NOT_ACQUIRED, message));
             }
         };

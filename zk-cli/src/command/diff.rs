@@ -1,6 +1,6 @@
-//! `diff`: what two trees do not have in common.
+//! The `diff` command, which compares two subtrees.
 //!
-//! Both are walked side by side, in the same order, so that neither is kept.
+//! Both trees are walked in lockstep in the same order, so neither has to fit in memory.
 
 use std::cmp::Ordering;
 
@@ -15,37 +15,38 @@ use crate::output::Output;
 use crate::output::view::{Difference, DifferenceKind};
 use crate::session::Session;
 
-/// Compare a node and all below it with others, also on other servers
+/// Compare two subtrees, optionally across ensembles
 ///
-/// It prints nodes that are on one side only, without those below them, and how data and access lists
-/// differ, as diff -ru does. With -q it prints only that they do. Ephemeral nodes are left out, and
-/// /zookeeper. The exit status is 0 if nothing differs, 1 if something does, and 2 if something
-/// could not be read.
+/// Like diff -ru, prints differences in data and ACLs, and nodes that exist on only one side
+/// (without their descendants). With -q, only reports which nodes differ. /zookeeper is skipped, as
+/// are ephemeral nodes unless --ephemeral is given.
+///
+/// Exit status: 0 if the trees are identical, 1 if they differ, 2 if a node could not be read.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk diff /app --to zk9:2181"
 )]
 pub(crate) struct Diff {
-    /// A node
+    /// Root of the first subtree
     first: String,
-    /// The node to compare it with; on other servers this is the same path unless another one is named
+    /// Root of the second subtree [default with --to: same as FIRST]
     #[arg(required_unless_present = "others")]
     second: Option<String>,
     #[command(flatten)]
-    others: TargetEnsemble,
-    /// Compare ephemeral nodes, too
+    target: TargetEnsemble,
+    /// Include ephemeral nodes
     #[arg(long)]
     ephemeral: bool,
 }
 
-/// Something differs.
+/// Exit status when the trees differ.
 const EXIT_DIFFERENT: u8 = 1;
 
 impl Diff {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
         let target = self
-            .others
+            .target
             .session(session)
             .map_err(Failure::with_trouble_status)?;
         let result = self.compare(session, target.as_ref(), output).await;
@@ -93,7 +94,7 @@ impl Diff {
     }
 }
 
-/// Whether something differs.
+/// Prints the differences in a batch of steps and returns whether there were any.
 async fn print_differences(
     sides: &[Side<'_>; 2],
     steps: &[Step],
@@ -119,7 +120,7 @@ async fn print_differences(
             }
             Step::Both([node, _]) => {
                 let mut differences = Vec::new();
-                // One of them may be gone since.
+                // Either node may have been deleted since the walk visited it.
                 if let Some((Some(left), Some(right))) = pairs.next() {
                     if left.data != right.data {
                         differences.push(DifferenceKind::Data([&left.data, &right.data]));
@@ -142,13 +143,13 @@ async fn print_differences(
     Ok(!found.is_empty())
 }
 
-/// One of the two trees.
+/// One of the two trees being compared.
 struct Side<'a> {
     session: &'a Session,
     client: &'a Client,
     root: &'a str,
     walk: Walk<'a>,
-    /// It is on the servers that `--to` names.
+    /// Whether this tree is on the `--to` ensemble.
     is_on_target: bool,
 }
 
@@ -165,10 +166,11 @@ impl<'a> Side<'a> {
         })
     }
 
-    /// A server that lags behind would show differences that are none, such as those to a copy that was just made.
+    /// Syncs with the leader, because a lagging server would show spurious differences, for example
+    /// right after a copy.
     async fn sync(&self) -> Result<(), Failure> {
         match self.client.sync(self.root).await {
-            // It is cut off from the others, and the user has allowed that.
+            // A read-only server cannot sync, and the user accepted stale reads with `--read-only`.
             Err(error) if error.code() == Some(ErrorCode::NOT_READ_ONLY) => Ok(()),
             synced => synced.map_err(|error| self.contextualize(error.into())),
         }
@@ -194,12 +196,12 @@ impl<'a> Side<'a> {
         }
     }
 
-    /// Those that lead from the topmost node to this one.
+    /// Returns the segments of the node's path relative to the root of the tree.
     fn path_segments<'b>(&self, node: &'b Node) -> impl Iterator<Item = &'b str> + use<'b> {
         relative_path(self.root, &node.path).split('/')
     }
 
-    /// How people know what is at a path below the topmost node.
+    /// Returns the full path to display, prefixed with the connect string on the `--to` side.
     fn display_name(&self, relative_path: &str) -> String {
         let servers = self.session.settings().servers;
         let servers = servers.filter(|_| self.is_on_target);
@@ -208,28 +210,28 @@ impl<'a> Side<'a> {
     }
 }
 
-/// What is next in the order of both trees.
+/// The next item in the merged traversal of both trees.
 enum Step {
-    /// The first or the second tree has this node, and the other one does not.
+    /// A node that exists only on the side with the given index.
     Only(usize, Node),
     Both([Node; 2]),
 }
 
 struct PairedWalk<'a> {
     sides: [Side<'a>; 2],
-    /// Those that were reached and not compared yet.
+    /// The next node on each side that has been fetched but not yet compared.
     peeked: [Option<Node>; 2],
     include_ephemeral: bool,
 }
 
 impl PairedWalk<'_> {
-    /// Nothing at the end.
+    /// Returns the next step, or `None` once both trees are exhausted.
     async fn step(&mut self) -> Result<Option<Step>, Failure> {
         for (side, peeked) in self.sides.iter_mut().zip(&mut self.peeked) {
             while peeked.is_none()
                 && let Some(node) = side.next().await?
             {
-                // Those that the user names are compared in any case.
+                // The roots are always compared, even if they are ephemeral.
                 let is_compared = self.include_ephemeral || node.depth == 0 || !node.is_ephemeral();
                 *peeked = Some(node).filter(|_| is_compared);
             }
@@ -239,7 +241,8 @@ impl PairedWalk<'_> {
             [None, None] => return Ok(None),
             [Some(left), None] => (0, left),
             [None, Some(right)] => (1, right),
-            // A node comes before its children, and those before its next sibling.
+            // Comparing by segment matches the walk's pre-order: a node, its children, then its
+            // next sibling.
             [Some(left), Some(right)] => {
                 match first.path_segments(&left).cmp(second.path_segments(&right)) {
                     Ordering::Equal => return Ok(Some(Step::Both([left, right]))),

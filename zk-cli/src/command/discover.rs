@@ -1,4 +1,4 @@
-//! `discover`: offer a service, and see who offers one.
+//! The `discover` command, which registers and looks up service instances.
 
 use std::ffi::OsString;
 
@@ -13,16 +13,16 @@ use crate::hold::Signals;
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Register an instance of a service, or list those that are there
+/// Register, list or watch service instances
 ///
-/// It is Curator's service discovery: Java programs find these instances, and theirs are found.
+/// Compatible with Curator's ServiceDiscovery: zk and Java clients see each other's instances.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk discover /services query --name web"
 )]
 pub(crate) struct Discover {
-    /// The path below which the services are
+    /// Base path of the service registry
     path: String,
     #[command(subcommand)]
     action: Action,
@@ -36,7 +36,7 @@ enum Action {
 }
 
 impl Discover {
-    /// What it holds something for, if it does.
+    /// Returns the child command for `register`, or `None` for the other actions.
     pub(super) fn child_command(&self) -> Option<&[OsString]> {
         match &self.action {
             Action::Register(register) => Some(&register.command),
@@ -47,7 +47,7 @@ impl Discover {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
         let client = session.client()?;
         let discovery = ServiceDiscovery::new(client, &*self.path)?;
-        // The recipe would wait for a server for ever.
+        // Fail if no server is reachable, because the recipe would retry forever.
         client.exists(&*self.path).await?;
         match self.action {
             Action::Register(register) => return register.run(&discovery, output).await,
@@ -58,42 +58,43 @@ impl Discover {
     }
 }
 
-/// Be registered while a command runs, or until standard input ends
+/// Register an instance while a command runs, or until stdin closes
 ///
-/// Prints "present PATH/NAME/ID" when clients can find the instance, and a line for each change, as
-/// persistent-node does. Of two instances with one ID the later one is registered.
+/// Prints "present PATH/NAME/ID" once clients can discover the instance, then a line for each state
+/// change (see persistent-node). If two instances use the same ID, the later one takes over.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
-    after_help = "Example: zk discover /services register --name web --id $HOSTNAME --port 8080 -- ./serve"
+    after_help = "Example: zk discover /services register --name web --id $HOSTNAME --port 8080 -- \
+        ./serve"
 )]
 struct Register {
-    /// The service
+    /// Name of the service
     #[arg(long)]
     name: String,
-    /// The name of this instance, which no other one of the service has
+    /// Instance ID, unique within the service
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     id: String,
-    /// Where it is: an IP address or the name of a host [default: the address of this host]
+    /// IP address or hostname of the instance [default: this host's address]
     #[arg(long)]
     address: Option<String>,
-    /// Where it listens
+    /// Port that the instance listens on
     #[arg(long)]
     port: Option<u16>,
-    /// Where it listens with TLS
+    /// TLS port that the instance listens on
     #[arg(long, value_name = "PORT")]
     ssl_port: Option<u16>,
-    /// What else it tells its clients
+    /// JSON payload to publish with the instance
     #[arg(long, value_name = "JSON", value_parser = parse_json, allow_hyphen_values = true)]
     payload: Option<Value>,
-    /// Be registered while this command runs, instead of until standard input ends
+    /// Command to run while registered; without one, stay registered until stdin closes
     #[arg(last = true, value_name = "CMD")]
     command: Vec<OsString>,
 }
 
 fn parse_json(text: &str) -> Result<Value, String> {
     serde_json::from_str(text)
-        .map_err(|error| format!("{error}; text is written with quotes, as in '\"text\"'"))
+        .map_err(|error| format!("{error}; JSON strings need double quotes, as in '\"text\"'"))
 }
 
 impl Register {
@@ -110,15 +111,16 @@ impl Register {
 
 /// List the instances of a service
 ///
-/// A line for each, with tabs between the fields: ID, address, port, port with TLS, payload. A field
-/// that it does not have is "-". The word "disabled" follows if clients are to leave it alone.
+/// Prints one line per instance with the tab-separated fields ID, address, port, TLS port and
+/// payload. Missing fields are shown as "-". Instances that clients should not use are followed by
+/// "disabled".
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk discover /services query --name web"
 )]
 struct Query {
-    /// The service
+    /// Name of the service
     #[arg(long)]
     name: String,
 }
@@ -129,24 +131,24 @@ impl Query {
         cache.wait_live().await?;
         output.print(&view::Instances(&cache.instances()))?;
         for error in cache.invalid_instances() {
-            // All others are listed.
+            // Report the invalid instance without failing, since the valid ones were listed.
             let _status = Failure::from(error).report();
         }
         Ok(())
     }
 }
 
-/// List the instances of a service, and then who comes and goes
+/// List the instances of a service, then stream changes
 ///
-/// Prints "added", "removed" or "changed" before the fields of query. "watching PATH" follows those
-/// who are there at first.
+/// Each line starts with "added", "removed" or "changed", followed by the fields that query prints.
+/// "watching PATH" marks the end of the initial list.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk discover /services watch --name web"
 )]
 struct Watch {
-    /// The service
+    /// Name of the service
     #[arg(long)]
     name: String,
 }
@@ -164,7 +166,7 @@ impl Watch {
             let change = tokio::select! {
                 biased;
                 change = changes.next() => change,
-                // The recipe would go on trying.
+                // Exit on errors that the recipe would keep retrying.
                 Err(error) = cache.wait_live() => return Err(error.into()),
             };
             let Some(change) = change.transpose()? else {

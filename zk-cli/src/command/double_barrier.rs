@@ -1,4 +1,4 @@
-//! `double-barrier`: begin together, and end together.
+//! The `double-barrier` command, which makes a group of processes start and finish together.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -14,24 +14,24 @@ use crate::hold::{
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Run a command when all members are there, and end when all have done their work
+/// Run a command in step with the other members of a barrier
 ///
-/// Prints "entered PATH" when all are there: on standard error if there is a command. When the
-/// command has ended, or standard input if there is none, this waits until all others have ended,
-/// too. If the others do not wait for this member any more, because its session was lost, the
-/// command is stopped.
+/// Waits for all members to arrive, then prints "entered PATH" (to stderr if a command is given).
+/// After the command exits, or stdin closes if there is none, waits for all other members to
+/// finish. If the session is lost, the others stop waiting for this member and the command is
+/// stopped.
 ///
-/// Exit status: that of the command; 75 if not all came in time, 76 if the others did not wait.
+/// Exit status: the command's own status, 75 if not all members arrived in time, or 76 if the
+/// others stopped waiting for this member.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
-    after_help = "Example: zk double-barrier /jobs/7 --members 3 --timeout 2m -- ./load-test.sh\n\n\
-                  Java programs can take part with Curator's DistributedDoubleBarrier."
+    after_help = "Example: zk double-barrier /jobs/7 --members 3 --timeout 2m -- ./load-test.sh\n\nCompatible with Curator's DistributedDoubleBarrier."
 )]
 pub(crate) struct DoubleBarrier {
-    /// The path of the barrier, the same for all members
+    /// Path of the barrier, shared by all members
     path: String,
-    /// How many members there are; all must name the same number
+    /// Number of members; must be the same for every member
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     members: u32,
     #[command(flatten)]
@@ -39,7 +39,6 @@ pub(crate) struct DoubleBarrier {
 }
 
 impl DoubleBarrier {
-    /// What it holds something for.
     pub(super) fn child_command(&self) -> &[OsString] {
         self.hold.child_command()
     }
@@ -50,7 +49,7 @@ impl DoubleBarrier {
         let barrier = DistributedDoubleBarrier::new(client, path, self.members)?;
         let guard =
             acquire_interruptibly(&self.hold, client, path, &mut signals, async |wait_mode| {
-                // The recipe would wait for a server for ever.
+                // Fail if no server is reachable, because the recipe would retry forever.
                 client.exists(path).await?;
                 Ok(match wait_mode {
                     WaitMode::Forever => Some(barrier.enter().await?),
@@ -62,12 +61,15 @@ impl DoubleBarrier {
             wait_progress::report_while_entering(&barrier, self.members, output, guard).await?;
         let guard = guard.ok_or_else(|| {
             let hint = self.hold.wait_longer_hint();
-            let message = format!("{path}: not all members came in time; group {path} members lists who is there, {hint}");
+            let message = format!(
+                "{path}: not all members arrived in time; use `group {path} members` to list those \
+                 present; {hint}"
+            );
             Failure::with_status(EXIT_NOT_ACQUIRED, message)
         })?;
         let (event, zxid) = ("entered", None);
         let entered = view::Event { event, path, zxid };
-        // If it is another session already, `leave` says so.
+        // If the session has already been replaced, `leave` reports the loss.
         let member = SessionHold::new(client, client.session_id(), Vec::new()).await;
         match run_while_held(
             client.session_timeout(),
@@ -85,14 +87,14 @@ impl DoubleBarrier {
     }
 }
 
-/// Waits until the others have ended, too, unless the user has enough.
+/// Waits for all other members to finish, unless a shutdown signal interrupts the wait.
 async fn leave(
     guard: DoubleBarrierGuard,
     path: &str,
     status: u8,
     signals: &mut Signals,
 ) -> Result<u8, Failure> {
-    // Also one that came earlier, and that the command has heeded.
+    // This includes an earlier signal that made the child command exit.
     let interrupted = async {
         match signals.shutdown_signal() {
             Some(signal) => signal,
@@ -103,7 +105,8 @@ async fn leave(
         biased;
         signal = interrupted => {
             let status = EXIT_SIGNAL_BASE + u8::try_from(signal as i32).unwrap_or_default();
-            let message = format!("{path}: {signal} came before all others had ended; they do not wait for this member");
+            let message = format!("{path}: interrupted by {signal} before all members finished; \
+                the others will not wait for this member");
             return Err(Failure::with_status(status, message));
         }
         result = guard.leave() => result,
@@ -113,7 +116,8 @@ async fn leave(
         Err(error) => Err(match error.kind() {
             ErrorKind::Lost(reason) => {
                 let message = format!(
-                    "{path}: the others did not wait for this member, because {reason}; run all of them again"
+                    "{path}: the other members did not wait for this member because {reason}; \
+                     rerun all members"
                 );
                 Failure::with_status(EXIT_LOST, message)
             }

@@ -1,4 +1,4 @@
-//! `du`: where the bytes are.
+//! The `du` command, which reports the size of subtrees.
 
 use clap::Args;
 
@@ -8,18 +8,18 @@ use crate::output::Output;
 use crate::output::view::Subtree;
 use crate::session::Session;
 
-/// Show how many bytes and nodes are in each subtree, the largest first
+/// Show the data size and node count of subtrees, largest first
 ///
-/// A line has the bytes of data, the number of nodes, and the path, with tabs between them. Each
-/// line counts the node itself and all below it. Servers keep some 100 bytes more for each node, and
-/// its path.
+/// Each line has three tab-separated fields: bytes of data, number of nodes, and path. The totals
+/// cover the node and all its descendants. They exclude the server's overhead for each node, which
+/// is its path plus about 100 bytes.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk du --depth 2 /app")]
 pub(crate) struct Du {
-    /// The node
+    /// Root of the subtree
     #[arg(default_value = "/")]
     path: String,
-    /// Show the subtrees of nodes so many levels below the node; 0 is the node itself. All levels are counted
+    /// List subtrees down to this level (0 is the node itself); totals include all levels
     #[arg(long, value_name = "LEVELS", default_value = "1")]
     depth: usize,
 }
@@ -27,7 +27,7 @@ pub(crate) struct Du {
 impl Du {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
         let mut walk = Walk::new(session.client()?, &self.path).skip_unreadable();
-        // From the topmost node to the one that was reached last.
+        // Running totals for each node on the path from the root to the last visited node.
         let mut stack: Vec<Subtree> = Vec::new();
         let mut subtrees = Vec::new();
         loop {

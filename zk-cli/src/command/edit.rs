@@ -1,4 +1,4 @@
-//! `run_editor`: a node's data in an editor.
+//! The `edit` command, which opens a node's data in a text editor.
 
 use std::io::{ErrorKind, Write};
 use std::path::Path;
@@ -14,16 +14,19 @@ use crate::failure::Failure;
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Change a node's data in an editor
+/// Edit a node's data in a text editor
 ///
-/// That is the one of $VISUAL or $EDITOR, or vi. Nothing is written if the text is the same, if the
-/// editor fails, or if somebody else has written the node meanwhile: then the text stays in a file
-/// that only you can read. An editor with a window has to wait for you, as "code --wait" does. Data
-/// without a line end behind it stays without one, though editors add it.
+/// Uses $VISUAL, $EDITOR or vi, in that order. A graphical editor must block until the file is
+/// closed, as "code --wait" does. If the data had no trailing newline, one added by the editor is
+/// removed.
+///
+/// Nothing is written if the data is unchanged. If the editor fails or another client modifies the
+/// node in the meantime, nothing is written and your changes are kept in a file that only you can
+/// read.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk edit /app/config")]
 pub(crate) struct Edit {
-    /// The node
+    /// Path of the node
     path: String,
 }
 
@@ -35,7 +38,8 @@ impl Edit {
         let editor_result = run_editor(&draft).await;
         let after = std::fs::read(&draft).map_err(|error| match error.kind() {
             ErrorKind::NotFound => {
-                let message = "the editor has left no file; nothing was written";
+                let message = "the temporary file no longer exists after the editor exited; \
+                    nothing was written";
                 Failure::new(format!("{path}: {message}"))
             }
             _ => temp_file_failure(error),
@@ -54,24 +58,29 @@ impl Edit {
         let written = match editor_result {
             Ok(()) => {
                 async {
-                    // A node that was created again during the edit can have the same version.
+                    // A node that was deleted and recreated during the edit can have the same
+                    // version.
                     client.sync(path).await?;
                     let current = client.exists(path).await?;
                     if current.is_some_and(|current| current.czxid != before.stat.czxid) {
-                        let message = "the node was deleted and created again; nothing was written";
+                        let message = "the node was deleted and recreated during the edit; nothing \
+                            was written";
                         return Err(Failure::new(format!("{path}: {message}")));
                     }
                     let set = client.set_data(path, after).version(before.stat.version);
-                    // Whoever else writes the same text at the same time wants the same.
+                    // If another client concurrently wrote identical data, treating that as success
+                    // is harmless.
                     set.idempotent().await.map_err(|error| {
                         if error.is_bad_version() {
                             let message =
-                                "somebody else has written it meanwhile, and get shows what";
+                                "another client modified the node during the edit (BadVersion); \
+                                 use `get` to see the current data";
                             return Failure::new(format!("{path}: {message}"));
                         }
                         if error.is_no_node() {
                             retry_command = "create";
-                            let message = "somebody else has deleted it meanwhile";
+                            let message = "another client deleted the node during the edit \
+                                (NoNode)";
                             return Failure::new(format!("{path}: {message}"));
                         }
                         error.into()
@@ -96,7 +105,8 @@ impl Edit {
                     .map_err(|error| temp_file_failure(error.error))?;
                 let file = file.display();
                 Err(failure.with_note(format!(
-                    "your text is in {file}; {retry_command} {} --file {file} writes it",
+                    "your changes are saved in {file}; to apply them, run: {retry_command} {} \
+                     --file {file}",
                     shell_quote(path)
                 )))
             }
@@ -104,7 +114,8 @@ impl Edit {
     }
 }
 
-/// For a command line: others gave the node its name, and none of it may be run.
+/// Quotes `path` for a suggested command line. Node names are untrusted and could inject shell
+/// commands.
 fn shell_quote(path: &str) -> String {
     let is_plain = |ch: char| ch.is_alphanumeric() || "/._:-".contains(ch);
     match path.chars().all(is_plain) {
@@ -113,7 +124,7 @@ fn shell_quote(path: &str) -> String {
     }
 }
 
-/// A file with the data, which nobody else can read. Dropping it deletes the file.
+/// Writes `data` to a temporary file that only the owner can read. The file is deleted on drop.
 fn create_draft(path: &str, data: &Bytes) -> std::io::Result<TempPath> {
     let mut file = tempfile::Builder::new()
         .prefix("zk-")
@@ -123,12 +134,13 @@ fn create_draft(path: &str, data: &Bytes) -> std::io::Result<TempPath> {
     Ok(file.into_temp_path())
 }
 
-/// From the node's name, so that editors know what kind of text it is.
+/// Derives a file name suffix from the node's name and data, so that editors can detect the file
+/// type.
 fn draft_suffix(path: &str, data: &[u8]) -> String {
     let name = path.rsplit('/').next().unwrap_or_default();
     let is_plain = |ch: char| ch.is_alphanumeric() || "._-".contains(ch);
     let chars = name.chars().map(|ch| if is_plain(ch) { ch } else { '_' });
-    // The end is what counts, and names of files cannot have any length.
+    // File names are limited in length. Keep the end, which has the extension.
     let mut chars: Vec<_> = chars.rev().take(50).collect();
     chars.reverse();
     let name: String = chars.into_iter().collect();
@@ -142,7 +154,7 @@ fn draft_suffix(path: &str, data: &[u8]) -> String {
     }
 }
 
-/// Waits until the editor has ended well, while the session goes on.
+/// Runs the editor on `file` without blocking the runtime, and fails unless it exits successfully.
 async fn run_editor(file: &Path) -> Result<(), Failure> {
     let variables = ["VISUAL", "EDITOR"].iter().filter_map(std::env::var_os);
     let editor = variables.into_iter().find(|editor| !editor.is_empty());
@@ -150,9 +162,11 @@ async fn run_editor(file: &Path) -> Result<(), Failure> {
         || "vi".to_owned(),
         |editor| editor.to_string_lossy().into_owned(),
     );
-    // What is typed there is for the editor alone: Ctrl-C must not end this process and leave the editor behind.
+    // Catch Ctrl-C and Ctrl-\, which are meant for the editor and would otherwise kill `zk` and
+    // orphan it.
     let signal_handlers = [SignalKind::interrupt(), SignalKind::quit()].map(signal);
-    // It may have arguments of its own, as in "code --wait", and variables before it. The shell must not stay: Ctrl-C would end it.
+    // Go through `sh`, because the setting may include arguments ("code --wait") and leading
+    // variable assignments. Use `exec` so that no shell remains for Ctrl-C to kill.
     let result = Command::new("sh")
         .args(["-c", &format!("exec env {editor} \"$@\""), &editor])
         .arg(file)
@@ -162,15 +176,15 @@ async fn run_editor(file: &Path) -> Result<(), Failure> {
     match result {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure::new(format!(
-            "the editor {editor:?} has failed: {status}; set EDITOR to another one"
+            "editor {editor:?} failed: {status}; set VISUAL or EDITOR to use a different editor"
         ))),
         Err(error) => Err(Failure::new(format!(
-            "no shell can be started: {error}; end some processes"
+            "failed to start sh to run the editor: {error}; check the process limit"
         ))),
     }
 }
 
-/// Editors end the last line.
+/// Removes the trailing newline that editors add, unless the original data ended with one.
 fn strip_added_newline(before: &[u8], mut after: Vec<u8>) -> Vec<u8> {
     if !before.ends_with(b"\n") && after.ends_with(b"\n") {
         after.pop();
@@ -182,7 +196,7 @@ fn temp_file_failure(error: std::io::Error) -> Failure {
     let dir = std::env::temp_dir();
     let dir = dir.display();
     Failure::new(format!(
-        "there can be no file in {dir}: {error}; set TMPDIR to another folder"
+        "failed to use a temporary file in {dir}: {error}; set TMPDIR to another directory"
     ))
 }
 

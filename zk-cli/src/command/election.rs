@@ -1,4 +1,6 @@
-//! Commands that take part in the election of a leader. How long they lead, and what happens at a loss, is in [`hold`](crate::hold).
+//! The leader election commands `latch` and `elect`.
+//!
+//! See [`hold`](crate::hold) for how long leadership is held and what happens when it is lost.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -19,30 +21,29 @@ use crate::hold::{
 use crate::output::{Output, View, view};
 use crate::session::Session;
 
-/// How long others can come first after a command that failed.
+/// Delay before requeueing after the child command fails, so that other candidates can go first.
 const REQUEUE_DELAY_AFTER_FAILURE: Duration = Duration::from_secs(1);
-/// How long to wait before a request is repeated that was lost with its connection.
+/// Delay before retrying a request after a connection loss.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Lead while a command runs, or until standard input ends, as one of all who take part
+/// Hold leadership while a command runs, or until stdin closes
 ///
-/// Who came first leads first. Prints "leader PATH id=ID token=N" then: on standard error if there
-/// is a command. The command finds the token in ZK_FENCING_TOKEN. If the leadership is lost, the
-/// command and its children are stopped before somebody else can lead, and "lost PATH reason=WHY"
-/// is printed.
+/// Candidates are elected in order of arrival. Once elected, prints "leader PATH id=ID token=N" (to
+/// stderr if a command is given) and passes the fencing token to the command in ZK_FENCING_TOKEN.
+/// If leadership is lost, stops the command and its child processes before another candidate can
+/// take over, and prints "lost PATH reason=WHY".
 ///
-/// Exit status: that of the command; 69 if no server answered, 75 if the leadership was not
-/// granted, 76 if it was lost.
+/// Exit status: the command's own status, 69 if no server responded, 75 if leadership was not
+/// acquired, or 76 if it was lost.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
-    after_help = "Example: zk latch /app/leader --id $HOSTNAME -- ./serve\n\n\
-                  Java programs that use Curator's LeaderLatch can take part."
+    after_help = "Example: zk latch /app/leader --id $HOSTNAME -- ./serve\n\nCompatible with Curator's LeaderLatch."
 )]
 pub(crate) struct Latch {
-    /// The path of the election, the same for all who take part
+    /// Path of the election, shared by all candidates
     path: String,
-    /// By what the others know this one: the name of the host, say
+    /// Candidate ID shown to other clients, such as the hostname
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     id: String,
     #[command(flatten)]
@@ -50,7 +51,6 @@ pub(crate) struct Latch {
 }
 
 impl Latch {
-    /// What it holds something for.
     pub(super) fn child_command(&self) -> &[OsString] {
         self.hold.child_command()
     }
@@ -62,7 +62,8 @@ impl Latch {
             acquire_interruptibly(&self.hold, client, path, &mut signals, async |wait_mode| {
                 acquire_exclusive(client, &[path], RecipeKind::LeaderLatch, async || {
                     let latch = LeaderLatch::builder(client, path).id(&self.id).start()?;
-                    // The latch ends here. The guard alone keeps the leadership, so that no other term follows a loss.
+                    // The latch is dropped here and only the guard keeps leadership, so no new term
+                    // follows a loss.
                     Ok(match wait_mode {
                         WaitMode::Forever => Some(latch.leadership().await?),
                         WaitMode::Timeout(timeout) => latch.leadership_timeout(timeout).await?,
@@ -89,23 +90,26 @@ impl Latch {
     }
 }
 
-/// Lead while a command runs, or until standard input ends, and let the next one lead then
+/// Hold leadership for one term, or repeatedly with --auto-requeue
 ///
-/// It prints, ends and exits as latch does, and differs in two ways: Java programs that use
-/// Curator's LeaderSelector can take part, not those with a LeaderLatch; and with --auto-requeue it
-/// takes part again after each term, whether the command ended or the leadership was lost.
+/// A term lasts while the command runs, or until stdin closes. Output, loss handling and exit
+/// status are the same as for latch, with two differences:
+///
+/// * It is compatible with Curator's LeaderSelector instead of LeaderLatch.
+/// * With --auto-requeue, it rejoins the election after each term, whether the command exited or
+///   leadership was lost.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk elect /app/cleaner --id $HOSTNAME --auto-requeue -- ./clean.sh"
 )]
 pub(crate) struct Elect {
-    /// The path of the election, the same for all who take part
+    /// Path of the election, shared by all candidates
     path: String,
-    /// By what the others know this one: the name of the host, say
+    /// Candidate ID shown to other clients, such as the hostname
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     id: String,
-    /// Take part again after each term, until a signal comes, or without a command until standard input ends
+    /// Rejoin after each term, until interrupted or (without a command) until stdin closes
     #[arg(long)]
     auto_requeue: bool,
     #[command(flatten)]
@@ -113,7 +117,6 @@ pub(crate) struct Elect {
 }
 
 impl Elect {
-    /// What it holds something for.
     pub(super) fn child_command(&self) -> &[OsString] {
         self.hold.child_command()
     }
@@ -124,7 +127,7 @@ impl Elect {
         loop {
             let term =
                 acquire_interruptibly(&self.hold, &client, path, &mut signals, async |wait_mode| {
-                    // Selectors queue as mutexes do.
+                    // A leader selector uses the same queue nodes as a mutex.
                     acquire_exclusive(&client, &[path], RecipeKind::Mutex, async || {
                         let selector = LeaderSelector::builder(&client, path).id(&self.id);
                         Ok(LeaderTerm::acquire(selector.build()?, wait_mode).await?)
@@ -154,13 +157,13 @@ impl Elect {
                 return outcome.into_exit_status(path);
             }
             if let HoldOutcome::Completed(1..) = outcome {
-                // Others may fare better.
+                // The command failed here, so give other candidates a head start.
                 tokio::select! {
                     _ = signals.wait_for_shutdown() => return outcome.into_exit_status(path),
                     () = tokio::time::sleep(REQUEUE_DELAY_AFTER_FAILURE) => {}
                 }
             }
-            // Whoever has led takes part again when there is a connection again, however long that takes.
+            // After the first term, wait indefinitely for a connection instead of giving up.
             client = client.with_retry(Retry::new(RetryForever::new(RETRY_DELAY)));
         }
     }
@@ -171,7 +174,7 @@ fn leader_view<'a>(path: &'a str, id: &'a str, token: FencingToken) -> view::Lea
     view::Leader { path, id, token }
 }
 
-/// Leads for one term, of which others are told with `announcement`.
+/// Prints `announcement`, holds leadership for one term, and reports if it was lost.
 async fn run_term(
     client: &Client,
     term: impl Held,

@@ -1,4 +1,4 @@
-//! `find`: nodes with certain metadata, such as those that nobody has written for long.
+//! The `find` command, which searches a subtree by node name and stat.
 
 use std::str::Chars;
 use std::time::{Duration, SystemTime};
@@ -13,44 +13,44 @@ use crate::output::Output;
 use crate::output::view::NodePath;
 use crate::session::Session;
 
-/// Find nodes by their names, owners, sizes and ages
+/// Find nodes by name, owner, size or age
 ///
-/// It prints the paths of those that all options fit, as they are found. With -o json there is the
-/// metadata of each, too.
+/// Prints the path of each node that matches all the given filters, as soon as it is found. With -o
+/// json, the output also includes each node's stat.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk find /app --persistent --empty --older 30d"
 )]
 pub(crate) struct Find {
-    /// Where to look: at this node and all below it
+    /// Root of the subtree to search
     #[arg(default_value = "/")]
     path: String,
-    /// Whose name is this, in which * is any text, ? any character, and [a-z] one of these
+    /// Match names against a glob pattern with *, ? and character classes
     #[arg(long, value_name = "GLOB", value_parser = parse_glob, allow_hyphen_values = true)]
     name: Option<Regex>,
-    /// Which belong to a session
+    /// Match ephemeral nodes
     #[arg(long, conflicts_with = "persistent")]
     ephemeral: bool,
-    /// Which belong to no session
+    /// Match nodes that are not ephemeral
     #[arg(long)]
     persistent: bool,
-    /// Which belong to this session, such as 0x100000000000001
+    /// Match ephemeral nodes owned by this session ID, such as 0x100000000000001
     #[arg(long, value_name = "SESSION", value_parser = parse_session_id)]
     owner: Option<i64>,
-    /// Which have neither data nor children
+    /// Match nodes with no data and no children
     #[arg(long)]
     empty: bool,
-    /// Which have more bytes of data, such as 500 or 100k
+    /// Match nodes with more than this many bytes of data, such as 500 or 100k
     #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     larger: Option<usize>,
-    /// Whose data was not written for so long, by the clock of this host
+    /// Match nodes whose data was last modified longer ago than this, by the local clock
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older: Option<Duration>,
-    /// Whose data was written since then
+    /// Match nodes whose data was modified within this duration, by the local clock
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     newer: Option<Duration>,
-    /// Only so many levels below the node; 0 is the node itself
+    /// Descend at most this many levels (0 is the node itself)
     #[arg(long, value_name = "LEVELS")]
     depth: Option<usize>,
 }
@@ -77,11 +77,11 @@ impl Find {
         }
     }
 
-    /// `now` is the time since the Unix epoch.
+    /// Returns whether `node` passes all filters. `now` is the time since the Unix epoch.
     fn matches(&self, node: &Node, now: Duration) -> bool {
         let stat = &node.stat;
         let name = node.path.rsplit('/').next().unwrap_or_default();
-        // The servers' clocks may be ahead.
+        // Saturate, because the server's clock may be ahead of the local one.
         let age = now.saturating_sub(Duration::from_millis(stat.mtime.try_into().unwrap_or(0)));
         self.name.as_ref().is_none_or(|glob| glob.is_match(name))
             && (!self.ephemeral || node.is_ephemeral())
@@ -96,7 +96,7 @@ impl Find {
     }
 }
 
-/// The pattern of shells, as an expression for whole names.
+/// Compiles a shell glob into a regex that matches a whole node name.
 fn parse_glob(pattern: &str) -> Result<Regex, String> {
     let (mut expression, mut rest) = (String::from("(?s)^"), pattern.chars());
     while let Some(ch) = rest.next() {
@@ -109,23 +109,23 @@ fn parse_glob(pattern: &str) -> Result<Regex, String> {
         }
     }
     expression.push('$');
-    Regex::new(&expression).map_err(|_| "its [ ] is none that there can be".to_owned())
+    Regex::new(&expression).map_err(|_| "invalid character class in the pattern".to_owned())
 }
 
-/// One letter out of several, as far as the bracket behind them.
+/// Translates a glob character class into regex syntax, consuming `rest` through the closing `]`.
 fn parse_char_class(rest: &mut Chars<'_>) -> Result<String, String> {
     let mut class = String::from("[");
     if rest.as_str().starts_with(['!', '^']) {
         rest.next();
         class.push('^');
     }
-    let unclosed = || "a [ has no ] behind it; write [[] for the letter".to_owned();
+    let unclosed = || "unclosed character class; use [[] to match a literal [".to_owned();
     let next = |rest: &mut Chars<'_>| match rest.next() {
         Some('\\') => rest.next(),
         ch => ch,
     };
     let mut is_first = true;
-    // A bracket that closes nothing yet is one of the letters.
+    // A `]` in the first position is a literal.
     while is_first || !rest.as_str().starts_with(']') {
         is_first = false;
         let from = next(rest).ok_or_else(unclosed)?;
@@ -137,7 +137,7 @@ fn parse_char_class(rest: &mut Chars<'_>) -> Result<String, String> {
             }
             false => from,
         };
-        // By their numbers: none of them means anything else then.
+        // Use hex escapes so that no character has a special meaning in the regex.
         class += &format!("\\x{{{:x}}}-\\x{{{:x}}}", u32::from(from), u32::from(to));
     }
     rest.next();
@@ -145,16 +145,19 @@ fn parse_char_class(rest: &mut Chars<'_>) -> Result<String, String> {
     Ok(class)
 }
 
-/// As servers and `explain` write it.
+/// Parses a hexadecimal session ID, as printed by servers and by `explain`.
 fn parse_session_id(text: &str) -> Result<i64, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     match u64::from_str_radix(digits, 16) {
         Ok(id) => Ok(id.cast_signed()),
-        Err(_) => Err("a session is written 0x100000000000001, as stat shows it".to_owned()),
+        Err(_) => Err(
+            "expected a hexadecimal session ID as printed by `stat`, such as 0x100000000000001"
+                .to_owned(),
+        ),
     }
 }
 
-/// Reads `500`, `100k` or `1M`.
+/// Parses a byte count such as `500`, `100k` or `1M`. The suffixes are powers of 1024.
 fn parse_size(text: &str) -> Result<usize, String> {
     let (number, multiplier) = match text.strip_suffix(['k', 'K', 'M']) {
         Some(number) if text.ends_with('M') => (number, 1 << 20),
@@ -163,7 +166,7 @@ fn parse_size(text: &str) -> Result<usize, String> {
     };
     let number = number.parse::<usize>().ok();
     let bytes = number.and_then(|number| number.checked_mul(multiplier));
-    bytes.ok_or_else(|| "a size is written 500, 100k or 1M".to_owned())
+    bytes.ok_or_else(|| "expected a size such as 500, 100k or 1M".to_owned())
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! `word`: ZooKeeper's four-letter words, which a server answers on its port for clients, without a session.
+//! The `4lw` command, which sends a four-letter word to each server's client port without a
+//! session.
 
 use std::io;
 use std::time::Duration;
@@ -11,19 +12,19 @@ use crate::failure::Failure;
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// How long one server may take.
+/// Timeout for each server, including the time to connect.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How every server refuses a word.
+/// The text with which a server rejects a four-letter word that is not whitelisted.
 const NOT_WHITELISTED_MESSAGE: &[u8] = b"is not executed because it is not in the whitelist";
 
-/// Ask every server a four-letter word, such as srvr, ruok, mntr or cons
+/// Send a four-letter word (srvr, ruok, mntr, ...) to every server
 ///
-/// A server answers only the words of its 4lw.commands.whitelist: srvr alone, unless it is told
-/// otherwise.
+/// A server only accepts the words in its 4lw.commands.whitelist setting, which by default contains
+/// only srvr.
 #[derive(Debug, Args)]
-#[command(verbatim_doc_comment, after_help = "Example: zk word srvr")]
+#[command(verbatim_doc_comment, after_help = "Example: zk 4lw srvr")]
 pub(crate) struct FourLetterWord {
-    /// The word
+    /// Four-letter word to send, such as srvr, ruok, mntr or cons
     word: String,
 }
 
@@ -32,7 +33,7 @@ impl FourLetterWord {
         let word = &self.word;
         if word.len() != 4 || !word.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             let message = format!(
-                "{word:?} does not have four letters; srvr, ruok, mntr and cons are such words"
+                "{word:?} is not a four-letter word; expected one such as srvr, ruok, mntr or cons"
             );
             return Err(Failure::usage(message));
         }
@@ -46,7 +47,8 @@ impl FourLetterWord {
             match reply {
                 Ok(None) => {
                     last_error = Some(format!(
-                        "{host} is not allowed to answer {word}; start it with a configuration file whose 4lw.commands.whitelist has the word"
+                        "{host} does not allow {word}; add it to 4lw.commands.whitelist in the \
+                         server's configuration file and restart the server"
                     ));
                 }
                 Ok(Some(reply)) => output.print(&view::FourLetterWordReply {
@@ -56,7 +58,7 @@ impl FourLetterWord {
                 })?,
                 Err(error) => {
                     last_error = Some(format!(
-                        "{host} does not answer: {error}; check that a server runs there"
+                        "no response from {host}: {error}; check that the server is running"
                     ));
                 }
             }
@@ -68,7 +70,7 @@ impl FourLetterWord {
     }
 }
 
-/// What the server says, up to the end of the connection; nothing if it is not allowed to answer.
+/// Sends `word` to `host` and reads the reply until EOF. Returns `None` if it is not whitelisted.
 pub(super) async fn send_four_letter_word(
     session: &Session,
     host: &Host,

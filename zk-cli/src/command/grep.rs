@@ -1,4 +1,4 @@
-//! `grep`: lines of the data of many nodes.
+//! The `grep` command, which searches the data of a subtree line by line.
 
 use clap::Args;
 use futures_util::future::join_all;
@@ -10,45 +10,46 @@ use crate::output::Output;
 use crate::output::view::Match;
 use crate::session::Session;
 
-/// Search the data of a node and of all nodes below it
+/// Search the data in a subtree for a pattern
 ///
-/// It prints a line for each that matches, with the path and a colon before it. The exit status is 0
-/// if something matches, 1 if nothing does, and 2 if something could not be read. With -q nothing is
-/// printed, and the first match ends the search.
+/// Prints each matching line, prefixed with the node's path and a colon. With -q, prints nothing
+/// and stops at the first match.
+///
+/// Exit status: 0 if a line matched, 1 if none did, 2 if a node could not be read.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk grep -i 'timeout *=' /app"
 )]
 pub(crate) struct Grep {
-    /// A regular expression
+    /// Regular expression to search for
     pattern: String,
-    /// Where to search: at this node and all below it
+    /// Root of the subtree to search
     #[arg(default_value = "/")]
     path: String,
-    /// Small and large letters are the same
+    /// Match case-insensitively
     #[arg(short, long)]
     ignore_case: bool,
-    /// Print only the paths
+    /// Print only the paths of matching nodes
     #[arg(short = 'l', long)]
     files_with_matches: bool,
-    /// Print the number of each line, too
+    /// Prefix each match with its line number
     #[arg(short = 'n', long)]
     line_number: bool,
-    /// Search for the text as it is, not for an expression
+    /// Treat the pattern as a literal string
     #[arg(short = 'F', long)]
     fixed_strings: bool,
-    /// Take all data as text, such as items of Curator's queues, which have binary heads
+    /// Treat binary data as text, such as Curator queue items with their binary header
     #[arg(short = 'a', long)]
     text: bool,
-    /// Print the lines that do not match
+    /// Select lines that do not match
     #[arg(short = 'v', long)]
     invert_match: bool,
 }
 
-/// Nothing matches.
+/// Exit status when no line matched.
 const EXIT_NO_MATCH: u8 = 1;
-/// Something could not be read.
+/// Exit status when a node could not be read.
 const EXIT_TROUBLE: u8 = 2;
 
 impl Grep {
@@ -102,13 +103,14 @@ impl Grep {
             .case_insensitive(self.ignore_case)
             .build();
         built.map_err(|error| {
-            // The lines before show where in the pattern it is.
+            // The last line has the reason; the earlier ones only mark the position in the pattern.
             let error = error.to_string();
             let reason = error.lines().last().unwrap_or_default();
             let reason = reason.trim_start_matches("error: ");
             let pattern = &self.pattern;
             let message = format!(
-                "{pattern:?} is no regular expression: {reason}; -F searches for the text as it is"
+                "invalid regular expression {pattern:?}: {reason}; use -F to search for a literal \
+                 string"
             );
             Failure::usage(message)
         })

@@ -1,4 +1,4 @@
-//! `group`: be one of several live processes, and see who the others are.
+//! The `group` command, which joins a group of live processes or lists its members.
 
 use std::ffi::OsString;
 
@@ -13,15 +13,14 @@ use crate::session::Session;
 
 /// Join a group of live processes, or list its members
 ///
-/// Each member is an ephemeral node PATH/ID. Java programs can take part with Curator's
-/// GroupMember.
+/// Each member is an ephemeral node at PATH/ID. Compatible with Curator's GroupMember.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk group /workers join --id $HOSTNAME -- ./worker"
 )]
 pub(crate) struct Group {
-    /// The path of the group
+    /// Path of the group
     path: String,
     #[command(subcommand)]
     action: Action,
@@ -34,10 +33,10 @@ enum Action {
 }
 
 impl Group {
-    /// What it holds something for, if it does.
+    /// Returns the child command for `join`, or `None` for `members`.
     pub(super) fn child_command(&self) -> Option<&[OsString]> {
         match &self.action {
-            Action::Join(join) => Some(&join.presence.command),
+            Action::Join(join) => Some(&join.node.command),
             _ => None,
         }
     }
@@ -50,47 +49,55 @@ impl Group {
     }
 }
 
-/// Be a member while a command runs, or until standard input ends
+/// Join the group while a command runs, or until stdin closes
 ///
-/// Prints "present PATH/ID" when others can see it, and a line for each change, as persistent-node
-/// does. Of two members with one ID the later one is in the group.
+/// Prints "present PATH/ID" once the member is visible to other clients, then a line for each state
+/// change (see persistent-node). If two members use the same ID, the later one takes over.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk group /workers join --id $HOSTNAME --data 10.0.0.7:8080 -- ./worker"
 )]
 struct Join {
-    /// The name of this member, which no other one has
+    /// Member ID, unique within the group
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     id: String,
     #[command(flatten)]
-    presence: NodeArguments,
+    node: NodeArguments,
 }
 
 impl Join {
     async fn run(self, path: &str, session: &Session, output: &mut Output) -> Result<u8, Failure> {
         let client = session.client()?;
-        let mut signals = self.presence.signals()?;
-        // The recipe would wait for a server for ever.
+        let mut signals = self.node.signals()?;
+        // Fail if no server is reachable, because the recipe would retry forever.
         client.exists(path).await?;
-        let member = GroupMember::join(client, path, &self.id, self.presence.data(client))?;
-        let node = format!("{}/{}", path.trim_end_matches('/'), self.id);
+        let member = GroupMember::join(client, path, &self.id, self.node.data(client))?;
+        let node_path = format!("{}/{}", path.trim_end_matches('/'), self.id);
         let changes = member.state_changes();
-        supervise_node(&node, changes, &self.presence.command, &mut signals, output).await
+        supervise_node(
+            &node_path,
+            changes,
+            &self.node.command,
+            &mut signals,
+            output,
+        )
+        .await
     }
 }
 
-/// List who is there
+/// List the members of the group
 ///
-/// A line for each member, with tabs between the fields: ID, data, session.
+/// Prints one line per member with the tab-separated fields ID, data and session ID. With --watch,
+/// each line starts with "joined", "left" or "changed", and "watching PATH" marks the end of the
+/// initial list.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk group /workers members --watch"
 )]
 struct Members {
-    /// Go on, and print a line for each change: "joined", "left" or "changed" before the other fields. "watching PATH" follows
-    /// those who are there at first
+    /// Keep running and print a line for each membership change
     #[arg(short, long)]
     watch: bool,
 }
@@ -98,7 +105,7 @@ struct Members {
 impl Members {
     async fn run(self, path: &str, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let group = zk_recipes::Group::new(session.client()?, path)?;
-        // Also before it watches: that would wait for a server for ever.
+        // Read first even with `--watch`, which would wait forever if no server is reachable.
         let members = group.members().await?;
         if !self.watch {
             return Ok(output.print(&view::Members(&members))?);

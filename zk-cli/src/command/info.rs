@@ -1,4 +1,4 @@
-//! What one request tells of many nodes, or of the ensemble.
+//! Informational commands: `getAllChildrenNumber`, `config`, `getEphemerals` and `version`.
 
 use clap::Args;
 use zk_client::Host;
@@ -8,14 +8,14 @@ use crate::output::{Output, view};
 use crate::session::Session;
 use crate::watches::{WatchKind, report_watch};
 
-/// Where an ensemble keeps its members.
+/// The node that stores the ensemble's dynamic configuration.
 const CONFIG_PATH: &str = "/zookeeper/config";
 
-/// Count all nodes below a node
+/// Count all descendants of a node
 #[derive(Debug, Args)]
 #[command(after_help = "Example: zk getAllChildrenNumber /app")]
 pub(crate) struct GetAllChildrenNumber {
-    /// The node
+    /// Path of the node
     path: String,
 }
 
@@ -27,19 +27,19 @@ impl GetAllChildrenNumber {
     }
 }
 
-/// Show the members of the ensemble, as its servers know them
+/// Print the ensemble's membership configuration
 ///
-/// They are those of /zookeeper/config, which the administrator may keep from others.
+/// Reads /zookeeper/config, which may be restricted by an ACL.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk config")]
 pub(crate) struct Config {
-    /// Show the node's metadata, too
+    /// Also print the stat of the configuration node
     #[arg(short)]
     stat: bool,
-    /// Print only where clients connect, as --servers takes it
+    /// Print only the client addresses, as a connect string for --servers
     #[arg(short)]
     clients: bool,
-    /// Then tell when the members change
+    /// Set a watch and report the next configuration change
     #[arg(short)]
     watch: bool,
 }
@@ -65,27 +65,30 @@ impl Config {
     }
 }
 
-/// What clients of an ensemble name as their servers, on a line of its own.
+/// Builds a newline-terminated connect string from the client addresses in an ensemble
+/// configuration.
 fn connect_string(config: &[u8]) -> Result<String, Failure> {
     let hosts = Host::from_ensemble_config(&String::from_utf8_lossy(config));
     if hosts.is_empty() {
-        let message = "the configuration names no addresses for clients; config shows all of it, and a server that is alone has none";
+        let message = "the configuration contains no client addresses, which is normal for a \
+            standalone server; run `config` without -c to see all of it";
         return Err(Failure::new(message));
     }
     let hosts: Vec<_> = hosts.iter().map(Host::to_string).collect();
     Ok(format!("{}\n", hosts.join(",")))
 }
 
-/// List the ephemeral nodes of this session
+/// List the ephemeral nodes owned by this session
 ///
-/// They are those that zk shell has created. zk find --ephemeral lists those of all sessions.
+/// Only useful in zk shell, where commands share a session. To list the ephemeral nodes of all
+/// sessions, use zk find --ephemeral.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
-    after_help = "Example: zk shell, and there getEphemerals /app"
+    after_help = "Example: zk shell, then getEphemerals /app"
 )]
 pub(crate) struct GetEphemerals {
-    /// Only those at or below this node
+    /// Only list nodes at or below this path
     #[arg(default_value = "/")]
     path: String,
 }
@@ -105,7 +108,7 @@ impl GetEphemerals {
 
 /// Print the version of zk
 ///
-/// That of the servers is in what zk word srvr prints.
+/// To see the version of the servers, run zk 4lw srvr.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk version")]
 pub(crate) struct Version {}

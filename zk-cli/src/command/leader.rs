@@ -1,4 +1,4 @@
-//! `leader`: who leads, and who does next, for those who take no part.
+//! The `leader` command, which observes an election or picks its next leader without joining it.
 
 use clap::Args;
 use zk_recipes::{LeaderObserver, Participant};
@@ -7,19 +7,19 @@ use crate::failure::Failure;
 use crate::output::{Output, View, view};
 use crate::session::Session;
 
-/// Print who leads, or choose who leads next, without taking part
+/// Show an election's leader, or choose the next one
 ///
-/// Prints "leader PATH id=ID token=N". If nobody leads, the exit status is 1. It works for latch
-/// and elect, and for Java programs with Curator's LeaderLatch and LeaderSelector.
+/// Prints "leader PATH id=ID token=N" without joining the election, or exits with status 1 if there
+/// is no leader. Works with latch and elect, and with Curator's LeaderLatch and LeaderSelector.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk leader /app/leader")]
 pub(crate) struct Leader {
-    /// The path of the election
+    /// Path of the election
     path: String,
-    /// Go on, and print a line for each change: "no-leader PATH" if nobody leads
+    /// Keep running and print each leader change ("no-leader PATH" if there is none)
     #[arg(short, long)]
     watch: bool,
-    /// Let the one who waits with this ID lead next. The present leader goes on until it leaves: stop its process for that
+    /// Make this waiting candidate the next leader; stop the current leader to hand over
     #[arg(long, value_name = "ID", conflicts_with = "watch")]
     next: Option<String>,
 }
@@ -29,18 +29,19 @@ impl Leader {
         let path = self.path.as_str();
         let observer = LeaderObserver::new(session.client()?, path)?;
         if let Some(id) = &self.next {
-            // The library names its method.
+            // The library's error suggests a Rust method, so replace it with the equivalent
+            // command.
             let result = observer.set_successor(id).await;
             return result.map(drop).map_err(|error| {
-                let hint = format!("explain {path} lists who waits");
+                let hint = format!("use `explain {path}` to list the waiting candidates");
                 Failure::from(error).replace_in_message("see participants()", &hint)
             });
         }
-        // Also before it watches: that would wait for a server for ever.
+        // Read first even with `--watch`, which would wait forever if no server is reachable.
         let leader = observer.leader().await?;
         if !self.watch {
             let Some(leader) = leader else {
-                let message = "nobody leads; with --watch this waits for a leader";
+                let message = "the election has no leader; use --watch to wait for one";
                 return Err(Failure::new(format!("{path}: {message}")));
             };
             return Ok(output.print(&*leader_view(path, Some(&leader)))?);

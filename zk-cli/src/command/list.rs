@@ -1,4 +1,4 @@
-//! Which nodes there are: `ls` and `tree`.
+//! The node listing commands `ls` and `tree`.
 
 use clap::Args;
 use zk_client::Client;
@@ -11,20 +11,20 @@ use crate::output::view::{self, Tree};
 use crate::session::Session;
 use crate::watches::{WatchKind, report_event, report_watch};
 
-/// List the children of a node, or all nodes below it
+/// List the children of a node
 #[derive(Debug, Args)]
 #[command(after_help = "Example: zk ls -R /app")]
 pub(crate) struct Ls {
-    /// The node
+    /// Path of the node
     #[arg(default_value = "/")]
     path: String,
-    /// List the node itself and all nodes below it, by their paths
+    /// Recursively list the full paths of the node and all its descendants
     #[arg(short = 'R')]
     recursive: bool,
-    /// Show the node's metadata, too
+    /// Also print the node's stat
     #[arg(short)]
     stat: bool,
-    /// Then tell when a child comes or goes, or with -R when anything changes there
+    /// Set a watch and report the next change to the children (with -R, to the subtree)
     #[arg(short)]
     watch: bool,
 }
@@ -52,7 +52,12 @@ impl Ls {
             let Some(mut watch) = watch else {
                 return walk_result;
             };
-            let event = async move { watch.next().await.expect("the last event is an end") };
+            let event = async move {
+                watch
+                    .next()
+                    .await
+                    .expect("a persistent watch yields a Closed event before it ends")
+            };
             return report_event(path.clone(), event, WatchKind::Children, session, output).await;
         }
         let get = client.get_children(path);
@@ -73,11 +78,11 @@ impl Ls {
     }
 }
 
-/// Show a node and all nodes below it as a tree
+/// Print a node and its descendants as a tree
 #[derive(Debug, Args)]
 #[command(after_help = "Example: zk tree /app")]
 pub(crate) struct TreeCommand {
-    /// The node
+    /// Root of the subtree
     #[arg(default_value = "/")]
     path: String,
 }
@@ -90,11 +95,13 @@ impl TreeCommand {
     }
 }
 
-/// Reads everything below a node, and says whether that was all. Nodes that vanish meanwhile are left out, and so are those that may not be read: each is
-/// told on standard error.
+/// Reads the subtree at `root`, skipping nodes that are deleted during the walk.
+///
+/// Nodes without read permission are reported on stderr and skipped. In that case, the inner result
+/// is a silent failure for the caller to return after printing the tree.
 async fn read_tree(client: &Client, root: &str) -> Result<(Tree, Result<(), Failure>), Failure> {
     let mut walk = Walk::new(client, root).skip_unreadable();
-    // From the topmost node to the one that was reached last.
+    // The nodes on the path from the root to the last visited node.
     let mut stack: Vec<Tree> = Vec::new();
     loop {
         let node = walk.next().await?;
@@ -124,7 +131,7 @@ async fn read_tree(client: &Client, root: &str) -> Result<(Tree, Result<(), Fail
     }
 }
 
-/// The paths of a tree, each node before its children.
+/// Appends the paths of all nodes in `tree` to `paths`, in pre-order.
 fn collect_paths(tree: &Tree, prefix: &str, paths: &mut Vec<String>) {
     let path = format!("{prefix}{}", tree.name);
     let child_prefix = format!("{}/", path.trim_end_matches('/'));

@@ -1,4 +1,6 @@
-//! Commands that hold something while another command runs: locks and leases. How long, and what happens at a loss, is in [`hold`](crate::hold).
+//! Commands that hold locks or semaphore leases while a child command runs.
+//!
+//! See [`hold`](crate::hold) for how long they are held and what happens when they are lost.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -18,22 +20,22 @@ use crate::hold::{HoldArguments, WaitMode, acquire, hold};
 use crate::output::Output;
 use crate::session::Session;
 
-/// Who holds or waits, for others to see.
+/// Options that identify a lock holder or waiter to other clients.
 #[derive(Debug, Args)]
 struct OwnerArguments {
-    /// What others see of the one who holds or waits [default: the host's address and name, and the process]
+    /// Owner description shown to other clients [default: host address, hostname and PID]
     #[arg(long, value_name = "TEXT")]
     data: Option<OsString>,
 }
 
 impl OwnerArguments {
-    /// The client to acquire with, which writes that into the nodes of locks.
+    /// Returns a client that stores the owner description in the lock nodes it creates.
     fn client(&self, hold: &HoldArguments, session: &Session) -> Result<Client, Failure> {
         let client = hold.client(session)?;
         let data = match &self.data {
             Some(data) => data.as_bytes().to_vec(),
             None => {
-                // The address, as Curator writes it, and what leads to the process.
+                // Start with the address, as Curator does, and add enough to locate the process.
                 let address = client.default_data();
                 let address = String::from_utf8_lossy(&address);
                 let host = gethostname().unwrap_or_default();
@@ -45,27 +47,26 @@ impl OwnerArguments {
     }
 }
 
-/// Hold a lock while a command runs, or until standard input ends
+/// Hold a lock while a command runs, or until stdin closes
 ///
-/// Prints "acquired PATH token=N" when the lock is granted: on standard error if there is a
-/// command. The command finds the token in ZK_FENCING_TOKEN. If the lock is lost, the command and
-/// its children are stopped before somebody else can have it.
+/// Once the lock is acquired, prints "acquired PATH token=N" (to stderr if a command is given) and
+/// passes the fencing token to the command in ZK_FENCING_TOKEN. If the lock is lost, stops the
+/// command and its child processes before another client can acquire it.
 ///
-/// Exit status: that of the command; 69 if no server answered, 75 if the lock was not granted, 76
-/// if it was lost.
+/// Exit status: the command's own status, 69 if no server responded, 75 if the lock was not
+/// acquired, or 76 if it was lost.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
-    after_help = "Example: zk lock /locks/report --timeout 5s -- ./report.sh\n\n\
-                  Locks with --read and --write do not exclude those without: a path is used for one of the two."
+    after_help = "Example: zk lock /locks/report --timeout 5s -- ./report.sh\n\nPlain locks and --read/--write locks do not exclude each other; use only one kind per path."
 )]
 pub(crate) struct Lock {
-    /// The path of the lock, the same for all who take it
+    /// Path of the lock, shared by all contenders
     path: String,
-    /// Share the lock with others that read
+    /// Acquire a read lock, which is shared with other readers
     #[arg(long, conflicts_with = "write")]
     read: bool,
-    /// Exclude those that read, too
+    /// Acquire a write lock, which excludes readers and other writers
     #[arg(long)]
     write: bool,
     #[command(flatten)]
@@ -75,7 +76,6 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    /// What it holds something for.
     pub(super) fn child_command(&self) -> &[OsString] {
         self.hold.child_command()
     }
@@ -111,22 +111,22 @@ impl Lock {
     }
 }
 
-/// Hold one or more leases of a semaphore while a command runs, or until standard input ends
+/// Hold semaphore leases while a command runs, or until stdin closes
 ///
-/// It prints, ends and exits as lock does. All who use one path must name the same number of
-/// leases.
+/// Output, loss handling and exit status are the same as for lock. All clients of a semaphore must
+/// use the same value for --leases.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk semaphore /app/uploads --leases 3 -- ./upload.sh"
 )]
 pub(crate) struct Semaphore {
-    /// The path of the semaphore
+    /// Path of the semaphore
     path: String,
-    /// How many leases there are for everybody together
+    /// Total number of leases, shared by all clients
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     leases: u32,
-    /// How many of them to hold
+    /// Number of leases to acquire
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     count: u32,
     #[command(flatten)]
@@ -136,7 +136,6 @@ pub(crate) struct Semaphore {
 }
 
 impl Semaphore {
-    /// What it holds something for.
     pub(super) fn child_command(&self) -> &[OsString] {
         self.hold.child_command()
     }
@@ -166,16 +165,17 @@ impl Semaphore {
     }
 }
 
-/// Hold a lock that Java programs take with Curator's InterProcessSemaphoreMutex
+/// Hold a lock compatible with Curator's InterProcessSemaphoreMutex
 ///
-/// It prints, ends and exits as lock does, which is quicker where no such Java program takes part.
+/// Output, loss handling and exit status are the same as for lock. Prefer lock, which is faster,
+/// unless Java clients use InterProcessSemaphoreMutex on the same path.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk semaphore-mutex /locks/report -- ./report.sh"
 )]
 pub(crate) struct SemaphoreMutex {
-    /// The path of the lock
+    /// Path of the lock
     path: String,
     #[command(flatten)]
     owner: OwnerArguments,
@@ -184,7 +184,6 @@ pub(crate) struct SemaphoreMutex {
 }
 
 impl SemaphoreMutex {
-    /// What it holds something for.
     pub(super) fn child_command(&self) -> &[OsString] {
         self.hold.child_command()
     }
@@ -200,19 +199,20 @@ impl SemaphoreMutex {
     }
 }
 
-/// Hold several locks at the same time while a command runs, or until standard input ends
+/// Hold several locks while a command runs, or until stdin closes
 ///
-/// Each is a lock as lock holds it, and others can take each alone. They are acquired in the order
-/// of their paths, whatever the order in which they are written: so two that want the same locks
-/// never wait for each other. It prints, ends and exits as lock does. The command finds the token
-/// of each lock in ZK_FENCING_TOKENS: a line for each, with the token, a space and the path.
+/// Each path is an ordinary lock that other clients can also acquire on its own. The locks are
+/// always acquired in sorted path order, so two multilock commands cannot deadlock.
+///
+/// Output, loss handling and exit status are the same as for lock. The fencing tokens are passed to
+/// the command in ZK_FENCING_TOKENS, as one "TOKEN PATH" line per lock.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk multilock /accounts/1 /accounts/2 -- ./transfer.sh"
 )]
 pub(crate) struct MultiLock {
-    /// The paths of the locks
+    /// Paths of the locks
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
     #[command(flatten)]
@@ -222,7 +222,6 @@ pub(crate) struct MultiLock {
 }
 
 impl MultiLock {
-    /// What it holds something for.
     pub(super) fn child_command(&self) -> &[OsString] {
         self.hold.child_command()
     }
@@ -232,7 +231,8 @@ impl MultiLock {
         let mut paths: Vec<_> = self.paths.iter().map(String::as_str).collect();
         if let Some(invalid) = paths.iter().find(|path| !path.starts_with('/')) {
             let message = format!(
-                "{invalid:?} is no path, which begins with /; write -- before the command that is to run"
+                "invalid lock path {invalid:?}: paths must start with /; put -- before the command \
+                 to run"
             );
             return Err(Failure::usage(message));
         }
@@ -250,7 +250,7 @@ impl MultiLock {
     }
 }
 
-/// Acquires what is held alone, as [`acquire_checked`] does.
+/// Calls [`acquire_checked`] with an exclusive claim.
 pub(super) async fn acquire_exclusive<T, A>(
     client: &Client,
     paths: &[&str],
@@ -263,8 +263,10 @@ where
     acquire_checked(client, paths, kind, Claim::Exclusive, acquire).await
 }
 
-/// Acquires, but not where others queue who would not wait for something of this kind, nor it for them, and not where this process would
-/// wait for itself.
+/// Runs `acquire` after checking `paths` for recipe conflicts and self-deadlock.
+///
+/// Fails if a path is in use by a recipe other than `kind`, because different recipes do not
+/// exclude each other, or if this process would end up waiting for itself.
 async fn acquire_checked<T, A>(
     client: &Client,
     paths: &[&str],
@@ -280,15 +282,15 @@ where
             let kinds = RecipeKind::detect(client, *path).await?;
             if let Some(other) = kinds.into_iter().find(|other| *other != kind) {
                 let hint = match other {
-                    RecipeKind::Mutex => ", or use lock or elect",
-                    RecipeKind::ReadWriteLock => ", or use lock --read or --write",
-                    RecipeKind::LeaderLatch => ", or use latch",
-                    RecipeKind::Semaphore => ", or use semaphore",
+                    RecipeKind::Mutex => ", or use `lock` or `elect`",
+                    RecipeKind::ReadWriteLock => ", or use `lock --read` or `lock --write`",
+                    RecipeKind::LeaderLatch => ", or use `latch`",
+                    RecipeKind::Semaphore => ", or use `semaphore`",
                     _ => "",
                 };
                 let message = format!(
-                    "{path}: not granted, because the path is used by a {other}, which a {kind} does not exclude; take another \
-                     path{hint}"
+                    "{path}: not acquired because the path is in use by a {other}, which a {kind} \
+                     does not exclude; choose another path{hint}"
                 );
                 return Err(Failure::with_status(EXIT_NOT_ACQUIRED, message));
             }
@@ -301,7 +303,8 @@ where
     }
     let held = acquire().await?;
     if held.is_some() {
-        // Of two that came at the same time, the one whose node is the later sees the other's.
+        // Check again in case of a race: the client that created its node last sees the other
+        // one's.
         check_recipe_conflict().await?;
     }
     Ok(held)

@@ -1,6 +1,7 @@
-//! All commands, each with its arguments.
+//! The `zk` subcommands and their arguments.
 //!
-//! A command's `run` does the work in a session and prints answers. It knows neither the command line nor the form of answers.
+//! Each command's `run` method executes it in a [`Session`] and passes the results to an
+//! [`Output`]. Commands are independent of both command-line parsing and output formatting.
 
 mod acl;
 mod barrier;
@@ -40,7 +41,7 @@ use crate::output::Output;
 use crate::session::Session;
 use crate::shell::Shell;
 
-/// What to do.
+/// A `zk` subcommand.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Ls(list::Ls),
@@ -114,14 +115,15 @@ pub(crate) enum Command {
     Explain(participants::Explain),
 }
 
-/// What a command needs of the terminal.
+/// The terminal access that a command requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TerminalUse {
-    /// Somewhere to write.
+    /// The command only writes output.
     OutputOnly,
-    /// Signals and the terminal for itself, because it waits for others, or another command runs under it.
+    /// The command needs exclusive control of signals and the terminal, because it waits for other
+    /// clients or runs a child process.
     Signals,
-    /// Standard input, too.
+    /// The command needs stdin in addition to signals and the terminal.
     Stdin,
 }
 
@@ -138,7 +140,8 @@ impl Command {
             Self::PersistentNode(node) => Some(node.child_command()),
             Self::Group(group) => group.child_command(),
             Self::Discover(discover) => discover.child_command(),
-            // Without a command the node is held by the session, in a shell.
+            // In the shell, `create -e` without a child command leaves the node to the shell's
+            // session.
             Self::Create(create) => {
                 Some(create.child_command()).filter(|command| !command.is_empty())
             }
@@ -164,7 +167,7 @@ impl Command {
         }
     }
 
-    /// Does it, and returns the exit status.
+    /// Runs the command and returns its exit status.
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
         match self {
             Self::Ls(ls) => ls.run(session, output).await,
@@ -190,7 +193,7 @@ impl Command {
             Self::ListQuota(list) => list.run(session, output).await,
             Self::DelQuota(delete) => delete.run(session).await,
             Self::Version(version) => version.run(output),
-            // It runs commands, this function among them.
+            // Boxed because the shell calls this function recursively.
             Self::Shell(shell) => return Box::pin(shell.run(session, output)).await,
             Self::Completion(completion) => completion.run(output),
             Self::Manual(manual) => manual.run(output),

@@ -1,4 +1,4 @@
-//! One node: read it, write it, create and delete it.
+//! Basic node commands: `get`, `set`, `create`, `delete`, `deleteall`, `stat` and `sync`.
 
 use std::ffi::OsString;
 use std::io::{self, Read};
@@ -21,28 +21,29 @@ use crate::permissions::parse_acl;
 use crate::session::Session;
 use crate::watches::{WatchKind, report_watch};
 
-/// Print a node's data, byte for byte
+/// Print a node's data
 ///
-/// On a terminal a line end is added. In JSON, data that is no UTF-8 text is in the field
-/// "data_base64". With -w this waits for the next change, and prints a line for it, as zk watch does.
+/// The data is written byte for byte, with a newline added only on a terminal. In JSON output, data
+/// that is not valid UTF-8 goes in the "data_base64" field. With -w, waits for the next change and
+/// prints it in the format of zk watch.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk get /app/config > config.toml"
 )]
 pub(crate) struct Get {
-    /// The node
+    /// Path of the node
     path: String,
-    /// Show its metadata, too
+    /// Also print the node's stat
     #[arg(short)]
     stat: bool,
-    /// Then tell when the data or the node changes
+    /// Set a watch and report the next change to the node
     #[arg(short)]
     watch: bool,
-    /// Print the data in base64
+    /// Print the data as base64
     #[arg(short, conflicts_with = "hex")]
     base64: bool,
-    /// Print the data as a dump, in hexadecimal numbers and letters
+    /// Print the data as a hex dump
     #[arg(short = 'x')]
     hex: bool,
 }
@@ -68,13 +69,13 @@ impl Get {
     }
 }
 
-/// What a node is to hold.
+/// The data to store in a node, given inline or as a file.
 #[derive(Debug, Args)]
 struct DataArguments {
-    /// The data
+    /// Data to store in the node
     #[arg(allow_negative_numbers = true)]
     data: Option<OsString>,
-    /// Read the data from this file instead; - is standard input
+    /// Read the data from a file (- for stdin)
     #[arg(short, long, value_name = "FILE", conflicts_with = "data")]
     file: Option<PathBuf>,
 }
@@ -84,7 +85,8 @@ impl DataArguments {
         self.file.as_deref() == Some(Path::new(STDIO_PATH))
     }
 
-    /// Blocks until the file is read: nothing else is to be done meanwhile.
+    /// Returns the data, if any was given. Blocking is fine here, as the command has nothing else
+    /// to do.
     fn read(self) -> Result<Option<Bytes>, Failure> {
         let Some(file) = self.file else {
             return Ok(self.data.map(|data| data.into_vec().into()));
@@ -97,27 +99,27 @@ impl DataArguments {
         };
         let data = result.map_err(|error| {
             let file = file.display();
-            Failure::new(format!("{file} cannot be read: {error}; name another file"))
+            Failure::new(format!("failed to read {file}: {error}"))
         })?;
         Ok(Some(data.into()))
     }
 }
 
-/// Replace a node's data
+/// Set a node's data
 #[derive(Debug, Args)]
 #[command(after_help = "Example: zk set /app/config --file config.toml")]
 pub(crate) struct Set {
-    /// The node
+    /// Path of the node
     path: String,
     #[command(flatten)]
     data: DataArguments,
-    /// Only if this is the data's version
+    /// Fail unless the node's data version matches
     #[arg(short, value_name = "VERSION", allow_negative_numbers = true)]
     version: Option<i32>,
-    /// Show the node's metadata afterwards
+    /// Print the node's stat after the update
     #[arg(short)]
     stat: bool,
-    /// The data are written in base64
+    /// Decode the data from base64
     #[arg(short)]
     base64: bool,
 }
@@ -130,7 +132,7 @@ impl Set {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let Some(data) = self.data.read()? else {
             return Err(Failure::usage(
-                "set needs data; write it behind the path, \"\" for none, or name a --file",
+                "no data given; pass it after the path (\"\" for empty data) or use --file",
             ));
         };
         let data = match self.base64 {
@@ -149,69 +151,68 @@ impl Set {
     }
 }
 
-/// Bytes of text that stands for others. Line ends do not count: tools write them.
+/// Decodes base64, ignoring whitespace because encoders often wrap their output.
 fn decode_base64(text: &[u8]) -> Result<Bytes, Failure> {
     let encoded = text.iter().filter(|byte| !byte.is_ascii_whitespace());
     let decoded = BASE64.decode(encoded.copied().collect::<Vec<_>>());
     decoded.map(Bytes::from).map_err(|error| {
         let message =
-            format!("the data are not in base64: {error}; without -b they are taken as they are");
+            format!("the data is not valid base64: {error}; omit -b to store it unchanged");
         Failure::usage(message)
     })
 }
 
-/// Create a node, and print its path
+/// Create a node and print its path
 ///
-/// An ephemeral node is there as long as its session. So with -e this goes on until standard input
-/// ends or a signal comes, or until a command that follows -- has ended: the node shows that the
-/// command runs. In zk shell the node is there until the shell ends.
+/// An ephemeral node only lives as long as its session, so with -e, zk keeps running until stdin
+/// closes or it is interrupted. If a command follows --, the node exists for as long as that
+/// command runs. In zk shell, the node exists until the shell exits.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk create -e /app/workers/$HOSTNAME ready -- ./worker"
 )]
 pub(crate) struct Create {
-    /// The node
+    /// Path of the node
     path: String,
     #[command(flatten)]
     data: DataArguments,
-    /// Who may do what with it, as setAcl takes it [default: everybody everything]
+    /// ACL of the node, in setAcl format [default: world:anyone:cdrwa]
     #[arg(value_name = "ACL")]
     acl: Option<String>,
-    /// The same, with --file
+    /// ACL of the node, as an option for use with --file
     #[arg(long = "acl", value_name = "ACL", conflicts_with = "acl")]
-    acl_of_file: Option<String>,
-    /// Create missing parents, too
+    acl_option: Option<String>,
+    /// Create missing parent nodes
     #[arg(short)]
     parents: bool,
-    /// Delete the node when this ends
+    /// Create an ephemeral node, which is deleted when zk exits
     #[arg(short, conflicts_with = "container")]
     ephemeral: bool,
-    /// Append a number to the name that no other child gets
+    /// Create a sequential node, with a unique number appended to its name
     #[arg(short, conflicts_with = "container")]
     sequential: bool,
-    /// Let the server delete the node some time after its last child was deleted
+    /// Create a container node, which is eventually deleted once its last child is gone
     #[arg(short)]
     container: bool,
-    /// Let the server delete the node when its data was not set for so many milliseconds and it has no children
+    /// Create a TTL node, which expires if childless and unmodified for this many milliseconds
     #[arg(short, value_name = "MS", value_parser = parse_ttl, conflicts_with_all = ["ephemeral", "container"])]
     ttl: Option<Duration>,
-    /// The command that the ephemeral node belongs to
+    /// Command to run while the ephemeral node exists
     #[arg(last = true, value_name = "CMD", requires = "ephemeral")]
     command: Vec<OsString>,
 }
 
-/// Milliseconds, as `zkCli.sh` takes them, or a time with a unit.
+/// Parses a TTL given as plain milliseconds, as in `zkCli.sh`, or as a duration with a unit.
 fn parse_ttl(text: &str) -> Result<Duration, String> {
     match text.parse() {
         Ok(ms) => Ok(Duration::from_millis(ms)),
         Err(_) => parse_duration(text)
-            .map_err(|_| "a time to live is written 5000 (milliseconds), 5s or 2h".to_owned()),
+            .map_err(|_| "expected a TTL such as 5000 (milliseconds), 5s or 2h".to_owned()),
     }
 }
 
 impl Create {
-    /// What the node is held for.
     pub(super) fn child_command(&self) -> &[OsString] {
         &self.command
     }
@@ -236,11 +237,11 @@ impl Create {
         if let Some(ttl) = self.ttl {
             create = create.ttl(ttl);
         }
-        if let Some(acl) = self.acl.or(self.acl_of_file) {
+        if let Some(acl) = self.acl.or(self.acl_option) {
             let acl = parse_acl(&acl).map_err(|reason| {
-                let hint = "data with spaces need quotation marks";
+                let hint = "quote data that contains spaces";
                 Failure::usage(format!(
-                    "{reason}; {hint}, and an access list can follow them"
+                    "{reason}; {hint}, because the argument after the data is parsed as an ACL"
                 ))
             })?;
             create = create.acl(acl);
@@ -280,9 +281,9 @@ impl Create {
 #[derive(Debug, Args)]
 #[command(after_help = "Example: zk delete -v 3 /app/config")]
 pub(crate) struct Delete {
-    /// The node
+    /// Path of the node
     path: String,
-    /// Only if this is its data's version
+    /// Fail unless the node's data version matches
     #[arg(short, value_name = "VERSION", allow_negative_numbers = true)]
     version: Option<i32>,
 }
@@ -297,13 +298,13 @@ impl Delete {
     }
 }
 
-/// Delete a node and all nodes below it
+/// Delete a node and all its descendants
 #[derive(Debug, Args)]
 #[command(after_help = "Example: zk deleteall /app/old")]
 pub(crate) struct DeleteAll {
-    /// The node
+    /// Root of the subtree to delete
     path: String,
-    /// Delete no more than so many nodes in one transaction [default: 256]
+    /// Maximum number of nodes to delete per transaction [default: 256]
     #[arg(short, value_name = "NODES", value_parser = clap::value_parser!(u32).range(1..))]
     batch: Option<u32>,
 }
@@ -318,13 +319,13 @@ impl DeleteAll {
     }
 }
 
-/// Show a node's metadata
+/// Print a node's stat (versions, zxids, timestamps and sizes)
 #[derive(Debug, Args)]
 #[command(after_help = "Example: zk stat /app/config")]
 pub(crate) struct StatCommand {
-    /// The node
+    /// Path of the node
     path: String,
-    /// Then tell when the data or the node changes
+    /// Set a watch and report the next change to the node
     #[arg(short)]
     watch: bool,
 }
@@ -342,7 +343,7 @@ impl StatCommand {
         };
         let Some(stat) = stat else {
             if session.watches().is_some() {
-                // A shell tells when there is one.
+                // In the shell, keep the watch so that the node's creation is reported.
                 report_watch(watch, WatchKind::Data, session, output).await?;
             }
             return Err(Failure::no_node(path));
@@ -352,14 +353,14 @@ impl StatCommand {
     }
 }
 
-/// Wait until the server that answers knows all that was written before
+/// Wait for the connected server to catch up with the leader
 ///
-/// Reads of other commands may be answered by another server. In a script, name one server to all
-/// of them.
+/// Later zk commands may connect to a different server. In a script, pass the same single server to
+/// sync and to the reads that follow it.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk sync /app")]
 pub(crate) struct Sync {
-    /// Any node
+    /// Path of any node
     path: String,
 }
 

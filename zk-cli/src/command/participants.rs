@@ -1,4 +1,5 @@
-//! Who queues at a path: for locks and latches of this project, of Java Curator and of kazoo.
+//! The `participants` and `explain` commands, which inspect zk-recipes, Curator and kazoo lock
+//! queues.
 
 use clap::Args;
 use zk_recipes::Contenders;
@@ -7,18 +8,18 @@ use crate::failure::Failure;
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// List who holds a lock and who waits for it
+/// List the holders and waiters of a lock
 ///
-/// A line for each, in the order of arrival, with tabs between the fields: holds or waits, the
-/// node's name, what the owner wrote into it (an address, unless it was told otherwise), the
-/// session, the age. It works for locks and latches of Java Curator and for kazoo's locks, too.
+/// Prints one line per participant, in order of arrival, with these tab-separated fields: "holds"
+/// or "waits", node name, owner data (an address by default), session ID and age. Also works with
+/// Curator's locks and latches, and with kazoo's locks.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk participants /locks/report"
 )]
 pub(crate) struct Participants {
-    /// The path of the lock
+    /// Path of the lock
     path: String,
 }
 
@@ -29,13 +30,14 @@ impl Participants {
     }
 }
 
-/// Explain who holds a lock, who waits for whom, and which nodes take no part
+/// Explain who holds a lock and what each waiter is blocked on
 ///
-/// It works for locks and latches of Java Curator and for kazoo's locks, too.
+/// Also lists child nodes that are not part of the lock. Works with Curator's locks and latches,
+/// and with kazoo's locks.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk explain /locks/report")]
 pub(crate) struct Explain {
-    /// The path of the lock
+    /// Path of the lock
     path: String,
 }
 
@@ -44,7 +46,7 @@ impl Explain {
         let client = session.client()?;
         let contenders = Contenders::read(client, &self.path).await?;
         let is_empty = contenders.by_recipe.is_empty() && contenders.foreign_children.is_empty();
-        // Who asks may have mistyped the path. Or nobody has used the lock yet.
+        // A missing node means either a mistyped path or a lock that has not been used yet.
         let is_missing = is_empty && client.exists(&self.path).await?.is_none();
         Ok(output.print(&view::Explanation {
             contenders: &contenders,

@@ -1,6 +1,8 @@
-//! `persistent-node`, and what it shares with the members of a group: a node that others see for as long as this process lives.
+//! The `persistent-node` command, and the node supervision that `group` and `discover` share with
+//! it.
 //!
-//! Others get nothing when the node is gone. So the work under it is not stopped at a loss: the node is made again.
+//! Unlike a lock, the node grants nothing to another client when it disappears. Losing it therefore
+//! does not stop the child command; the node is simply recreated.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -16,13 +18,13 @@ use crate::hold::{Held, Signals, report_status, run_while_held};
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// What others see, and for how long.
+/// Options for the data and lifetime of a managed ephemeral node.
 #[derive(Debug, Args)]
 pub(super) struct NodeArguments {
-    /// What the node tells the others [default: the address of this host]
+    /// Data to store in the node [default: this host's address]
     #[arg(long, allow_hyphen_values = true)]
     data: Option<OsString>,
-    /// Keep the node while this command runs, instead of until standard input ends
+    /// Command to run while keeping the node; without one, keep it until stdin closes
     #[arg(last = true, value_name = "CMD")]
     pub(super) command: Vec<OsString>,
 }
@@ -38,43 +40,50 @@ impl NodeArguments {
     }
 }
 
-/// Keep an ephemeral node while a command runs, or until standard input ends
+/// Keep an ephemeral node while a command runs, or until stdin closes
 ///
-/// Unlike the node of create -e, it is made again after a lost session, and when somebody deletes
-/// it. Prints "present PATH" when others can see the node, and a line for each change: "suspended"
-/// (the connection is lost, others still see it), "absent", "taken" (somebody who came later has a
-/// node there) or "refused" (by a server; it is tried again). The command runs on all the same.
+/// Unlike create -e, this recreates the node after session expiry or deletion. Prints "present
+/// PATH" once the node is visible to other clients, then a line for each state change:
+///
+/// * suspended: the connection was lost, but other clients still see the node
+/// * absent: the node does not exist
+/// * taken: a client that started later has taken over the path
+/// * refused: the server rejected the request, which will be retried
+///
+/// The command keeps running in all of these states.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
-    after_help = "Example: zk persistent-node /services/web/$HOSTNAME --data 10.0.0.7:8080 -- ./serve\n\n\
-                  Parents that are missing are created."
+    after_help = "Example: zk persistent-node /services/web/$HOSTNAME --data 10.0.0.7:8080 -- ./serve\n\nMissing parent nodes are created."
 )]
 pub(crate) struct PersistentNodeCommand {
-    /// The node
+    /// Path of the node
     path: String,
     #[command(flatten)]
-    presence: NodeArguments,
+    node: NodeArguments,
 }
 
 impl PersistentNodeCommand {
-    /// What it holds something for.
     pub(super) fn child_command(&self) -> &[OsString] {
-        &self.presence.command
+        &self.node.command
     }
 
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<u8, Failure> {
         let (client, path) = (session.client()?, self.path.as_str());
-        let mut signals = self.presence.signals()?;
-        // The recipe would wait for a server for ever.
+        let mut signals = self.node.signals()?;
+        // Fail if no server is reachable, because the recipe would retry forever.
         client.exists(path).await?;
-        let node = PersistentNode::start(client, path, self.presence.data(client))?;
+        let node = PersistentNode::start(client, path, self.node.data(client))?;
         let changes = node.state_changes();
-        supervise_node(path, changes, &self.presence.command, &mut signals, output).await
+        supervise_node(path, changes, &self.node.command, &mut signals, output).await
     }
 }
 
-/// Tells how it stands with a node that a recipe keeps, until the command or the user ends that. The end of the session deletes the node.
+/// Waits for a managed node to be created, then runs `command` and reports the node's state
+/// changes.
+///
+/// Returns when the command exits or the user stops `zk`. Closing the session then deletes the
+/// node.
 pub(super) async fn supervise_node(
     path: &str,
     mut changes: NodeStateChanges,
@@ -90,7 +99,8 @@ pub(super) async fn supervise_node(
                 Some(_) => {}
                 None => {
                     return Err(Failure::new(format!(
-                        "{path}: the session is closed; run it again"
+                        "{path}: the session was closed before the node was created; run the \
+                         command again"
                     )));
                 }
             }
@@ -99,7 +109,8 @@ pub(super) async fn supervise_node(
     let since = tokio::select! {
         since = present => since?,
         signal = signals.wait_for_shutdown() => {
-            let message = format!("{path}: not there before {signal} came; run it again");
+            let message = format!("{path}: interrupted by {signal} before the node was created; \
+                run the command again");
             return Err(Failure::with_status(EXIT_NOT_ACQUIRED, message));
         }
     };
@@ -120,7 +131,7 @@ pub(super) async fn supervise_node(
             let view = view::Event { event, path, zxid };
             report_status(command, &mut event_output, &view).await;
             if let NodeState::Refused(error) = state {
-                // Why, and what to do. It is tried again.
+                // Print the cause and the hint, but keep running because the recipe retries.
                 let _status = Failure::from(error).report();
             }
         }
@@ -139,14 +150,14 @@ pub(super) async fn supervise_node(
     outcome.into_exit_status(path)
 }
 
-/// A node that somebody else keeps: nothing is lost here.
+/// A [`Held`] that is never lost, because the recipe recreates the node as needed.
 struct ManagedNodeHold {
     path: String,
     since: Zxid,
 }
 
 impl Held for ManagedNodeHold {
-    /// Of two that have the same path, the later one has the node, and the greater token.
+    /// Uses the node's zxid as the token, so a later owner of the same path has a greater token.
     fn tokens(&self) -> Vec<(String, u64)> {
         vec![(self.path.clone(), self.since.0.cast_unsigned())]
     }

@@ -1,6 +1,7 @@
-//! Quotas: `setquota`, `listquota` and `delquota`.
+//! The quota commands `setquota`, `listquota` and `delquota`.
 //!
-//! They are nodes below `/zookeeper/quota`, which servers read. They lie at the root of the ensemble, also for a path below that of `--servers`.
+//! Servers read quotas from nodes under `/zookeeper/quota`. That path is relative to the ensemble's
+//! real root, even if the connect string has a chroot.
 
 use clap::builder::RangedI64ValueParser;
 use clap::{ArgGroup, Args};
@@ -11,15 +12,15 @@ use crate::failure::Failure;
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// The nodes of the servers themselves.
+/// The subtree reserved for ZooKeeper's own nodes.
 const SYSTEM_PATH: &str = "/zookeeper";
-/// How often a quota is written again that somebody else changes at the same time.
+/// Maximum number of attempts to update a quota that other clients are modifying concurrently.
 const MAX_UPDATE_ATTEMPTS: usize = 10;
 
-/// Limit how many nodes, or how many bytes of data, there may be at and below a node
+/// Limit the node count or data size of a subtree
 ///
-/// Servers only warn in their logs when -n or -b is exceeded. They enforce -N and -B if their
-/// configuration has enforceQuota=true.
+/// Servers only log a warning when a soft limit (-n, -b) is exceeded. They enforce hard limits (-N,
+/// -B) if they are configured with enforceQuota=true.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -27,23 +28,23 @@ const MAX_UPDATE_ATTEMPTS: usize = 10;
     after_help = "Example: zk setquota -n 1000 /app"
 )]
 pub(crate) struct SetQuota {
-    /// So many nodes, this one included
+    /// Soft limit on the number of nodes, including this one
     #[arg(short = 'n', allow_negative_numbers = true, value_parser = limit_parser())]
     nodes: Option<i64>,
-    /// So many bytes
+    /// Soft limit on the total data size, in bytes
     #[arg(short = 'b', allow_negative_numbers = true, value_parser = limit_parser())]
     bytes: Option<i64>,
-    /// So many nodes, enforced
+    /// Hard limit on the number of nodes, including this one
     #[arg(short = 'N', value_name = "NODES", allow_negative_numbers = true, value_parser = limit_parser())]
     hard_nodes: Option<i64>,
-    /// So many bytes, enforced
+    /// Hard limit on the total data size, in bytes
     #[arg(short = 'B', value_name = "BYTES", allow_negative_numbers = true, value_parser = limit_parser())]
     hard_bytes: Option<i64>,
-    /// The node
+    /// Root of the subtree
     path: String,
 }
 
-/// Of which no more than one is meant.
+/// Returns the group that makes the four limit options mutually exclusive.
 fn limit_group() -> ArgGroup {
     ArgGroup::new("limit").args(["nodes", "bytes", "hard_nodes", "hard_bytes"])
 }
@@ -61,7 +62,8 @@ impl SetQuota {
         }
         if let Some(other) = target.find_conflicting_quota().await? {
             let message = format!(
-                "{}: {other} has a quota, and no node can count for two; delquota removes it",
+                "{}: {other} already has a quota, and quotas cannot be nested; use `delquota` to \
+                 remove it first",
                 self.path
             );
             return Err(Failure::new(message));
@@ -73,7 +75,7 @@ impl SetQuota {
             bytes_hard: self.hard_bytes.unwrap_or(limits.bytes_hard),
         };
         target.update(set, true).await?;
-        // Servers count when this node is made.
+        // Creating the stats node makes the server compute the current usage.
         let usage = client.create(
             target.quota_node_path(STATS_NODE),
             StatsTrack::format_usage(0, 0),
@@ -85,14 +87,14 @@ impl SetQuota {
     }
 }
 
-/// Show how much there is at and below a node, and how much there may be
+/// Show the quota and current usage of a subtree
 ///
-/// A line for nodes and one for bytes, with tabs between the fields: nodes or bytes, how much there
-/// is, the quota, and the enforced quota. What is not limited is "-".
+/// Prints one line for nodes and one for bytes, with these tab-separated fields: "nodes" or
+/// "bytes", current usage, soft limit and hard limit. A limit that is not set is shown as "-".
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk listquota /app")]
 pub(crate) struct ListQuota {
-    /// The node
+    /// Root of the subtree
     path: String,
 }
 
@@ -109,23 +111,23 @@ impl ListQuota {
     }
 }
 
-/// Remove the quota of a node, or one of its limits
+/// Remove a subtree's quota, or one of its limits
 #[derive(Debug, Args)]
 #[command(group = limit_group(), after_help = "Example: zk delquota /app")]
 pub(crate) struct DelQuota {
-    /// That of nodes
+    /// Remove only the soft limit on nodes
     #[arg(short = 'n')]
     nodes: bool,
-    /// That of bytes
+    /// Remove only the soft limit on bytes
     #[arg(short = 'b')]
     bytes: bool,
-    /// The enforced one of nodes
+    /// Remove only the hard limit on nodes
     #[arg(short = 'N')]
     hard_nodes: bool,
-    /// The enforced one of bytes
+    /// Remove only the hard limit on bytes
     #[arg(short = 'B')]
     hard_bytes: bool,
-    /// The node
+    /// Root of the subtree
     path: String,
 }
 
@@ -149,11 +151,11 @@ impl DelQuota {
     }
 }
 
-/// The node that a quota is about.
+/// The node that a quota applies to.
 struct QuotaTarget<'a> {
-    /// As the user names it.
+    /// The path as given by the user, relative to the chroot.
     path: &'a str,
-    /// As the ensemble does.
+    /// The path including the chroot.
     full_path: String,
     client: &'a Client,
 }
@@ -167,7 +169,8 @@ impl<'a> QuotaTarget<'a> {
             || full_path.starts_with(&format!("{SYSTEM_PATH}/"))
         {
             let message = format!(
-                "{path}: the root and the nodes of {SYSTEM_PATH} can have no quota; name another node"
+                "{path}: quotas are not supported on the root node or in {SYSTEM_PATH}; choose \
+                 another node"
             );
             return Err(Failure::usage(message));
         }
@@ -183,7 +186,8 @@ impl<'a> QuotaTarget<'a> {
         quota_node_path(&self.full_path, name)
     }
 
-    /// What a quota node says, and its version.
+    /// Returns the contents and version of the limits or stats node, or `None` if it does not
+    /// exist.
     async fn read(&self, name: &str) -> Result<Option<(StatsTrack, i32)>, Failure> {
         match self.client.get_data(self.quota_node_path(name)).await {
             Ok(node) => Ok(Some((StatsTrack::parse(&node.data), node.stat.version))),
@@ -192,7 +196,10 @@ impl<'a> QuotaTarget<'a> {
         }
     }
 
-    /// Writes other limits. Without any there are none to begin with, if they may be created.
+    /// Applies `update` to the limits, retrying on concurrent modification.
+    ///
+    /// If the node has no quota, starts from no limits if `create_if_missing` is set, and fails
+    /// otherwise.
     async fn update(
         &self,
         update: impl Fn(StatsTrack) -> StatsTrack,
@@ -221,7 +228,7 @@ impl<'a> QuotaTarget<'a> {
             };
             match written {
                 Ok(()) => return Ok(()),
-                // Somebody else was quicker.
+                // Lost a race with another client, so read the limits again.
                 Err(error)
                     if error.is_node_exists()
                         || error.is_no_node()
@@ -229,11 +236,12 @@ impl<'a> QuotaTarget<'a> {
                 Err(error) => return Err(error.into()),
             }
         }
-        let message = "others change the quota all the time; try again when they have ended";
+        let message =
+            "failed to update the quota because other clients keep modifying it; try again later";
         Err(Failure::new(format!("{}: {message}", self.path)))
     }
 
-    /// Removes both nodes, and those above them that nothing else needs.
+    /// Deletes the limits and stats nodes, and any ancestors in the quota tree that become empty.
     async fn remove(&self) -> Result<(), Failure> {
         for name in [LIMITS_NODE, STATS_NODE] {
             self.client
@@ -249,7 +257,7 @@ impl<'a> QuotaTarget<'a> {
                 .idempotent()
                 .await
             {
-                // Others have quotas below it.
+                // Other quotas still exist below this node.
                 Err(error) if error.code() == Some(ErrorCode::NOT_EMPTY) => break,
                 removed => removed?,
             }
@@ -257,7 +265,7 @@ impl<'a> QuotaTarget<'a> {
         Ok(())
     }
 
-    /// A node above or below that has a quota.
+    /// Returns the path of an ancestor or descendant that has a quota, if any.
     async fn find_conflicting_quota(&self) -> Result<Option<String>, Failure> {
         if let Some(ancestor) = self.find_ancestor_quota().await? {
             return Ok(Some(ancestor));
@@ -300,19 +308,19 @@ impl<'a> QuotaTarget<'a> {
 
     async fn no_quota_failure(&self) -> Result<Failure, Failure> {
         let failure = Failure::new(format!(
-            "{}: the node has no quota; setquota sets one",
+            "{}: the node has no quota; use `setquota` to set one",
             self.path
         ));
         Ok(match self.find_ancestor_quota().await? {
-            Some(ancestor) => {
-                failure.with_note(format!("{ancestor} has one, which counts this node, too"))
-            }
+            Some(ancestor) => failure.with_note(format!(
+                "it counts toward the quota of its ancestor {ancestor}"
+            )),
             None => failure,
         })
     }
 }
 
-/// The paths above one, the nearest first, without the root.
+/// Returns the ancestors of `path`, nearest first, excluding the root.
 fn ancestors(path: &str) -> impl Iterator<Item = &str> {
     let ends = path.rmatch_indices('/').map(|(index, _)| index);
     ends.filter(|index| *index > 0).map(|index| &path[..index])

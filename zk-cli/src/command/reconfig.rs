@@ -1,4 +1,4 @@
-//! `reconfig`: other members of the ensemble, while it runs.
+//! The `reconfig` command, which changes the membership of a running ensemble.
 
 use std::path::PathBuf;
 
@@ -8,11 +8,14 @@ use crate::failure::Failure;
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Change the members of the ensemble while it runs, and print them
+/// Change the membership of a running ensemble
 ///
-/// A server is written as in the configuration file, without "server.": 4=zk4:2888:3888;2181. The
-/// servers need reconfigEnabled=true, and you the permission to write /zookeeper/config. The servers of
-/// this project refuse: add --members to the configuration files, and restart them one by one.
+/// Prints the new configuration. Specify each server as in the configuration file, without the
+/// "server." prefix: 4=zk4:2888:3888;2181. Requires reconfigEnabled=true on the servers and write
+/// permission on /zookeeper/config.
+///
+/// zk-server-lite does not support reconfig. Update the member list in its configuration files and
+/// restart the servers one at a time instead.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -20,34 +23,35 @@ use crate::session::Session;
     after_help = "Example: zk --auth digest:super:secret reconfig --add '4=zk4:2888:3888;2181'"
 )]
 pub(crate) struct Reconfig {
-    /// Servers that join, or that have other addresses from now on
+    /// Servers to add, or existing servers with new addresses
     #[arg(long, value_name = "ID=ADDRESSES", value_delimiter = ',')]
     add: Vec<String>,
-    /// Numbers of servers that leave
+    /// IDs of the servers to remove
     #[arg(long, value_name = "ID", value_delimiter = ',')]
     remove: Vec<String>,
-    /// All servers from now on
+    /// Replace the membership with these servers
     #[arg(long, value_name = "ID=ADDRESSES", value_delimiter = ',', conflicts_with_all = ["add", "remove", "file"])]
     members: Vec<String>,
-    /// A file with all servers from now on, such as zoo.cfg.dynamic
+    /// Replace the membership with the servers in a file, such as zoo.cfg.dynamic
     #[arg(long, value_name = "FILE", conflicts_with_all = ["add", "remove"])]
     file: Option<PathBuf>,
-    /// Only if the configuration has this version, as config shows it
+    /// Fail unless the configuration version, as printed by config, matches
     #[arg(short, value_name = "VERSION", value_parser = parse_version)]
     version: Option<i64>,
-    /// Show the metadata of the configuration, too
+    /// Also print the stat of the configuration node
     #[arg(short)]
     stat: bool,
 }
 
-/// It is written in hexadecimal.
+/// Parses a hexadecimal configuration version.
 fn parse_version(text: &str) -> Result<i64, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
-    i64::from_str_radix(digits, 16)
-        .map_err(|_| "a version is written as config shows it, such as 100000003".to_owned())
+    i64::from_str_radix(digits, 16).map_err(|_| {
+        "expected a hexadecimal version as printed by `config`, such as 100000003".to_owned()
+    })
 }
 
-/// As the servers read them, whether or not the user has written `server.` before the number.
+/// Joins server specifications with commas, adding the `server.` prefix where it is missing.
 fn format_servers(servers: &[String]) -> String {
     let servers = servers
         .iter()
@@ -86,16 +90,17 @@ impl Reconfig {
     }
 }
 
-/// The lines of a configuration file that name servers.
+/// Reads the `server.*` lines of a configuration file and joins them with commas.
 fn read_servers(file: &PathBuf) -> Result<String, Failure> {
     let text = std::fs::read_to_string(file).map_err(|error| {
         let file = file.display();
-        Failure::new(format!("{file} cannot be read: {error}; name another file"))
+        Failure::new(format!("failed to read {file}: {error}"))
     })?;
     let lines = text.lines().map(str::trim);
     let servers: Vec<_> = lines.filter(|line| line.starts_with("server.")).collect();
     if servers.is_empty() {
-        let message = "has no line that begins with server.; name the file with the members";
+        let message =
+            "contains no server.N lines; specify the file that lists the ensemble members";
         return Err(Failure::usage(format!("{} {message}", file.display())));
     }
     Ok(servers.join(","))

@@ -1,4 +1,4 @@
-//! What other programs need to know of `zk`: the completion files of shells, and the manual pages.
+//! The `completion` and `man` commands, which generate shell completion scripts and man pages.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use crate::complete::registration_script;
 use crate::failure::Failure;
 use crate::output::{Output, view};
 
-/// A shell that completes words.
+/// A shell for which a completion script is available.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Shell {
     Bash,
@@ -18,21 +18,21 @@ enum Shell {
     Fish,
 }
 
-/// Print the completion file of a shell
+/// Print a shell completion script
 ///
-/// With it, Tab completes commands, options, and the paths of nodes on the servers of -s or
-/// ZK_SERVERS.
+/// The script completes commands, options and node paths. Paths are looked up on the servers in -s
+/// or ZK_SERVERS. To install it:
 ///
-/// bash: source <(zk completion bash), in ~/.bashrc.
-/// zsh: source <(zk completion zsh), in ~/.zshrc behind compinit.
-/// fish: zk completion fish > ~/.config/fish/completions/zk.fish
+/// * bash: add "source <(zk completion bash)" to ~/.bashrc
+/// * zsh: add "source <(zk completion zsh)" to ~/.zshrc, after compinit
+/// * fish: run "zk completion fish > ~/.config/fish/completions/zk.fish"
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk completion fish > ~/.config/fish/completions/zk.fish"
 )]
 pub(crate) struct Completion {
-    /// The shell
+    /// Shell to generate the script for
     #[arg(value_enum)]
     shell: Shell,
 }
@@ -48,22 +48,22 @@ impl Completion {
     }
 }
 
-/// Print the manual page of zk, or write those of all commands into a folder
+/// Print the man page, or write all man pages to a directory
 ///
-/// zk man | man -l - shows the page.
+/// To read the page, run "zk man | man -l -".
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk man /usr/local/share/man/man1"
 )]
 pub(crate) struct Manual {
-    /// Where to write zk.1, zk-get.1 and all others
-    folder: Option<PathBuf>,
+    /// Directory in which to write zk.1, zk-get.1 and the other pages
+    directory: Option<PathBuf>,
 }
 
 impl Manual {
     pub(super) fn run(self, output: &mut Output) -> Result<(), Failure> {
-        let Some(dir) = &self.folder else {
+        let Some(dir) = &self.directory else {
             let mut page = Vec::new();
             Man::new(cli_definition().disable_help_subcommand(true)).render(&mut page)?;
             return Ok(output.print(&view::File(&page))?);
@@ -71,7 +71,7 @@ impl Manual {
         generate_to(cli_definition(), dir).map_err(|error| {
             let dir = dir.display();
             Failure::new(format!(
-                "{dir}: the pages cannot be written: {error}; name a folder that exists"
+                "failed to write man pages to {dir}: {error}; check that the directory exists"
             ))
         })
     }

@@ -1,4 +1,4 @@
-//! `TargetEnsemble`: the servers that a command works with besides those of `--servers`, and as whom.
+//! The `--to` and `--to-auth` options of commands that work across two ensembles.
 
 use clap::Args;
 use secrecy::SecretString;
@@ -9,16 +9,17 @@ use crate::session::Session;
 
 #[derive(Debug, Args)]
 pub(super) struct TargetEnsemble {
-    /// The other node is on these servers, which are written as those of --servers
+    /// Connect string of the ensemble that has the second path, in --servers format
     #[arg(id = "others", long = "to", value_name = "SERVERS")]
     servers: Option<String>,
-    /// Credentials for them; can be repeated [default: the lines of the environment's ZK_TO_AUTH, or else the same as for --servers]
+    /// Credentials for --to (repeatable) [default: $ZK_TO_AUTH, one per line, or else as for
+    /// --servers]
     #[arg(long, value_name = "SCHEME:CREDENTIALS", requires = "others")]
     to_auth: Vec<SecretString>,
 }
 
 impl TargetEnsemble {
-    /// A session there, if they are named.
+    /// Returns a new session with the target ensemble, or `None` if `--to` was not given.
     pub(super) fn session(&self, session: &Session) -> Result<Option<Session>, Failure> {
         let Some(servers) = &self.servers else {
             return Ok(None);

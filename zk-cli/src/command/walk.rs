@@ -1,27 +1,27 @@
-//! `Walk`: a node and all below it, each before its children, and the children of a node in the order of their names.
+//! Streaming pre-order traversal of a subtree, with siblings sorted by name.
 //!
-//! So that trees of any size can be walked, only what lies ahead is kept: names that are not read yet, and the nodes that were read with
-//! them. Nodes that vanish meanwhile are left out.
+//! To support trees of any size, the walk only keeps its frontier in memory: paths that have yet to
+//! be fetched, and prefetched nodes. Nodes deleted during the walk are skipped.
 
 use futures_util::future::join_all;
 use zk_client::{Client, Error, ErrorCode, Stat};
 
 use crate::failure::Failure;
 
-/// How many nodes are asked for at the same time.
+/// Maximum number of `get_children` requests in flight.
 const MAX_CONCURRENT_REQUESTS: usize = 256;
-/// Whoever wants the data of all nodes of a batch asks for so many at the same time.
+/// Maximum number of nodes per batch, which bounds the concurrent reads of callers that fetch data.
 pub(super) const MAX_BATCH_NODES: usize = 64;
-/// How many bytes of data the nodes of a batch have together, unless there is only one.
+/// Maximum total data size of a batch. A single node may exceed it.
 pub(super) const MAX_BATCH_BYTES: usize = 4 << 20;
-/// ZooKeeper's own nodes, which are another ensemble's own, too.
+/// The subtree reserved for ZooKeeper's own nodes, which are specific to each ensemble.
 const SYSTEM_PATH: &str = "/zookeeper";
 
-/// A node that was reached.
+/// A node visited by a [`Walk`].
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) path: String,
-    /// How many levels it is below the topmost one.
+    /// The number of levels below the root of the walk.
     pub(super) depth: usize,
     pub(super) stat: Stat,
 }
@@ -36,21 +36,21 @@ impl Node {
     }
 }
 
-/// What was not reached yet.
+/// A node that the walk has not yielded yet.
 enum Pending {
     Unfetched { path: String, depth: usize },
     Fetched(Node),
 }
 
-/// A tree that is read as it is walked.
+/// A traversal that fetches nodes on demand.
 pub(super) struct Walk<'a> {
     client: &'a Client,
     max_depth: usize,
     excluded_path: Option<&'static str>,
     skips_unreadable: bool,
-    /// Whether a node was left out because it may not be read.
+    /// Whether any node was skipped for lack of read permission.
     pub(super) has_skipped: bool,
-    /// The next one is the last.
+    /// The nodes still to visit, with the next one on top.
     stack: Vec<Pending>,
 }
 
@@ -67,25 +67,26 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Only so many levels below the topmost node.
+    /// Limits the walk to `max_depth` levels below the root.
     pub(super) fn max_depth(mut self, max_depth: Option<usize>) -> Self {
         self.max_depth = max_depth.unwrap_or(usize::MAX);
         self
     }
 
-    /// Leaves out the nodes of ZooKeeper itself. Behind a chroot a node of that name is one like the others.
+    /// Skips `/zookeeper`, except under a chroot, where that path is an ordinary node.
     pub(super) fn skip_system_nodes(mut self, chroot: Option<&str>) -> Self {
         self.excluded_path = chroot.is_none().then_some(SYSTEM_PATH);
         self
     }
 
-    /// Leaves out nodes that may not be read, with all below them, and tells each on standard error. Without this the walk ends there.
+    /// Reports nodes that fail with `NoAuth` on stderr and skips their subtrees, instead of
+    /// failing.
     pub(super) fn skip_unreadable(mut self) -> Self {
         self.skips_unreadable = true;
         self
     }
 
-    /// The next node; nothing at the end.
+    /// Returns the next node, or `None` when the walk is complete.
     pub(super) async fn next(&mut self) -> Result<Option<Node>, Failure> {
         loop {
             match self.stack.pop() {
@@ -99,7 +100,9 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// The next node, and those behind it that are there already, up to what can be read in one go; nothing at the end.
+    /// Returns the next node and any prefetched nodes that follow it, up to the batch limits.
+    ///
+    /// Returns an empty batch when the walk is complete.
     pub(super) async fn next_batch(&mut self) -> Result<Vec<Node>, Failure> {
         let mut batch: Vec<_> = self.next().await?.into_iter().collect();
         let mut bytes: usize = batch.iter().map(Node::data_len).sum();
@@ -114,7 +117,7 @@ impl<'a> Walk<'a> {
         Ok(batch)
     }
 
-    /// Goes on behind all that is below the node that was reached last, which is so many levels deep.
+    /// Skips the descendants of the last visited node, whose depth the caller passes as `depth`.
     pub(super) fn skip_subtree(&mut self, depth: usize) {
         let is_descendant = |entry: &Pending| match entry {
             Pending::Unfetched {
@@ -129,7 +132,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Reads the nodes that come next, so that the first one is read, or gone.
+    /// Fetches the next pending paths with pipelined requests, and pushes their children on the
+    /// stack.
     async fn fetch_more(&mut self) -> Result<(), Failure> {
         let (mut entries, mut paths) = (Vec::new(), Vec::new());
         while paths.len() < MAX_CONCURRENT_REQUESTS
@@ -150,7 +154,10 @@ impl<'a> Walk<'a> {
                 self.stack.push(entry);
                 continue;
             };
-            let mut children = match replies.next_back().expect("one for each name") {
+            let mut children = match replies
+                .next_back()
+                .expect("there is one reply per unfetched path")
+            {
                 Ok(children) => children,
                 Err(error) if error.is_no_node() && depth > 0 => continue,
                 Err(error) if self.skips_unreadable && is_no_auth(&error) => {

@@ -1,4 +1,7 @@
-//! `watch` and `addWatch`: one line for each change, through lost connections and sessions. `removewatches` ends those of a shell.
+//! The `watch`, `addWatch` and `removewatches` commands.
+//!
+//! `watch` and `addWatch` print one line per event and keep running across connection loss and
+//! session expiry. `removewatches` removes watches set in `zk shell`.
 
 use clap::{Args, ValueEnum};
 use zk_client::{Client, PersistentWatch};
@@ -8,21 +11,21 @@ use crate::output::{Output, view};
 use crate::session::Session;
 use crate::watches::{WatchKind, event_view};
 
-/// How many events a reader may be behind. Then there is a gap: whoever does not read must not take all memory.
+/// Bounds memory use when the reader of the output is slow. Overflow is reported as a gap.
 const MAX_BUFFERED_EVENTS: usize = 100_000;
 
-/// Print a line for each change of a node
+/// Watch a node and print a line for each change
 ///
-/// The first line, "watching PATH", says that from now on no change is missed. Then there are
-/// "created", "deleted", "changed" (its data) and "children" (its list of children), each with a
-/// path. "gap" says that changes may have been missed, because the connection was lost: read again
-/// what you need. It goes on until it is stopped.
+/// The first line, "watching PATH", confirms that the watch is set and no later change will be
+/// missed. Each following line has an event and a path. The events are "created", "deleted",
+/// "changed" (data) and "children" (list of children). "gap" means that the connection was lost and
+/// changes may have been missed, so re-read any state you depend on. Runs until interrupted.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk watch -R /app")]
 pub(crate) struct Watch {
-    /// The node, which need not exist
+    /// Node to watch; it does not have to exist
     path: String,
-    /// Watch all nodes below it, too. There is no "children" then: each child has events of its own
+    /// Also watch all descendants; each reports its own events, so "children" is not printed
     #[arg(short = 'R')]
     recursive: bool,
 }
@@ -36,7 +39,7 @@ impl Watch {
             let zxid = None;
             output.print(&view::Event { event, path, zxid })?;
             while let Some(watched_event) = watch.next().await {
-                // After the end of a session the next watch begins with the word for it.
+                // The session ended. The next iteration sets a new watch and reports the gap.
                 if watched_event.kind != zk_client::EventKind::Closed {
                     output.print(&event_view(&watched_event))?;
                 }
@@ -46,7 +49,6 @@ impl Watch {
     }
 }
 
-/// Begins to watch.
 pub(crate) async fn add_persistent_watch(
     client: &Client,
     path: &str,
@@ -60,30 +62,31 @@ pub(crate) async fn add_persistent_watch(
     Ok(watch.await?)
 }
 
-/// What a watch is about.
+/// The watch mode, named as in `zkCli.sh`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Mode {
-    /// The node and the list of its children.
+    /// Watch the node and its list of children
     #[value(name = "PERSISTENT")]
     Persistent,
-    /// The node and all below it.
+    /// Watch the node and all its descendants
     #[default]
     #[value(name = "PERSISTENT_RECURSIVE")]
     PersistentRecursive,
 }
 
-/// Print a line for each change of a node, in a shell beside other commands
+/// Add a persistent watch to a node
 ///
-/// Outside of zk shell it is "zk watch", with the options of zkCli.sh.
+/// In zk shell, events are printed in the background while you run other commands. Outside the
+/// shell, this is "zk watch" with the options of zkCli.sh.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk addWatch -m PERSISTENT /app"
 )]
 pub(crate) struct AddWatch {
-    /// The node, which need not exist
+    /// Node to watch; it does not have to exist
     path: String,
-    /// The node alone, or with all below it
+    /// Watch mode
     #[arg(short, value_enum, ignore_case = true, default_value_t)]
     mode: Mode,
 }
@@ -99,27 +102,27 @@ impl AddWatch {
     }
 }
 
-/// Remove the watches of a shell from a node
+/// Remove watches from a node (zk shell only)
 ///
-/// Without an option all are removed.
+/// Removes all watches on the node unless -c or -d is given.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
-    after_help = "Example: zk shell, and there removewatches /app"
+    after_help = "Example: zk shell, then removewatches /app"
 )]
 pub(crate) struct RemoveWatches {
-    /// The node
+    /// Path of the watched node
     path: String,
-    /// Those of the list of its children, which ls -w sets
+    /// Remove child watches (set by ls -w)
     #[arg(short)]
     children: bool,
-    /// Those of its data, which get -w and stat -w set
+    /// Remove data watches (set by get -w and stat -w)
     #[arg(short)]
     data: bool,
-    /// All
+    /// Remove all watches
     #[arg(short)]
     all: bool,
-    /// Also without a connection, as always here
+    /// Remove watches even when disconnected (always on; accepted for zkCli.sh compatibility)
     #[arg(short = 'l')]
     _local: bool,
 }
@@ -127,7 +130,8 @@ pub(crate) struct RemoveWatches {
 impl RemoveWatches {
     pub(super) fn run(self, session: &Session) -> Result<(), Failure> {
         let Some(watches) = session.watches() else {
-            let message = "a command's watches end with it; removewatches is for zk shell";
+            let message = "`removewatches` only works in `zk shell`; other commands drop their \
+                watches when they exit";
             return Err(Failure::usage(message));
         };
         let all = self.all || !self.children && !self.data;
@@ -139,7 +143,7 @@ impl RemoveWatches {
         let kinds: Vec<_> = kinds.into_iter().flatten().collect();
         match watches.remove(&self.path, &kinds) {
             0 => Err(Failure::new(format!(
-                "{}: this shell has no such watch there",
+                "{}: this shell has no matching watch on the node",
                 self.path
             ))),
             _ => Ok(()),

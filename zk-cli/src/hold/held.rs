@@ -1,30 +1,31 @@
-//! What can be held: whatever a guard holds, and what belongs to the session.
+//! The [`Held`] trait and its implementations for recipe guards and session-scoped resources.
 
 use std::time::Duration;
 
 use zk_client::{Client, QuorumHeartbeat, SessionId, StateChanges};
 use zk_recipes::{Guard, HoldState, HoldStateChanges, LossReason};
 
-/// How long a release may take. What is not released by then goes with the session, at the end of the process.
+/// The time limit for a release. Anything still held is released when the session closes at exit.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Something that is held: a guard, or a node of the session.
+/// A held resource, such as a recipe guard or an ephemeral node.
 pub(crate) trait Held {
-    /// Each path with its token, in the order in which they were acquired; none if the work needs no token.
+    /// Returns each path with its fencing token, in acquisition order. Empty if the resource has no
+    /// tokens.
     fn tokens(&self) -> Vec<(String, u64)>;
-    /// The session in which others wait for this.
+    /// Returns the session that holds the resource, if other clients can queue for it.
     fn contender_session(&self) -> Option<SessionId> {
         None
     }
-    /// For how much longer nobody else can have it, if no server answers any more.
+    /// Returns how long the resource is guaranteed to stay held if the servers stop responding.
     fn safe_for(&self) -> Duration;
     fn state(&self) -> HoldState;
-    /// Waits for another state. Nothing is lost if this is dropped.
+    /// Waits for the next state change. Cancel safe.
     async fn changed(&mut self);
     async fn release(self);
 }
 
-/// What a guard holds.
+/// A resource held through a recipe's [`Guard`].
 pub(crate) struct GuardHold {
     paths: Vec<String>,
     guard: Guard,
@@ -32,7 +33,7 @@ pub(crate) struct GuardHold {
 }
 
 impl GuardHold {
-    /// Of one guard for all these paths, in the order in which they were acquired.
+    /// Wraps a guard that covers all of `paths`, which must be in acquisition order.
     pub(crate) fn new(guard: Guard, paths: &[&str]) -> Self {
         Self {
             paths: paths.iter().map(|path| (*path).to_owned()).collect(),
@@ -45,11 +46,15 @@ impl GuardHold {
 impl Held for GuardHold {
     fn tokens(&self) -> Vec<(String, u64)> {
         if let [path] = &self.paths[..] {
-            // Several leases of one semaphore have one token for their user.
+            // Several leases on one semaphore are exposed as a single token.
             return vec![(path.clone(), self.guard.fencing_token().get())];
         }
         let tokens = self.guard.fencing_tokens();
-        assert_eq!(tokens.len(), self.paths.len(), "a token for each lock");
+        assert_eq!(
+            tokens.len(),
+            self.paths.len(),
+            "the guard has one fencing token per path"
+        );
         let tokens = tokens.into_iter().map(|token| token.get());
         self.paths.iter().cloned().zip(tokens).collect()
     }
@@ -68,18 +73,21 @@ impl Held for GuardHold {
 
     async fn changed(&mut self) {
         if self.changes.next().await.is_none() {
-            // After the last state there is no news.
+            // The state is final and will not change again.
             std::future::pending().await
         }
     }
 
     async fn release(self) {
-        // An error says that it goes with the session, which ends after this.
+        // If the release fails, closing the session afterwards releases the resource.
         drop(tokio::time::timeout(RELEASE_TIMEOUT, self.guard.release()).await);
     }
 }
 
-/// What is there for as long as the session: whoever ends it otherwise means it.
+/// A resource that is held for as long as the session lives.
+///
+/// Only the session is monitored. Removing the resource in any other way is assumed to be
+/// deliberate.
 pub(crate) struct SessionHold {
     client: Client,
     changes: StateChanges,
@@ -89,7 +97,7 @@ pub(crate) struct SessionHold {
 }
 
 impl SessionHold {
-    /// Waits until a quorum has confirmed the session, or it has ended.
+    /// Waits until a quorum has confirmed the session or the session has ended.
     pub(crate) async fn new(
         client: &Client,
         session_id: SessionId,
@@ -133,6 +141,6 @@ impl Held for SessionHold {
         }
     }
 
-    /// The end of the session does that.
+    /// Does nothing, because closing the session releases the resource.
     async fn release(self) {}
 }

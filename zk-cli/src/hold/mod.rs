@@ -1,27 +1,35 @@
-//! Commands that hold something: a lock, leases, several locks. All of them follow the rules of this page.
+//! The shared lifecycle of commands that hold a resource, such as a lock, leases or a multi-lock.
 //!
 //! ```text
-//!            granted              about to be lost           lost
-//! Waiting -------------> Held -------------------> SessionExpiry ---------> Lost
-//!    |                    |     (TERM to CMD)         |  (KILL to CMD)  |
-//!    | not granted        | CMD ends,                 | CMD ends        | CMD ends
-//!    |                    | or the user has enough    |                 |
-//!    v                    v                           v                 v
-//!  exit 75       released, exit as CMD             exit 76           exit 76
+//!           acquired              about to be lost          lost
+//! Waiting -------------> Held -------------------> Terminating ---------> Lost
+//!    |                    |     (SIGTERM to CMD)      | (SIGKILL to CMD)   |
+//!    | not acquired       | CMD exits, or the         | CMD exits          | CMD exits
+//!    |                    | user ends the hold        |                    |
+//!    v                    v                           v                    v
+//!  exit 75    release, exit with CMD's status      exit 76              exit 76
 //! ```
 //!
-//! * The hold is announced when it is granted: on standard output, or on standard error if that is CMD's.
-//! * With CMD it lasts until CMD ends. CMD has standard input, a process group of its own and its tokens in the environment.
-//!   Signals are passed on to the whole group.
-//! * Without CMD it lasts until standard input ends, or SIGINT, SIGTERM or SIGHUP comes.
-//! * Servers can give to others what is held here as soon as [`safe_for`](zk_client::Client::safe_for) is over, if nothing is
-//!   heard of them until then. A sixth of the session timeout before that the group gets SIGTERM, and just before it SIGKILL. Without
-//!   CMD the process ends at the first of these moments, so that its caller has the same time.
-//! * What was begun to be ended because of a loss counts as lost, also if the connection is back in time: the work is not whole.
+//! * Acquisition is announced on stdout, or on stderr if there is a CMD, which then owns stdout.
+//! * With CMD, the hold lasts until CMD exits. CMD inherits stdin, runs in a separate process group
+//!   and receives its fencing tokens in the environment. Signals are forwarded to the whole group.
+//! * Without CMD, the hold lasts until stdin is closed or `zk` receives SIGINT, SIGTERM or SIGHUP.
+//! * If the servers stop responding, another client may acquire the resource once
+//!   [`safe_for`](zk_client::Client::safe_for) has elapsed. The group receives SIGTERM one sixth of
+//!   the session timeout before that deadline, and SIGKILL just before it. Without CMD, `zk` exits
+//!   when it would have sent SIGTERM, which gives its caller the same time to react.
+//! * Once termination has started, the hold counts as lost even if the connection recovers in time,
+//!   because the work was interrupted.
 //!
-//! [`phase`] decides about what is [`held`], without a clock and without processes. [`term`] is what a leader selector holds. [`process_group`] is CMD with its children, [`terminal`] lends them the
-//! terminal, and [`watchdog`] ends them if this process is killed. [`wait_progress`] tells people for whom they wait, and [`nested`] refuses to
-//! wait for oneself. Here is what connects them.
+//! This module ties together the following parts:
+//!
+//! * [`held`] abstracts over held resources, and [`term`] adapts a leader selector to that
+//!   interface.
+//! * [`phase`] decides when to stop the work, without touching clocks or processes.
+//! * [`process_group`] manages CMD and its children, [`terminal`] hands them the terminal, and
+//!   [`watchdog`] kills them if `zk` is killed.
+//! * [`wait_progress`] reports which holder `zk` is waiting for.
+//! * [`nested`] detects when a nested `zk` would deadlock with its parent.
 
 mod held;
 pub(crate) mod nested;
@@ -55,37 +63,39 @@ use process_group::ProcessGroup;
 pub(crate) use signals::Signals;
 pub(crate) use term::LeaderTerm;
 
-/// Where a command finds its token.
+/// The environment variable that passes the fencing token to the child command.
 const TOKEN_ENV_VAR: &str = "ZK_FENCING_TOKEN";
-/// Where it finds those of all paths: a line for each, with the token, a space and the path.
+/// The environment variable that passes all fencing tokens, as one `TOKEN PATH` line per path.
 const TOKENS_ENV_VAR: &str = "ZK_FENCING_TOKENS";
-/// How long servers may take to connect and to answer if others are not waited for, and no time is named.
+/// The time allowed for connecting and for replies when `--try` is given without `--timeout`.
 const DEFAULT_TRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a request may take to say that it found no server in time.
+/// Extra time after the timeout for a pending request to fail with a more specific connection
+/// error.
 const ERROR_GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// What all commands that hold something are told.
+/// Arguments shared by all commands that hold a resource.
 #[derive(Debug, Args)]
 pub(crate) struct HoldArguments {
-    /// Wait no longer than this (500ms, 5s, 2m), for the servers and for others together
+    /// Maximum total time to wait for the servers and for other clients (500ms, 5s, 2m)
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     timeout: Option<Duration>,
-    /// Do not wait for others, and for the servers 5 seconds unless --timeout says otherwise
+    /// Fail instead of waiting for other clients; wait up to 5s (or --timeout) for the servers
     #[arg(long = "try")]
     at_once: bool,
-    /// Hold while this command runs, instead of until standard input ends
+    /// Command to run while holding; if omitted, hold until standard input is closed
     #[arg(last = true, value_name = "CMD")]
     command: Vec<OsString>,
 }
 
 impl HoldArguments {
-    /// No words if there is none.
+    /// Returns the child command and its arguments, or an empty slice if there is none.
     pub(crate) fn child_command(&self) -> &[OsString] {
         &self.command
     }
 }
 
-/// Tells the user what becomes of a hold, beside the output of a command if there is one. What follows does not depend on whether he
-/// reads it.
+/// Reports a change in the state of a hold, on stderr if a child command owns stdout.
+///
+/// Write errors are ignored, so the hold does not depend on the output being read.
 pub(crate) async fn report_status(command: &[OsString], output: &mut Output, view: &dyn View) {
     if command.is_empty() && !output.quiet {
         drop(output.print(view));
@@ -94,7 +104,7 @@ pub(crate) async fn report_status(command: &[OsString], output: &mut Output, vie
     }
 }
 
-/// How long to wait for others.
+/// How long to wait for other clients to release the resource.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WaitMode {
     Forever,
@@ -102,7 +112,7 @@ pub(crate) enum WaitMode {
     NoWait,
 }
 
-/// Acquires from anything that has the methods of a lock.
+/// Calls the acquire method that matches a [`WaitMode`] on any lock-like type.
 macro_rules! acquire {
     ($lock:expr, $wait_mode:expr) => {
         match $wait_mode {
@@ -115,7 +125,7 @@ macro_rules! acquire {
 pub(crate) use acquire;
 
 impl HoldArguments {
-    /// The client to acquire with. Its requests wait for a connection as long as the user does.
+    /// Returns the client to acquire with, using the acquire timeout as its connection timeout.
     pub(crate) fn client(&self, session: &Session) -> Result<Client, Failure> {
         let client = match self.acquire_timeout() {
             Some(timeout) => session.client_with_timeout(timeout)?,
@@ -124,27 +134,27 @@ impl HoldArguments {
         Ok(client.clone())
     }
 
-    /// For something that is not granted because others hold it.
+    /// Returns the error for a resource that was not acquired because another client holds it.
     pub(crate) fn not_acquired_failure(&self, path: &str) -> Failure {
         let cause = if self.at_once {
-            "held by somebody else; explain shows by whom"
+            "held by another client; use `explain` to see the holder"
         } else {
-            "not granted in time; explain shows who holds"
+            "timed out waiting to acquire; use `explain` to see the holder"
         };
         let hint = self.wait_longer_hint();
-        Failure::with_status(EXIT_NOT_ACQUIRED, format!("{path}: {cause}, {hint}"))
+        Failure::with_status(EXIT_NOT_ACQUIRED, format!("{path}: {cause}, or {hint}"))
     }
 
-    /// How to wait for longer than these arguments say.
+    /// Returns a suggestion for how to wait longer.
     pub(crate) fn wait_longer_hint(&self) -> &'static str {
         if self.at_once {
-            "without --try this waits"
+            "omit --try to wait"
         } else {
-            "a longer --timeout waits longer"
+            "increase --timeout to wait longer"
         }
     }
 
-    /// How long it may take to acquire, with everything that belongs to it.
+    /// Returns the time limit for the whole acquisition, including connecting.
     fn acquire_timeout(&self) -> Option<Duration> {
         self.timeout
             .or_else(|| self.at_once.then_some(DEFAULT_TRY_TIMEOUT))
@@ -159,8 +169,9 @@ impl HoldArguments {
     }
 }
 
-/// Acquires with `client`, which is that of the [arguments](HoldArguments::client), holds as the [page](self) says, and releases. Returns
-/// the exit status.
+/// Acquires a resource, holds it as the [module documentation](self) describes, and releases it.
+///
+/// `client` must come from [`HoldArguments::client`]. Returns the exit status.
 pub(crate) async fn hold<A>(
     arguments: &HoldArguments,
     client: &Client,
@@ -192,8 +203,10 @@ where
     outcome.into_exit_status(path)
 }
 
-/// Acquires with `client`, which is that of the [arguments](HoldArguments::client), for as long as the user wants to wait for others;
-/// `None` if that was not long enough.
+/// Runs `acquire` until it completes, times out or is interrupted by a shutdown signal.
+///
+/// `client` must come from [`HoldArguments::client`]. Returns `None` if other clients held the
+/// resource for longer than the user was willing to wait.
 pub(crate) async fn acquire_interruptibly<T, A>(
     arguments: &HoldArguments,
     client: &Client,
@@ -212,43 +225,44 @@ where
         if let Ok(result) = tokio::time::timeout(timeout, &mut attempt).await {
             return result;
         }
-        // Others are the reason only where they are waited for, and servers answer.
+        // Attribute the timeout to contention only if connected and waiting for other clients.
         if client.state().is_connected() && !arguments.at_once {
             return Ok(None);
         }
-        // A request that fails now says which servers were tried.
+        // Let the pending request fail, because its error lists the servers that were tried.
         let late_result = tokio::time::timeout(ERROR_GRACE_PERIOD, attempt).await;
         late_result.unwrap_or_else(|_| {
             Err(Failure::unreachable(format!(
-                "{path}: no server answers in time"
+                "{path}: timed out waiting for a server"
             )))
         })
     };
     tokio::select! {
         result = acquisition => result,
         signal = signals.wait_for_shutdown() => {
-            let message = format!("{path}: not granted before {signal} came; run it again");
+            let message = format!("{path}: interrupted by {signal} while waiting to acquire; rerun \
+                the command to try again");
             Err(Failure::with_status(EXIT_NOT_ACQUIRED, message))
         }
     }
 }
 
-/// How something that was held ended.
+/// The way a hold ended.
 #[derive(Debug)]
 #[must_use]
 pub(crate) enum HoldOutcome {
-    /// The work under it is whole, with this exit status, and it was released.
+    /// The work finished with this exit status, and the resource was released.
     Completed(u8),
-    /// Somebody else can have it.
+    /// The resource was lost, or about to be, and another client may acquire it.
     Lost {
-        /// Why; `None`: no server answered in time.
+        /// The cause of the loss, or `None` if no server responded in time.
         reason: Option<LossReason>,
         had_command: bool,
     },
 }
 
 impl HoldOutcome {
-    /// The exit status of a process that does not go on.
+    /// Converts the outcome to the process's exit status, treating a loss as a failure.
     pub(crate) fn into_exit_status(self, path: &str) -> Result<u8, Failure> {
         let (reason, had_command) = match self {
             Self::Completed(status) => return Ok(status),
@@ -258,11 +272,11 @@ impl HoldOutcome {
             } => (reason, had_command),
         };
         let cause = match reason {
-            Some(reason) => format!("lost, because {reason}"),
-            None => "about to be lost, because no server answers".to_owned(),
+            Some(reason) => format!("ownership lost because {reason}"),
+            None => "ownership is about to be lost because no server is responding".to_owned(),
         };
         let hint = if had_command {
-            "the command was stopped, run it again"
+            "the command was stopped and must be rerun"
         } else {
             "acquire it again"
         };
@@ -273,7 +287,7 @@ impl HoldOutcome {
     }
 }
 
-/// Holds what was acquired, as the [page](self) says, and releases it.
+/// Holds an acquired resource as the [module documentation](self) describes, then releases it.
 pub(crate) async fn run_while_held(
     session_timeout: Duration,
     held: impl Held,
@@ -315,25 +329,26 @@ pub(crate) async fn run_while_held(
     .await
 }
 
-/// What is done while something is held.
+/// The activity that determines how long the resource is held.
 enum Work {
     Command(Box<ProcessGroup>),
-    /// Waits for the end of standard input.
+    /// Waiting for EOF on stdin.
     Stdin(watch::Receiver<()>),
 }
 
 impl Work {
-    /// Waits for the end; the exit status.
+    /// Waits for the work to finish and returns its exit status.
     ///
     /// # Cancellation
-    /// Safe.
+    ///
+    /// Cancel safe.
     async fn wait(&mut self, phase: Phase) -> Result<u8, Failure> {
         match self {
             Self::Command(group) => group.wait(phase != Phase::Held).await,
-            // Whoever waits has nothing to end.
+            // There is no command to terminate, so finish immediately.
             Self::Stdin(_) if phase != Phase::Held => Ok(0),
             Self::Stdin(eof) => {
-                // Nothing is sent: the sender goes when it has seen the end.
+                // No value is ever sent; the sender is dropped at EOF.
                 while eof.changed().await.is_ok() {}
                 Ok(0)
             }
@@ -350,7 +365,8 @@ impl Work {
     }
 }
 
-/// Watches over work under something `held` until it ends, and releases.
+/// Supervises `work` until it finishes, then releases `held`. Stops the work if the hold is at
+/// risk.
 async fn supervise(
     session_timeout: Duration,
     mut held: impl Held,
@@ -379,13 +395,13 @@ async fn supervise(
             } => {}
         }
     };
-    // A command that ended by itself is whole if it was in time.
+    // Work that finished on its own counts as completed only if the hold was not lost meanwhile.
     let (final_phase, action, _) = tracker.update_from(&held);
     let is_completed = phase == Phase::Held && final_phase != Phase::Lost;
     if let (false, Some(action)) = (is_completed, action) {
         work.stop(action);
     }
-    // Gives the terminal back, too.
+    // Dropping `work` also takes back the terminal.
     let had_command = matches!(work, Work::Command(_));
     drop(work);
     if is_completed {
@@ -404,21 +420,22 @@ async fn supervise(
 
 impl phase::PhaseTracker {
     fn update_from(&mut self, held: &impl Held) -> (Phase, Option<StopAction>, Option<Duration>) {
-        // The clock before the state: if that still speaks of this session, so did the clock.
+        // Read `safe_for` before the state. If the state still refers to this session, then so did
+        // `safe_for`.
         let safe_for = held.safe_for();
         self.update(held.state(), safe_for)
     }
 }
 
-/// Tells when standard input has ended, by the end of the sender. What comes before that is dropped.
+/// Returns a receiver whose channel closes when stdin reaches EOF. All input is discarded.
 fn stdin_eof() -> Result<watch::Receiver<()>, Failure> {
-    // One reader for all holds of this process: a terminal tells the end only once.
+    // All holds in this process share one reader, because a terminal reports EOF only once.
     static EOF: OnceLock<watch::Receiver<()>> = OnceLock::new();
     if let Some(eof) = EOF.get() {
         return Ok(eof.clone());
     }
     let (eof_tx, eof) = watch::channel(());
-    // A thread of its own, because the runtime would wait for its own at the end of the process.
+    // Use a dedicated thread, because the runtime waits for its blocking threads on shutdown.
     let reader = std::thread::Builder::new().spawn(move || {
         let mut input = io::stdin().lock();
         let mut buffer = [0; 4096];
@@ -427,7 +444,7 @@ fn stdin_eof() -> Result<watch::Receiver<()>, Failure> {
                 Ok(0) => break,
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Nothing more can come.
+                // Treat any other read error as EOF.
                 Err(_) => break,
             }
         }
@@ -436,7 +453,8 @@ fn stdin_eof() -> Result<watch::Receiver<()>, Failure> {
     match reader {
         Ok(_) => Ok(EOF.get_or_init(|| eof).clone()),
         Err(error) => Err(Failure::new(format!(
-            "standard input cannot be watched: {error}; end some processes"
+            "failed to spawn a thread to read standard input: {error}; stop some processes and try \
+             again"
         ))),
     }
 }

@@ -1,28 +1,31 @@
-//! Would a command wait for itself? It would if it asked for what the `zk` holds under which it runs.
+//! Deadlock detection for a `zk` that requests a resource held by an ancestor `zk` process.
 //!
-//! Each `zk` names its session to its command in [`SESSIONS_ENV_VAR`], with those that it was told itself. A path and the way in which servers
-//! are named would not do: there are many ways to name the same lock.
+//! Each `zk` appends its session ID to [`SESSIONS_ENV_VAR`] for its child command. Comparing paths
+//! and connect strings would not work, because the same lock can be addressed in many ways.
 
 use zk_client::{Client, SessionId};
 use zk_recipes::{Contenders, Participant};
 
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 
-/// The sessions of all `zk` under which a command runs, with a space between them.
+/// The environment variable that lists the session IDs of all ancestor `zk` processes, separated by
+/// spaces.
 pub(super) const SESSIONS_ENV_VAR: &str = "ZK_HOLDING_SESSIONS";
 
-/// What is asked for.
+/// The kind of access requested.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Claim {
-    /// To hold alone.
     Exclusive,
-    /// To hold with others that ask for the same, but not past somebody who waits to hold alone.
+    /// Shared access, which queues behind any waiting writer.
     Shared,
-    /// So many leases, of all that there are.
-    Leases { count: u32, total: u32 },
+    /// `count` of a semaphore's `total` leases.
+    Leases {
+        count: u32,
+        total: u32,
+    },
 }
 
-/// What the command of this session is told.
+/// Returns the value of [`SESSIONS_ENV_VAR`] for this session's child command.
 pub(super) fn sessions_env_value(session_id: SessionId) -> String {
     let ancestor_sessions = std::env::var(SESSIONS_ENV_VAR).unwrap_or_default();
     format!("{ancestor_sessions} {session_id}")
@@ -30,7 +33,7 @@ pub(super) fn sessions_env_value(session_id: SessionId) -> String {
         .to_owned()
 }
 
-/// Refuses what would never be granted.
+/// Fails if `claim` could never be granted because of what an ancestor `zk` holds.
 pub(crate) async fn check_self_deadlock(
     client: &Client,
     path: &str,
@@ -52,8 +55,8 @@ pub(crate) async fn check_self_deadlock(
         .any(|(_, queue)| would_deadlock(claim, queue, is_ancestor))
     {
         let message = format!(
-            "{path}: held by the zk that runs this command, and would be waited for for ever; work under the lock that is held, or take \
-             another path"
+            "{path}: already held by a parent zk process, so waiting would deadlock; rely on the \
+             lock that is already held, or use another path"
         );
         return Err(Failure::with_status(EXIT_NOT_ACQUIRED, message));
     }
@@ -71,7 +74,7 @@ fn would_deadlock(
         .count();
     match claim {
         Claim::Exclusive => held > 0,
-        // Whoever waits to hold alone waits for those above.
+        // A new reader would wait for the queued writer, which waits for the ancestor.
         Claim::Shared => {
             let is_writer =
                 |participant: &Participant| participant.path.as_str().contains("__WRIT__");

@@ -1,7 +1,10 @@
-//! In which phase is something that is held, and what must the work under it be told?
+//! The state machine that decides when to stop work running under a hold.
 //!
-//! Pure: time and state are arguments. Invariants: phases only go forward; the work is told to end before it is killed, unless the
-//! loss comes without a warning; it is told each of the two at most once.
+//! It performs no I/O; time and hold state are passed in. Invariants:
+//!
+//! * Phases only advance.
+//! * The work is terminated before it is killed, unless the loss comes without warning.
+//! * Each stop action is issued at most once.
 
 use std::time::Duration;
 
@@ -10,33 +13,33 @@ use zk_recipes::HoldState;
 /// The command gets SIGTERM when this fraction of the session timeout is left. By then the client
 /// has given up on a silent server and tried another one.
 const TERMINATE_TIMEOUT_DIVISOR: u32 = 6;
-/// The work is killed when this part is left: large processes take their time to go.
+/// The command gets SIGKILL when this fraction of the session timeout is left. The margin gives
+/// large processes time to exit.
 const KILL_TIMEOUT_DIVISOR: u32 = 50;
-/// But not later than this before the end, as a timer may be late.
+/// The minimum time between SIGKILL and the deadline, to allow for late timers.
 const MIN_KILL_MARGIN: Duration = Duration::from_millis(20);
 
-/// The phases after the grant, in their order.
+/// The phases of a hold after acquisition, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
-    /// Nobody else can have it.
+    /// The resource is safely held.
     #[default]
     Held,
-    /// The work has been told to end, because others can have it soon.
+    /// The resource may soon be lost, so the work has been signaled to terminate.
     Terminating,
-    /// Others can have it.
+    /// Another client may acquire the resource.
     Lost,
 }
 
-/// What the work is told.
+/// A way to stop the work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StopAction {
-    /// To end by itself.
+    /// Request a graceful exit (SIGTERM).
     Terminate,
-    /// Nothing: it is killed.
+    /// Kill it immediately (SIGKILL).
     Kill,
 }
 
-/// Something that is held.
 #[derive(Debug)]
 pub(super) struct PhaseTracker {
     phase: Phase,
@@ -53,7 +56,10 @@ impl PhaseTracker {
         }
     }
 
-    /// The phase now, an order that is due, and after which time to look again if there is no news. `safe_for` is the client's.
+    /// Advances the phase, given the hold's state and the client's `safe_for`.
+    ///
+    /// Returns the current phase, the stop action that is now due, and how soon to call again if
+    /// the state does not change.
     pub(super) fn update(
         &mut self,
         state: HoldState,

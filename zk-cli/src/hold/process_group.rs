@@ -1,6 +1,7 @@
-//! A command that runs while something is held, with its children: one process group.
+//! The process group of the command that runs under a hold.
 //!
-//! Dropping a [`ProcessGroup`] whose command has not ended kills it: nothing of it runs on without the hold.
+//! Dropping a [`ProcessGroup`] before its command has exited kills the whole group, so the command
+//! cannot keep running without the hold.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
@@ -17,38 +18,41 @@ use super::terminal::ForegroundGuard;
 use super::watchdog::{self, Watchdog};
 use crate::failure::{EXIT_FAILURE, EXIT_SIGNAL_BASE, Failure};
 
-/// How long children that were told to end may outlive the command.
+/// How long the command's children may outlive it once the group has been signaled to terminate.
 const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// How often to look whether they are still there: nobody tells.
+/// How often to check for remaining children, whose exit triggers no notification.
 const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How often to look whether the terminal can be had: a shell does not tell a job that runs that it is in the foreground.
+/// How often to check whether the terminal is available. Shells do not notify a running job when it
+/// moves to the foreground.
 const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The command and its children.
+/// The child command and its descendants.
 pub(super) struct ProcessGroup {
     child: Child,
     pgid: Pid,
-    /// Children that stop or end.
+    /// Fires when a child process stops or exits.
     sigchld: unix::Signal,
     foreground: Option<ForegroundGuard>,
-    /// Ended with this.
+    /// Kept so that the watchdog lives exactly as long as this value.
     _watchdog: Watchdog,
-    /// Stopped until it can have the terminal.
+    /// Whether the command is stopped, waiting for the terminal.
     wants_terminal: bool,
-    /// When the command ended, and how.
+    /// The command's exit time and status, once it has exited.
     exit: Option<(Instant, ExitStatus)>,
 }
 
 impl ProcessGroup {
-    /// Starts it, with these variables in its environment.
+    /// Spawns `command` with `env` added to its environment.
     pub(super) fn spawn(command: &[OsString], env: &[(&str, String)]) -> Result<Self, Failure> {
-        let name = command.first().expect("the caller has one");
+        let name = command
+            .first()
+            .expect("the caller passes a non-empty command");
         let to_failure = |error| watchdog::watchdog_failure(&name.to_string_lossy(), &error);
         let sigchld = unix::signal(SignalKind::child()).map_err(to_failure)?;
         let watchdog = Watchdog::start().map_err(to_failure)?;
         let child = watchdog.launch(command, env).map_err(to_failure)?;
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-        let pid = pid.expect("a command that was not waited for has a number");
+        let pid = pid.expect("a child that has not been reaped has a pid");
         Ok(Self {
             child,
             pgid: Pid::from_raw(pid),
@@ -60,19 +64,22 @@ impl ProcessGroup {
         })
     }
 
-    /// Sends a signal to all of them.
+    /// Sends `signal` to every process in the group.
     pub(super) fn signal(&self, signal: Signal) {
-        // The only failure is that nobody is left.
+        // This fails only if the group no longer exists.
         let _no_such_group = killpg(self.pgid, signal);
-        // A group that waits for the terminal is stopped, and would take no notice.
+        // A group that is stopped waiting for the terminal must resume to handle the signal.
         let _no_such_group = killpg(self.pgid, Signal::SIGCONT);
     }
 
-    /// Waits until the command has ended, and `with_children` until they have, too, or were killed. The exit status is that of a
-    /// shell.
+    /// Waits for the command to exit and returns its exit status as a shell would report it.
+    ///
+    /// If `with_children` is set, also waits for the rest of the group, killing it after
+    /// [`ORPHAN_GRACE_PERIOD`].
     ///
     /// # Cancellation
-    /// Safe.
+    ///
+    /// Cancel safe.
     pub(super) async fn wait(&mut self, with_children: bool) -> Result<u8, Failure> {
         let (exited_at, status) = loop {
             if let Some(exit) = self.exit {
@@ -81,7 +88,7 @@ impl ProcessGroup {
             tokio::select! {
                 biased;
                 status = self.child.wait() => {
-                    let status = status.map_err(|error| Failure::new(format!("the command cannot be waited for: {error}")))?;
+                    let status = status.map_err(|error| Failure::new(format!("failed to wait for the command: {error}")))?;
                     self.exit = Some((Instant::now(), status));
                 }
                 _ = self.sigchld.recv() => self.resume_if_stopped(),
@@ -102,12 +109,15 @@ impl ProcessGroup {
             .unwrap_or(EXIT_FAILURE))
     }
 
-    /// Lets a command go on that was stopped: others wait for it. If it wants the terminal, it gets it.
+    /// Resumes the command if it was stopped, because other clients may be waiting for it to
+    /// finish.
+    ///
+    /// A command that stopped on terminal access is given the terminal first.
     #[cfg(target_os = "linux")]
     fn resume_if_stopped(&mut self) {
         use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 
-        // Leaves the end of the command to be waited for.
+        // Omit `WEXITED`, so that the exit status is left for `Child::wait` to reap.
         let stopped = waitid(
             Id::Pid(self.pgid),
             WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG,
@@ -122,7 +132,8 @@ impl ProcessGroup {
         }
     }
 
-    /// Gives it the terminal, and lets it go on. While another job has the terminal it waits, as any job does.
+    /// Gives the terminal to the group and resumes it. Like any job, the group stays stopped while
+    /// another job has the terminal.
     fn move_to_foreground(&mut self) {
         self.foreground = None;
         match ForegroundGuard::new(self.pgid) {
@@ -135,9 +146,9 @@ impl ProcessGroup {
         }
     }
 
-    /// Here the system does not tell of a stop without taking the end away.
+    /// Does nothing, because this platform cannot check for a stop without also reaping the child.
     #[cfg(not(target_os = "linux"))]
-    fn run_batch(&mut self) {}
+    fn resume_if_stopped(&mut self) {}
 }
 
 impl Drop for ProcessGroup {

@@ -1,4 +1,4 @@
-//! The signals that a holding command handles, from before it queues to its end.
+//! Signal handling for commands that hold a resource, from before acquisition until exit.
 
 use std::ffi::OsString;
 use std::io;
@@ -9,10 +9,12 @@ use tokio::signal::unix::{self, SignalKind};
 
 use crate::failure::Failure;
 
-/// Those that ask for the end.
+/// Signals that request a shutdown.
 const SHUTDOWN_SIGNALS: [Signal; 3] = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP];
-/// What else means something to a command that runs. SIGTSTP is among them because it would stop this process, and let the session end;
-/// a command that it stops is continued.
+/// Other signals that are forwarded to the child command.
+///
+/// SIGTSTP is included because it would otherwise stop `zk` and let the session expire. If it stops
+/// the command, the command is resumed.
 const FORWARDED_SIGNALS: [Signal; 5] = [
     Signal::SIGQUIT,
     Signal::SIGUSR1,
@@ -21,17 +23,19 @@ const FORWARDED_SIGNALS: [Signal; 5] = [
     Signal::SIGCONT,
 ];
 
-/// Signals that do not end the process any more.
+/// Installed signal handlers, which replace the default action of terminating the process.
 pub(crate) struct Signals {
     handled: Vec<(Signal, unix::Signal)>,
-    /// The last one that came and asked for the end.
+    /// The most recent shutdown signal received.
     shutdown_signal: Option<Signal>,
 }
 
 impl Signals {
-    /// From now on, for something that is held while `command` runs; without one it has no words. One value serves from the queue to
-    /// the release, so that no signal is lost in between. What this process was started to ignore, it and `command` go on to ignore: so
-    /// work goes on that was started with `nohup`, or in the background of a script.
+    /// Installs the handlers for a hold that runs `command`, which may be empty.
+    ///
+    /// Use one value from acquisition through release, so that no signal is lost in between.
+    /// Signals that were ignored at startup stay ignored for both `zk` and `command`, so work
+    /// started with `nohup` or in the background of a script keeps running.
     pub(crate) fn install(command: &[OsString]) -> Result<Self, Failure> {
         let signals = if command.is_empty() {
             SHUTDOWN_SIGNALS.to_vec()
@@ -49,7 +53,7 @@ impl Signals {
         let handled: io::Result<_> = handled.collect();
         let handled = handled.map_err(|error| {
             Failure::new(format!(
-                "signals cannot be handled: {error}; nothing was acquired"
+                "failed to install signal handlers: {error}; nothing was acquired"
             ))
         });
         Ok(Self {
@@ -58,15 +62,17 @@ impl Signals {
         })
     }
 
-    /// One that has come and asked for the end, also if it was passed on.
+    /// Returns the most recent shutdown signal received, even if it was forwarded to the command.
     pub(crate) fn shutdown_signal(&self) -> Option<Signal> {
         self.shutdown_signal
     }
 
-    /// The next one that asks for the end. Others mean nothing before the command runs.
+    /// Waits for a shutdown signal, discarding other signals, which matter only while a command
+    /// runs.
     ///
     /// # Cancellation
-    /// Safe.
+    ///
+    /// Cancel safe.
     pub(crate) async fn wait_for_shutdown(&mut self) -> Signal {
         loop {
             let signal = self.next().await;
@@ -76,10 +82,11 @@ impl Signals {
         }
     }
 
-    /// The next one.
+    /// Waits for the next handled signal.
     ///
     /// # Cancellation
-    /// Safe.
+    ///
+    /// Cancel safe.
     pub(super) async fn next(&mut self) -> Signal {
         std::future::poll_fn(|cx| {
             for (signal, stream) in &mut self.handled {
@@ -96,10 +103,10 @@ impl Signals {
     }
 }
 
-/// The signals that this process was started to ignore, a bit for each, from that of signal 1 up.
+/// Returns the bitmask of signals that this process inherited as ignored. Bit 0 is signal 1.
 #[cfg(target_os = "linux")]
 fn ignored_signal_mask() -> u64 {
-    // Where there is no such file, all signals are handled.
+    // Without `/proc`, assume that no signal is ignored.
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     ignored.map_or(0, |bits| {
@@ -107,8 +114,8 @@ fn ignored_signal_mask() -> u64 {
     })
 }
 
-/// Here the system does not tell.
+/// Returns an empty mask, because this platform does not expose the ignored signals.
 #[cfg(not(target_os = "linux"))]
-fn ignored() -> u64 {
+fn ignored_signal_mask() -> u64 {
     0
 }

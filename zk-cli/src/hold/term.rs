@@ -1,7 +1,9 @@
-//! A term of a leader selector, as something that is held.
+//! An adapter that exposes a leader selector's term as a held resource.
 //!
-//! The selector's work is nothing but the wait for the end of the hold. Nobody goes on with the selector's run meanwhile: it would drop that
-//! work at a loss and let others lead, while the command takes its time to end. The [rules](super) of all holds see to the command.
+//! The work passed to the selector only waits for the hold to be released. The selector's future is
+//! not polled in the meantime: on a loss it would drop that work and let another participant lead
+//! while the command is still shutting down. The command is stopped by the [common rules](super)
+//! for holds instead.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -14,24 +16,27 @@ use zk_recipes::{Error, FencingToken, GuardWatcher, HoldState, HoldStateChanges,
 use super::WaitMode;
 use super::held::{Held, RELEASE_TIMEOUT};
 
-/// Leads, until it is released or dropped.
+/// A term of leadership, which lasts until it is released or dropped.
 pub(crate) struct LeaderTerm {
     path: String,
     watcher: GuardWatcher,
     changes: HoldStateChanges,
-    /// Its end is that of the selector's work.
+    /// Dropping this sender completes the selector's work.
     release_tx: oneshot::Sender<Infallible>,
-    /// `None` if that has ended already, because the term was lost at once.
+    /// The selector's future, or `None` if it already completed because the term was lost
+    /// immediately.
     run: Option<SelectorRun>,
 }
 
 type SelectorRun = Pin<Box<dyn Future<Output = Result<Option<Result<(), Infallible>>, Error>>>>;
 
 impl LeaderTerm {
-    /// Waits until the selector leads; `None` if others were to be waited for longer than `wait_mode` allows.
+    /// Waits until the selector becomes leader. Returns `None` if that takes longer than
+    /// `wait_mode` allows.
     ///
     /// # Cancellation
-    /// Safe: the selector leaves the queue in the background.
+    ///
+    /// Cancel safe. On drop, the selector leaves the election in the background.
     pub(crate) async fn acquire(
         selector: LeaderSelector,
         wait_mode: WaitMode,
@@ -44,7 +49,7 @@ impl LeaderTerm {
                 // Received below, in the same task.
                 drop(term_tx.send((watcher, release_tx)));
                 async move {
-                    // Nothing is sent: the sender goes with the hold.
+                    // No value is ever sent; the sender is dropped when the hold ends.
                     let _released = release_rx.await;
                     Ok(())
                 }
@@ -96,7 +101,7 @@ impl Held for LeaderTerm {
 
     async fn changed(&mut self) {
         if self.changes.next().await.is_none() {
-            // After the last state there is no news.
+            // The state is final and will not change again.
             std::future::pending().await
         }
     }
@@ -104,7 +109,7 @@ impl Held for LeaderTerm {
     async fn release(self) {
         drop(self.release_tx);
         if let Some(run) = self.run {
-            // An error says that it goes with the session, which ends after this.
+            // If the release fails, closing the session afterwards gives up leadership.
             drop(tokio::time::timeout(RELEASE_TIMEOUT, run).await);
         }
     }

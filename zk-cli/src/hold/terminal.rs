@@ -1,14 +1,15 @@
-//! Lends the terminal to a command in a process group of its own.
+//! Terminal handover to a command that runs in a separate process group.
 //!
-//! The system stops a background group that reads the terminal or changes its settings. It is given the terminal then, and not
-//! before: in `zk lock /a -- ./report | less` it is `less` that needs it.
+//! The kernel stops a background process group that reads from the terminal or changes its
+//! settings. The group is moved to the foreground only at that point, because in
+//! `zk lock /a -- ./report | less` the terminal must stay with `less`.
 
 use std::fs::File;
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{self, Pid};
 
-/// The terminal, while another group has it. Dropping this takes it back.
+/// A guard that keeps another process group in the foreground. Takes back the terminal on drop.
 #[derive(Debug)]
 pub(super) struct ForegroundGuard {
     terminal: File,
@@ -17,7 +18,7 @@ pub(super) struct ForegroundGuard {
 }
 
 impl ForegroundGuard {
-    /// Gives the terminal to `group`, if it is this process's to give.
+    /// Moves `group` to the foreground. Fails unless this process is currently in the foreground.
     pub(super) fn new(group: Pid) -> nix::Result<Self> {
         let terminal = File::open("/dev/tty").map_err(|_| nix::Error::ENOTTY)?;
         let original_group = unistd::getpgrp();
@@ -35,15 +36,15 @@ impl ForegroundGuard {
 
 impl Drop for ForegroundGuard {
     fn drop(&mut self) {
-        // A shell may have taken it for another job since.
+        // The shell may have given the terminal to another job in the meantime.
         if unistd::tcgetpgrp(&self.terminal) != Ok(self.foreground_group) {
             return;
         }
-        // Taken back from the background, which this signal would stop.
+        // Calling `tcsetpgrp` from the background raises SIGTTOU, which would stop this process.
         let mut blocked = SigSet::empty();
         blocked.add(Signal::SIGTTOU);
         if blocked.thread_block().is_ok() {
-            // A terminal that is gone needs no owner.
+            // Ignore errors: the terminal may have been closed.
             let _gone = unistd::tcsetpgrp(&self.terminal, self.original_group);
             let _unblocked = blocked.thread_unblock();
         }

@@ -1,4 +1,4 @@
-//! Whom does this process wait for? Told to a person at a terminal, and again whenever the answer changes.
+//! Status lines that show a user at a terminal what `zk` is waiting for, whenever that changes.
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal};
@@ -9,10 +9,10 @@ use zk_recipes::{Contenders, DistributedDoubleBarrier, Participant};
 
 use crate::output::{Output, view};
 
-/// How often to ask, from the beginning on: what is granted sooner needs no words.
+/// The polling interval. It also delays the first report, so short waits print nothing.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits until something on these paths is `granted`, or is not.
+/// Awaits `acquisition` while reporting which client holds `paths`.
 pub(crate) async fn report_while_acquiring<T>(
     client: &Client,
     paths: &[&str],
@@ -25,7 +25,7 @@ pub(crate) async fn report_while_acquiring<T>(
     }
 }
 
-/// The same for a double barrier, which is `entered` when so many members are there.
+/// Awaits `entry` while reporting how many of the double barrier's `members` have arrived.
 pub(crate) async fn report_while_entering<T>(
     barrier: &DistributedDoubleBarrier,
     members: u32,
@@ -42,7 +42,6 @@ fn should_report(output: &Output) -> bool {
     io::stderr().is_terminal() && !output.quiet
 }
 
-/// Goes on until it is dropped.
 async fn report_member_count(
     barrier: &DistributedDoubleBarrier,
     members: u32,
@@ -53,12 +52,12 @@ async fn report_member_count(
     let mut last_reported = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        // An error is not for here: the wait itself meets it, too.
+        // Ignore errors here; the main wait encounters them too.
         let Ok(participants) = barrier.participants().await else {
             continue;
         };
         let present = participants.len();
-        // When all are there, the barrier is about to be entered.
+        // Once all members have arrived, the wait is about to end.
         if last_reported != Some(present) && present < members as usize {
             last_reported = Some(present);
             let view = view::WaitingForMembers {
@@ -71,13 +70,12 @@ async fn report_member_count(
     }
 }
 
-/// Goes on until it is dropped.
 async fn report_holder(client: &Client, paths: &[&str], output: &Output) -> Infallible {
     let mut last_reported = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         for path in paths {
-            // An error is not for here: the wait itself meets it, too.
+            // Ignore errors here; the main wait encounters them too.
             let Ok(contenders) = Contenders::read(client, *path).await else {
                 continue;
             };
@@ -101,7 +99,9 @@ async fn report_holder(client: &Client, paths: &[&str], output: &Output) -> Infa
     }
 }
 
-/// For whom `session` waits in this queue, if it does: one who holds, and how many others come first.
+/// Returns a holder that `session` is waiting for and the number of other participants ahead of it.
+///
+/// Returns `None` if `session` is not waiting in `queue`.
 fn find_blocker(queue: &[Participant], session: SessionId) -> Option<(&Participant, usize)> {
     let position = queue
         .iter()

@@ -1,12 +1,16 @@
-//! A process that kills the command and its children where `zk` cannot do so any more, because it was killed itself.
+//! A helper process that kills the command and its children if `zk` itself is killed.
 //!
-//! It is this program again, under another [name](WATCHDOG_ARG0), and waits for the end of a pipe that only `zk` keeps open: the system
-//! closes it however `zk` ends. When the command has ended, `zk` ends the watchdog first, which then does nothing.
+//! The watchdog is this executable, run under a different [name](WATCHDOG_ARG0). It waits for EOF
+//! on a pipe that only `zk` keeps open, which the kernel closes no matter how `zk` exits. After the
+//! command has exited, `zk` kills the watchdog before closing the pipe, so the watchdog does not
+//! fire.
 //!
-//! The command begins as this program, too, as a [launcher](LAUNCHER_ARG0): it writes its number into the pipe before it becomes the command. So at no
-//! time there is a command that the watchdog does not know.
+//! The command also starts as this executable, in [launcher](LAUNCHER_ARG0) mode. The launcher
+//! writes its pid to the pipe before it execs the command, so a command never runs without the
+//! watchdog knowing about it.
 //!
-//! It does without a parent-death signal, which Linux alone has and which does not reach the children of the command.
+//! A parent-death signal is not used, because it is specific to Linux and does not reach the
+//! command's children.
 
 use std::env::ArgsOs;
 use std::ffi::OsString;
@@ -22,12 +26,12 @@ use nix::unistd::{self, Pid};
 
 use crate::failure::{EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, Failure};
 
-/// What lists of processes show. `killall zk` does not mean it.
+/// The watchdog's name in process listings. It differs from `zk` so that `killall zk` spares it.
 const WATCHDOG_ARG0: &str = "zk-watchdog";
-/// The name of a command that is about to be one.
+/// The launcher's process name until it execs the command.
 const LAUNCHER_ARG0: &str = "zk-launcher";
 
-/// The process, as `zk` sees it. Dropping this ends it without consequences.
+/// A handle to the watchdog process. Dropping it kills the watchdog without affecting the command.
 pub(super) struct Watchdog {
     process: Child,
     lifeline: ChildStdin,
@@ -37,25 +41,31 @@ impl Watchdog {
     pub(super) fn start() -> io::Result<Self> {
         let mut process = Command::new(self_exe()?)
             .arg0(WATCHDOG_ARG0)
-            // Signals to this group, as from a terminal, do not mean it; nor does it keep a folder or a pipe in use.
+            // Keep the watchdog out of reach of signals to `zk`'s group, such as those from the
+            // terminal, and do not let it hold a directory or pipe open.
             .process_group(0)
             .current_dir("/")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
-        let lifeline = process.stdin.take().expect("it was asked for");
+        let lifeline = process
+            .stdin
+            .take()
+            .expect("stdin was configured as a pipe");
         Ok(Self { process, lifeline })
     }
 
-    /// Starts a command, with more variables in its environment, in a process group of its own that does not outlive this process.
-    /// A program that cannot be started reports that itself, and ends with the status that shells give it.
+    /// Spawns `command` with `env` added, in a new process group that cannot outlive this process.
+    ///
+    /// If the exec fails, the launcher prints the error and exits with the status a shell would
+    /// use.
     pub(super) fn launch(
         &self,
         command: &[OsString],
         env: &[(&str, String)],
     ) -> io::Result<tokio::process::Child> {
-        // In contrast to the original, a duplicate stays open in the processes that are started meanwhile: this one.
+        // Unlike the original, the duplicate is not close-on-exec, so the launcher inherits it.
         let lifeline = unistd::dup(&self.lifeline)?;
         tokio::process::Command::new(self_exe()?)
             .arg0(LAUNCHER_ARG0)
@@ -69,13 +79,14 @@ impl Watchdog {
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        // The pipe is closed after this: a process that is killed does not see it any more.
+        // Kill the watchdog before the pipe is closed, so that it never sees EOF.
         drop(self.process.kill());
         drop(self.process.wait());
     }
 }
 
-/// Also where its file was replaced by a newer one since it was started.
+/// Returns the path of this executable. On Linux, it works even if the file has since been
+/// replaced.
 fn self_exe() -> io::Result<PathBuf> {
     if cfg!(target_os = "linux") {
         return Ok("/proc/self/exe".into());
@@ -83,7 +94,7 @@ fn self_exe() -> io::Result<PathBuf> {
     std::env::current_exe()
 }
 
-/// Does what this process was started for, if that is a duty of this page. Returns the exit status.
+/// Runs the watchdog or launcher if `argv[0]` selects one, and returns its exit status.
 pub(crate) fn run_if_helper() -> Option<u8> {
     let mut arguments = std::env::args_os();
     let name = arguments.next()?;
@@ -95,30 +106,33 @@ pub(crate) fn run_if_helper() -> Option<u8> {
 }
 
 fn run_watchdog() {
-    // Whoever ends all processes of a service one after the other ends the command as well, which may take its time.
+    // Block all signals. A service manager that signals every process also signals the command, and
+    // the watchdog must keep running while the command shuts down.
     let _unblocked = SigSet::all().thread_block();
     let mut lifeline = io::stdin().lock();
     let mut pgid = [0; size_of::<u32>()];
     if lifeline.read_exact(&mut pgid).is_err() {
-        // There is no command.
+        // No command was launched.
         return;
     }
-    // Nobody writes more: this ends with `zk`.
+    // Nothing else is written to the pipe, so this blocks until `zk` exits.
     drop(io::copy(&mut lifeline, &mut io::sink()));
     if let Ok(pgid) = i32::try_from(u32::from_ne_bytes(pgid)) {
-        // The only failure is that nobody is left.
+        // This fails only if the group no longer exists.
         let _no_such_group = killpg(Pid::from_raw(pgid), Signal::SIGKILL);
     }
 }
 
-/// Becomes the command. Returns why not.
+/// Registers with the watchdog and execs the command. Returns only on failure.
 fn run_launcher(mut arguments: ArgsOs) -> Failure {
     let lifeline = arguments.next().and_then(|fd| {
         let fd = fd.to_str()?;
         fd.parse::<RawFd>().ok()
     });
     let (Some(lifeline), Some(program)) = (lifeline, arguments.next()) else {
-        return Failure::usage(format!("{LAUNCHER_ARG0} is no command; run zk"));
+        return Failure::usage(format!(
+            "{LAUNCHER_ARG0} is an internal helper; run `zk` instead"
+        ));
     };
     let name = program.to_string_lossy();
     let pid = std::process::id().to_ne_bytes();
@@ -126,24 +140,31 @@ fn run_launcher(mut arguments: ArgsOs) -> Failure {
         .write(true)
         .open(format!("/dev/fd/{lifeline}"))
         .and_then(|mut pipe| pipe.write_all(&pid))
-        // The command must not keep it open: the watchdog waits for its end.
+        // The command must not inherit the pipe, or the watchdog would never see EOF.
         .and_then(|()| Ok(unistd::close(lifeline)?));
     if let Err(error) = registered {
         return watchdog_failure(&name, &error);
     }
     let error = Command::new(&program).args(arguments).exec();
     let (status, hint) = match error.kind() {
-        io::ErrorKind::NotFound => (EXIT_NOT_FOUND, "write its path, or add its folder to PATH"),
-        _ => (EXIT_CANNOT_EXECUTE, "make it a program that can be run"),
+        io::ErrorKind::NotFound => (
+            EXIT_NOT_FOUND,
+            "give its full path or add its directory to PATH",
+        ),
+        _ => (
+            EXIT_CANNOT_EXECUTE,
+            "check that it is an executable program",
+        ),
     };
-    let message = format!("{name} does not start: {error}; {hint}");
+    let message = format!("failed to run {name}: {error}; {hint}");
     Failure::with_status(status, message)
 }
 
-/// A command that nothing would end in time is not started.
+/// Returns the error for a failed watchdog setup. The command is never started without a watchdog.
 pub(super) fn watchdog_failure(name: &str, error: &io::Error) -> Failure {
     let message = format!(
-        "{name} is not started, because nothing can watch over it: {error}; it takes two processes, and on Linux /proc"
+        "{name} was not started because its watchdog could not be set up: {error}; zk must be able \
+         to spawn two processes and, on Linux, access /proc"
     );
     Failure::with_status(EXIT_CANNOT_EXECUTE, message)
 }

@@ -1,7 +1,7 @@
-//! How answers look: as text for people and scripts, or as JSON, one value a line.
+//! Command output, as text or as one JSON value per line.
 //!
-//! All forms are here, in a file for each subject. Commands make an [`View`] and do not know which form it takes. Data is written as it
-//! is, byte for byte.
+//! Commands build a [`View`] and do not depend on the output format. The views are defined in
+//! [`view`], with one file per topic. Node data is written unmodified, byte for byte.
 
 use std::fmt::Debug;
 use std::io::{self, IsTerminal, Write};
@@ -13,44 +13,44 @@ use serde_json::Value;
 
 pub(crate) mod view;
 
-/// The form that the user chooses.
+/// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// For people and scripts.
+    /// Plain text
     #[default]
     Text,
-    /// One JSON value a line.
+    /// One JSON value per line
     Json,
 }
 
-/// How long a reader of standard error may let others wait.
+/// How long a status line may block on a slow reader of stderr.
 const STDERR_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a command tells.
+/// A piece of command output that can be rendered in any format.
 pub(crate) trait View: Debug {
-    /// For people and scripts, with a line end unless it is data.
+    /// Renders the view as text. The result ends with a newline unless it is raw node data.
     fn text(&self) -> Vec<u8>;
 
-    /// The text, with colours where they help.
+    /// Renders the view as text, with color where it helps.
     fn colored(&self) -> Vec<u8> {
         self.text()
     }
 
-    /// The same, and more where programs may need it.
+    /// Renders the view as JSON, which may include more detail than the text.
     fn json(&self) -> Value;
 }
 
-/// Prints answers in the chosen form.
+/// A printer that renders views in the selected format.
 #[derive(Clone, Debug)]
 pub(crate) struct Output {
     format: Format,
-    /// Whoever reads standard output sees colours, and wants them.
+    /// Whether stdout is a terminal that supports color and the user has not disabled it.
     use_color: bool,
-    /// How wide the lines are that the last [`refresh`](Self::refresh) has left on the screen.
+    /// The widths of the lines that the last [`refresh`](Self::refresh) left on the screen.
     frame_line_widths: Option<Vec<usize>>,
-    /// Nothing is told about how things stand.
+    /// Whether status lines are suppressed.
     pub(crate) quiet: bool,
-    /// More answers follow, so that each ends with a line end, whatever a node's data are.
+    /// Whether to end even raw node data with a newline, because more output follows.
     pub(crate) ensure_newline: bool,
 }
 
@@ -67,14 +67,14 @@ impl Output {
         }
     }
 
-    /// With another form, or without what tells how things stand.
+    /// Applies the `--output` and `--quiet` options of a shell line.
     pub(crate) fn with_overrides(mut self, format: Option<Format>, quiet: bool) -> Self {
         self.format = format.unwrap_or(self.format);
         self.quiet |= quiet;
         self
     }
 
-    /// The options that make another `zk` print as this one does.
+    /// Returns the arguments that give a `zk` subprocess the same output settings.
     pub(crate) fn to_args(&self) -> Vec<&'static str> {
         let format = match self.format {
             Format::Text => "text",
@@ -85,12 +85,13 @@ impl Output {
         args
     }
 
-    /// Whether somebody looks at a screen on which an answer can take the place of another one.
+    /// Returns whether the output is text on a terminal that can be redrawn.
     pub(crate) fn can_refresh_in_place(&self) -> bool {
         self.format == Format::Text && Term::stdout().is_term() && !console::is_dumb()
     }
 
-    /// Prints how things stand now: in place of how they stood before, or where that cannot be as a block of its own.
+    /// Draws `view` over the previous frame, or prints it as a separate block if that is not
+    /// possible.
     pub(crate) fn refresh(&mut self, view: &dyn View) -> io::Result<()> {
         let rendered = self.render_with_color(view, self.use_color);
         if !self.can_refresh_in_place() {
@@ -107,12 +108,13 @@ impl Output {
         let (rows, columns) = screen.size();
         let columns = usize::from(columns).max(1);
         if let Some(widths) = &self.frame_line_widths {
-            // In a window that has become narrower, long lines take several rows.
+            // If the window has become narrower, long lines now wrap onto several rows.
             let rows = widths.iter().map(|width| width.div_ceil(columns).max(1));
             screen.move_cursor_up(rows.sum())?;
             screen.clear_to_end_of_screen()?;
         }
-        // The cursor needs a line of its own. What does not fit is cut off: it could not be reached again.
+        // Leave one row for the cursor. Truncate the rest to fit, because the cursor cannot return
+        // to lines that have scrolled off the screen.
         let text = String::from_utf8_lossy(&rendered);
         let lines = text.lines().take(usize::from(rows).saturating_sub(1));
         let lines: Vec<_> = lines.map(|line| truncate_str(line, columns, "")).collect();
@@ -123,41 +125,44 @@ impl Output {
         screen.flush()
     }
 
-    /// Leaves what was refreshed on the screen, with whatever comes next below it.
+    /// Leaves the last frame on the screen, so that later output appears below it.
     pub(crate) fn finish_refresh(&mut self) -> io::Result<()> {
         match self.frame_line_widths.take() {
-            // Terminals show the keys that ended it.
+            // Move past the `^C` that the terminal echoed.
             Some(_) => io::stdout().write_all(b"\n"),
             None => Ok(()),
         }
     }
 
-    /// Everything is with the reader when this returns.
+    /// Prints `view` to stdout and flushes it.
     pub(crate) fn print(&mut self, view: &dyn View) -> io::Result<()> {
         let mut rendered = self.render_with_color(view, self.use_color);
         let ends_with_newline = rendered.last().is_none_or(|last| *last == b'\n');
         let mut out = io::stdout().lock();
         if !ends_with_newline && (self.ensure_newline || out.is_terminal()) {
-            // Data is given on as it is, but the next prompt belongs on a line of its own.
+            // Raw data is otherwise unmodified, but the next prompt should start on a new line.
             rendered.push(b'\n');
         }
         out.write_all(&rendered)?;
         out.flush()
     }
 
-    /// The same, while the session and other tasks go on: a reader may take his time.
+    /// Prints `view` on a blocking thread, so a slow reader cannot stall the session or other
+    /// tasks.
     ///
     /// # Cancellation
-    /// Some of it may be written, then or later.
+    ///
+    /// Not cancel safe. On drop, some of the output may have been written or may be written later.
     pub(crate) async fn print_async(&self, view: &dyn View) -> io::Result<()> {
         self.write_async(self.render_with_color(view, self.use_color))
             .await
     }
 
-    /// The same for several answers, with one write.
+    /// Like [`print_async`](Self::print_async), but prints several views with a single write.
     ///
     /// # Cancellation
-    /// Some of it may be written, then or later.
+    ///
+    /// Not cancel safe. On drop, some of the output may have been written or may be written later.
     pub(crate) async fn print_all(&self, views: &[impl View]) -> io::Result<()> {
         let views = views.iter();
         let rendered = views.flat_map(|view| self.render_with_color(view, self.use_color));
@@ -173,8 +178,10 @@ impl Output {
         tokio::task::spawn_blocking(write).await?
     }
 
-    /// Tells people on standard error how things stand. What is done does not depend on it: nobody may be there to read it, or
-    /// somebody may have stopped reading.
+    /// Prints a status line to stderr, unless `--quiet` is set.
+    ///
+    /// Errors are ignored and the write has a timeout, so a closed or stalled stderr does not
+    /// affect the command.
     pub(crate) async fn print_status(&self, view: &dyn View) {
         if self.quiet {
             return;
@@ -184,7 +191,7 @@ impl Output {
         drop(tokio::time::timeout(STDERR_WRITE_TIMEOUT, write).await);
     }
 
-    /// What stands above the line that somebody types.
+    /// Renders `view` without printing it, for display above the shell's prompt.
     pub(crate) fn render(&self, view: &dyn View) -> Vec<u8> {
         self.render_with_color(view, self.use_color)
     }

@@ -1,6 +1,7 @@
-//! `Editor`: the lines that somebody types at a terminal, with completion and the history of earlier shells.
+//! The shell's interactive line editor, with completion and persistent history.
 //!
-//! A line is edited on a thread of its own, so that the session goes on meanwhile, and events can be told above the line.
+//! The editor runs on a dedicated thread, so the session stays alive while the user types and
+//! events can be printed above the prompt.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -23,37 +24,38 @@ use super::{line, tokenizer};
 use crate::complete;
 use crate::failure::Failure;
 
-/// How many lines are remembered from one shell to the next.
+/// The maximum number of lines kept in the history file.
 const MAX_HISTORY_LINES: usize = 1_000;
 
-/// What somebody typed.
+/// The result of reading a line from the terminal.
 pub(super) enum EditorInput {
     Line(String),
-    /// Ctrl-C: the line is given up.
+    /// The user discarded the line with Ctrl-C.
     Interrupted,
-    /// Ctrl-D, or the terminal is gone.
+    /// The user pressed Ctrl-D, or the terminal was closed.
     Eof,
 }
 
-/// A line is wanted.
+/// A request for the editor thread to read a line.
 struct ReadRequest {
     prompt: String,
-    /// Whose nodes complete the paths.
+    /// The client used for path completion.
     client: Client,
     reply_tx: oneshot::Sender<EditorInput>,
 }
 
-/// The thread that edits.
+/// A handle to the editor thread.
 pub(super) struct Editor {
     requests: blocking::Sender<ReadRequest>,
 }
 
 impl Editor {
-    /// Tells `events` as they come.
+    /// Starts the editor, which prints `events` above the prompt as they arrive.
     pub(super) fn start(events: mpsc::Receiver<Vec<u8>>) -> Result<Self, Failure> {
         let to_failure = |error: ReadlineError| {
             Failure::new(format!(
-                "the terminal cannot be used: {error}; write the lines to standard input"
+                "failed to set up the terminal: {error}; pipe the commands to standard input \
+                 instead"
             ))
         };
         let mut editor = LineEditor::new().map_err(to_failure)?;
@@ -67,7 +69,8 @@ impl Editor {
             load_history(&mut editor, file);
         }
         let printer = editor.create_external_printer().map_err(to_failure)?;
-        // A thread of its own: the editor takes one event after the other, and nothing of the session is to wait for it.
+        // Print on a dedicated thread: the editor accepts one event at a time, and the session must
+        // not block on it.
         std::thread::spawn(move || print_events(events, printer));
         let (requests, request_rx) = blocking::channel::<ReadRequest>();
         let runtime = Handle::current();
@@ -86,14 +89,14 @@ impl Editor {
                     Err(ReadlineError::Interrupted) => EditorInput::Interrupted,
                     Err(_) => EditorInput::Eof,
                 };
-                // Nobody waits for it when the shell ends.
+                // The receiver is gone if the shell is exiting.
                 let _ = request.reply_tx.send(input);
             }
         });
         Ok(Self { requests })
     }
 
-    /// The next line.
+    /// Shows `prompt` and waits for the next line.
     pub(super) async fn read_line(&self, prompt: String, client: Client) -> EditorInput {
         let (reply_tx, reply_rx) = oneshot::channel();
         let request = ReadRequest {
@@ -101,7 +104,7 @@ impl Editor {
             client,
             reply_tx,
         };
-        // The thread ends only with this value, or by a panic, which is told by then.
+        // Sending fails only if the editor thread panicked, which has already been reported.
         drop(self.requests.send(request));
         reply_rx.await.unwrap_or(EditorInput::Eof)
     }
@@ -111,13 +114,13 @@ fn print_events(mut events: mpsc::Receiver<Vec<u8>>, mut printer: impl ExternalP
     while let Some(event) = events.blocking_recv() {
         let text = String::from_utf8_lossy(&event).into_owned();
         if printer.print(text).is_err() {
-            // The terminal is gone, and the shell ends.
+            // The terminal was closed, so the shell is about to exit.
             return;
         }
     }
 }
 
-/// `$XDG_STATE_HOME/zk/history`.
+/// Returns `$XDG_STATE_HOME/zk/history`, defaulting to `~/.local/state/zk/history`.
 fn history_file() -> Option<PathBuf> {
     let variable = |name| {
         std::env::var_os(name)
@@ -131,12 +134,13 @@ fn history_file() -> Option<PathBuf> {
 
 type LineEditor = rustyline::Editor<ShellCompleter, FileHistory>;
 
-/// Reads the lines of earlier shells.
+/// Loads the history file, repairing it if it is corrupt.
 fn load_history(editor: &mut LineEditor, file: &Path) {
     if editor.load_history(file).is_ok() {
         return;
     }
-    // Something else has written into it. What is text there stays, and the next lines can be added again.
+    // Another program has corrupted the file. Keep the readable text and rewrite the file, so that
+    // appending works again.
     let Ok(contents) = fs::read(file) else {
         return;
     };
@@ -146,7 +150,7 @@ fn load_history(editor: &mut LineEditor, file: &Path) {
     drop(editor.save_history(file));
 }
 
-/// A line with a password is not kept anywhere.
+/// Adds `text` to the history and the history file, unless it may contain a password.
 fn add_to_history(editor: &mut LineEditor, text: &str, file: Option<&PathBuf>) {
     if !line::is_safe_for_history(text) {
         return;
@@ -159,12 +163,12 @@ fn add_to_history(editor: &mut LineEditor, text: &str, file: Option<&PathBuf>) {
         let saved = created_dir
             .map_err(ReadlineError::from)
             .and_then(|()| editor.append_history(file));
-        // A home that cannot be written costs the memory of this line, and nothing that the user asked for.
+        // Ignore errors: an unwritable home directory only loses this history entry.
         drop(saved);
     }
 }
 
-/// Completes commands, their options, and the paths of nodes.
+/// Tab completion for commands, options and node paths.
 struct ShellCompleter {
     client: Client,
     runtime: Handle,
@@ -187,7 +191,7 @@ impl Completer for ShellCompleter {
             .iter()
             .map(|candidate| tokenizer::quote(candidate))
             .collect();
-        // What several have in common is inserted, and that begins with a quotation mark only if all do.
+        // rustyline inserts the candidates' common prefix, so quote them only if they all need it.
         let are_quoted = candidates
             .iter()
             .zip(&quoted)

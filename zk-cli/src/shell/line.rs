@@ -1,4 +1,4 @@
-//! What a line of the shell can say: every command of `zk`, and some that only a shell has a use for.
+//! Parsing of shell lines, which accept every `zk` command plus a few shell built-ins.
 
 use std::ffi::OsString;
 
@@ -11,19 +11,19 @@ use crate::failure::Failure;
 use crate::output::{Format, Output};
 use crate::redact::{HIDDEN, suggests_credentials};
 
-/// A line, with the options that every command takes here.
+/// A parsed shell line, including the global options available in the shell.
 #[derive(Debug, Parser)]
 #[command(
     name = "zk",
-    about = "What a line of zk shell can say",
+    about = "Commands available in zk shell",
     no_binary_name = true,
     disable_version_flag = true
 )]
 struct Arguments {
-    /// How answers are printed
+    /// Output format
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
     output: Option<Format>,
-    /// Do not say what is held, and for whom this waits
+    /// Suppress status messages about acquiring and waiting
     #[arg(short, long, global = true)]
     quiet: bool,
     #[command(subcommand)]
@@ -34,58 +34,59 @@ struct Arguments {
 pub(super) enum Line {
     #[command(flatten)]
     Command(Command),
-    /// End this session, and begin one with other servers
+    /// Close the current session and connect to other servers
     #[command(after_help = "Example: connect zk1:2181,zk2:2181/app")]
     Connect {
-        #[arg(help = "The servers, as host:port[,host:port…][/chroot]")]
+        #[arg(help = "Servers to connect to, as host:port[,host:port…][/chroot]")]
         servers: String,
     },
-    /// End this session, with its ephemeral nodes and its watches. The next command begins another one
+    /// Close the session, removing its ephemeral nodes and watches
+    ///
+    /// The next command starts a new session.
     #[command(after_help = "Example: close")]
     Close,
-    /// List the lines of this shell, with the numbers that redo takes
+    /// List recent commands, with their numbers for redo
     #[command(after_help = "Example: history")]
     History,
-    /// Do again what a line said
+    /// Run a command from the history again
     #[command(after_help = "Example: redo 3")]
     Redo {
-        /// The line's number, which its prompt had
+        /// History number of the command, as shown in its prompt
         number: usize,
     },
-    /// Say whether the events of watches are shown, or change that
+    /// Show or set whether watch events are printed
     #[command(name = "printwatches", after_help = "Example: printwatches off")]
     PrintWatches {
         #[arg(value_enum)]
         state: Option<Switch>,
     },
-    /// End the shell
+    /// Exit the shell
     #[command(alias = "exit", after_help = "Example: quit")]
     Quit,
 }
 
-/// Whether something is to happen.
+/// An `on` or `off` argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Switch {
     On,
     Off,
 }
 
-/// All lines, with their options.
+/// Returns the clap definition of a shell line.
 pub(crate) fn definition() -> clap::Command {
     Arguments::command()
 }
 
-/// Whether a line has nothing, or a comment.
 pub(super) fn is_blank_or_comment(text: &str) -> bool {
     let text = text.trim_start();
     text.is_empty() || text.starts_with('#')
 }
 
-/// Reads a line, and how its answer is to be printed.
+/// Parses a line, and returns it along with the output settings that apply to it.
 pub(super) fn parse(text: &str, output: &Output) -> Result<(Line, Output), Failure> {
     let mut args = tokenizer::split(text).map_err(Failure::usage)?;
     if args.len() > 1 && args[0] == "zk" {
-        // As the examples of the help have it.
+        // Accept a leading `zk`, so that examples from the help text can be pasted.
         args.remove(0);
     }
     let args = args.into_iter().map(OsString::from).collect();
@@ -97,7 +98,9 @@ pub(super) fn parse(text: &str, output: &Output) -> Result<(Line, Output), Failu
     Ok((line, output.clone().with_overrides(format, quiet)))
 }
 
-/// Whether a line may be remembered: nobody's password can stand there. Behind a command that does not exist, there may be one.
+/// Returns whether `text` can be stored in the history without leaking a password.
+///
+/// A line without a known command counts as unsafe, because it may be a mistyped `addauth`.
 pub(super) fn is_safe_for_history(text: &str) -> bool {
     let definition = definition();
     let is_safe = |line: &str| {
@@ -105,7 +108,7 @@ pub(super) fn is_safe_for_history(text: &str) -> bool {
         let is_command = |arg: &String| definition.find_subcommand(arg).is_some();
         args.iter().any(is_command) && !args.iter().any(|arg| suggests_credentials(arg))
     };
-    // Pasted text has several lines.
+    // Pasted text can contain several lines.
     let mut lines = text.lines().filter(|line| !line.trim().is_empty());
     !text.trim().is_empty() && lines.all(is_safe)
 }

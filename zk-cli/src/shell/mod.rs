@@ -1,11 +1,12 @@
-//! `zk shell`: commands line by line, in one session.
+//! `zk shell`, which runs commands line by line in a single session.
 //!
-//! At a terminal an [`editor`] reads the lines; elsewhere they are those of standard input, for scripts. Both are split into [`tokenizer`] as
-//! `zkCli.sh` does, and read as [`mod@line`] says. The session goes on from line to line, with its ephemeral nodes and its
-//! [`Watches`], which tell their events beside the lines.
+//! Lines come from the [`editor`] on a terminal, and from stdin otherwise. The [`tokenizer`] splits
+//! them as `zkCli.sh` does, and [`mod@line`] parses them. The session persists between lines, along
+//! with its ephemeral nodes and its [`Watches`], whose events are printed as they arrive.
 //!
-//! Commands that need signals or standard input for themselves run as a `zk` of their own, with a session of its own: so what they hold ends
-//! with them, and Ctrl-C ends them and not the shell.
+//! Commands that need exclusive use of signals or stdin run in a `zk` subprocess with a separate
+//! session. Whatever they hold is released when they exit, and Ctrl-C stops the command rather than
+//! the shell.
 
 mod editor;
 mod line;
@@ -39,28 +40,28 @@ use line::{Line, Switch};
 use terminal::{TerminalGuard, can_edit};
 
 const GREETING: &str =
-    "help lists the commands, Tab completes them and paths, Ctrl-D ends the shell";
-/// How long the first line may wait for a connection, so that its prompt shows it.
+    "Type `help` to list commands. Tab completes commands and paths; Ctrl-D exits.";
+/// How long to wait for the initial connection, so that the first prompt can show CONNECTED.
 const INITIAL_CONNECT_WAIT: Duration = Duration::from_secs(1);
-/// How many lines `history` lists, as in `zkCli.sh`.
+/// The number of lines that `history` lists, as in `zkCli.sh`.
 const HISTORY_LINES_SHOWN: usize = 11;
-/// How many events wait to be told.
+/// The maximum number of events waiting to be printed.
 const MAX_QUEUED_EVENTS: usize = 1_024;
-/// The end of a command that Ctrl-C ended, as shells say it.
+/// The conventional exit status after SIGINT (Ctrl-C).
 const EXIT_INTERRUPTED: u8 = EXIT_SIGNAL_BASE + 2;
-/// The end of one whose answer nobody reads.
+/// The conventional exit status after SIGPIPE.
 const EXIT_BROKEN_PIPE: u8 = EXIT_SIGNAL_BASE + 13;
 
-/// Take commands line by line, as zkCli.sh does
+/// Run commands interactively or from a script, like zkCli.sh
 ///
-/// All commands of zk can be lines, without "zk" before them. The session goes on from line to line:
-/// ephemeral nodes stay, and events of watches are told as they come. At a terminal, Tab completes
-/// commands and paths. Elsewhere each line of standard input is done; the exit status is that of the
-/// first one that failed.
+/// Accepts any zk command, without the leading "zk". The session persists between lines, so
+/// ephemeral nodes stay and watch events are printed as they arrive. On a terminal, Tab completes
+/// commands and paths. Otherwise, each line of standard input is run, and the first line that fails
+/// determines the exit status.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk shell < script")]
 pub(crate) struct Shell {
-    /// End at the first line that fails
+    /// Exit at the first line that fails
     #[arg(short = 'e', long)]
     stop: bool,
 }
@@ -84,24 +85,24 @@ impl Shell {
     }
 }
 
-/// What a shell knows from line to line.
+/// The shell state that persists between lines.
 struct Repl {
     settings: Settings,
     session: Session,
     output: Output,
     notifier: Notifier,
-    /// The task that tells how the session stands.
+    /// The task that reports session state changes.
     state_task: Option<AbortHandle>,
-    /// All lines; the place of one is its number.
+    /// Every line entered so far, indexed by history number.
     history: Vec<String>,
-    /// At a terminal, that Ctrl-C was pressed.
+    /// The SIGINT stream. `Some` only in interactive mode.
     interrupts: Option<Signal>,
 }
 
-/// What comes after a line.
+/// What the shell does after running a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LineOutcome {
-    /// Another one; this one had this exit status.
+    /// Continue with the next line. Holds the exit status of the finished one.
     Continue(u8),
     Quit,
 }
@@ -120,16 +121,16 @@ impl Repl {
         }
     }
 
-    /// Does what somebody types at the terminal, until he has enough or a signal ends the shell.
+    /// Runs lines typed at the terminal until the user quits or a signal terminates the shell.
     async fn run_interactive(
         mut self,
         events: mpsc::Receiver<Vec<u8>>,
         stop_on_error: bool,
     ) -> Result<u8, Failure> {
         let to_failure = |error: io::Error| {
-            let message = "the terminal cannot be used";
+            let message = "failed to set up the terminal";
             Failure::new(format!(
-                "{message}: {error}; write the lines to standard input"
+                "{message}: {error}; pipe the commands to standard input instead"
             ))
         };
         let terminal = TerminalGuard::new().map_err(to_failure)?;
@@ -160,7 +161,7 @@ impl Repl {
                 EditorInput::Interrupted => continue,
                 EditorInput::Eof => return Ok(0),
             };
-            // There are several if they were pasted.
+            // Pasted text can contain several lines.
             for line in text.lines() {
                 match self.run_line(line, |failure| failure).await {
                     LineOutcome::Continue(status) if stop_on_error && status != 0 => {
@@ -173,7 +174,7 @@ impl Repl {
         }
     }
 
-    /// Does what the lines of standard input say, and returns the exit status of the first one that failed.
+    /// Runs each line of stdin and returns the exit status of the first one that failed.
     async fn run_script(
         mut self,
         mut events: mpsc::Receiver<Vec<u8>>,
@@ -198,12 +199,12 @@ impl Repl {
                     let outcome = match str::from_utf8(&line) {
                         Ok(text) => self.run_line(text, |failure| failure.at_line(number)).await,
                         Err(_) => {
-                            let message =
-                                "the line is no UTF-8 text; --file takes data from a file";
+                            let message = "the line is not valid UTF-8; use --file to read binary \
+                                data from a file";
                             LineOutcome::Continue(Failure::usage(message).at_line(number).report())
                         }
                     };
-                    // What the line has changed is told before the next one is done.
+                    // Let events triggered by this line print before the next line runs.
                     tokio::task::yield_now().await;
                     let LineOutcome::Continue(status) = outcome else {
                         break 'lines;
@@ -213,7 +214,8 @@ impl Repl {
                     } else {
                         first_failure
                     };
-                    // Without a server nothing behind can be done, and what could be later would lack what comes before it.
+                    // Always stop if no server is reachable. Later lines would either fail too, or
+                    // run without the effects of this one.
                     if stop_on_error && status != 0
                         || [EXIT_UNREACHABLE, EXIT_BROKEN_PIPE].contains(&status)
                     {
@@ -221,14 +223,15 @@ impl Repl {
                     }
                 }
             }
-            // An event comes before the answer to what was asked after it.
+            // Flush pending watch events with a round trip: the server sends them before the reply
+            // to any later request.
             if let Ok(client) = self.session.client()
                 && client.state().is_connected()
             {
                 drop(client.exists("/").await);
             }
             self.close_session().await;
-            // With it nobody tells anything any more.
+            // Dropping the notifier closes the event channel, which ends `print_events`.
             drop(self);
             Ok(first_failure)
         };
@@ -237,11 +240,12 @@ impl Repl {
         result
     }
 
-    /// Begins a session if there is none, and tells how it stands from now on.
+    /// Starts a session if there is no usable one, and reports its state changes from then on.
     async fn ensure_session(&mut self) -> Result<Client, Failure> {
         let mut client = self.session.client()?.clone();
         if let SessionState::AuthFailed | SessionState::Closed = client.state() {
-            // It is of no further use. The next one has the credentials that the shell was started with. The end of this one is told first.
+            // This client cannot recover, so start a new session with the shell's initial
+            // credentials. Yield first, so that the old session's final state is reported.
             tokio::task::yield_now().await;
             self.close_session().await;
             client = self.session.client()?.clone();
@@ -249,7 +253,7 @@ impl Repl {
         if self.state_task.is_none() {
             let mut states = client.state_changes();
             let connected = states.wait_for(SessionState::is_connected);
-            // Without a connection the prompt says so.
+            // On timeout, continue anyway; the prompt shows CONNECTING.
             let is_connected = tokio::time::timeout(INITIAL_CONNECT_WAIT, connected)
                 .await
                 .is_ok();
@@ -267,7 +271,7 @@ impl Repl {
         Ok(client)
     }
 
-    /// Ends the session, and what belongs to it.
+    /// Closes the session, clears its watches and stops reporting its state.
     async fn close_session(&mut self) {
         if let Some(state_task) = self.state_task.take() {
             state_task.abort();
@@ -280,7 +284,7 @@ impl Repl {
         previous.close().await;
     }
 
-    /// As that of `zkCli.sh`: the servers, the state of the session, and the number that the line will have.
+    /// Builds a `zkCli.sh`-style prompt with the servers, session state and next history number.
     fn prompt(&self, client: &Client) -> String {
         let state = match client.state() {
             SessionState::Connected {
@@ -295,7 +299,7 @@ impl Repl {
         format!("[zk: {servers}({state}) {}] ", self.history.len())
     }
 
-    /// Does what a line says, and tells why if it fails.
+    /// Runs one line and prints the error if it fails.
     async fn run_line(
         &mut self,
         text: &str,
@@ -319,16 +323,18 @@ impl Repl {
         if let Line::Redo { number: earlier } = parsed {
             let earlier_line = self.history[..number].get(earlier);
             let earlier_line = earlier_line.ok_or_else(|| {
-                Failure::usage(format!("there is no line {earlier}; history lists them"))
+                Failure::usage(format!(
+                    "no line {earlier} in the history; use `history` to list the line numbers"
+                ))
             })?;
             let earlier_line = earlier_line.clone();
             self.history[number].clone_from(&earlier_line);
             (parsed, output) = line::parse(&earlier_line, &self.output)?;
         }
         let status = match parsed {
-            // It was read as this one before, and failed.
+            // A `redo` stays in the history only if it failed; otherwise its target replaces it.
             Line::Redo { .. } => {
-                return Err(Failure::usage("that line is a redo, and says nothing else"));
+                return Err(Failure::usage("cannot redo a line that is itself a redo"));
             }
             Line::Quit => return Ok(LineOutcome::Quit),
             Line::Command(command) => self.run_command(command, number, &mut output).await?,
@@ -364,14 +370,15 @@ impl Repl {
         Ok(LineOutcome::Continue(status))
     }
 
-    /// Credentials do not go to other servers: they were meant for those that there were.
+    /// Switches to `servers`, discarding the credentials, which were meant for the previous
+    /// servers.
     async fn connect(&mut self, servers: String) -> Result<(), Failure> {
         let settings = Settings {
             servers: Some(servers),
             auth: Vec::new(),
             ..self.settings.clone()
         };
-        // Wrong ones leave the session as it is.
+        // Validate first, so that an invalid connect string leaves the current session intact.
         Session::new(settings.clone()).hosts()?;
         self.settings = settings;
         self.close_session().await;
@@ -387,7 +394,8 @@ impl Repl {
         match command.terminal_use() {
             TerminalUse::OutputOnly => {}
             TerminalUse::Stdin if self.interrupts.is_none() => {
-                let message = "this line reads standard input, which is the script; name a file, or a command behind --";
+                let message = "this command reads standard input, which the shell is using for the \
+                    script; specify a file, or a command after --";
                 return Err(Failure::usage(message));
             }
             TerminalUse::Stdin | TerminalUse::Signals => {
@@ -399,20 +407,20 @@ impl Repl {
         let Some(interrupts) = &mut self.interrupts else {
             return running.await;
         };
-        // Those that came before are not meant.
+        // Discard interrupts that arrived before this command started.
         while interrupts.recv().now_or_never().is_some() {}
         tokio::select! {
             biased;
             result = running => result,
             _ = interrupts.recv() => {
-                // Behind the ^C that the terminal shows.
+                // Move past the `^C` that the terminal echoed.
                 write_stdout(b"\n")?;
                 Ok(EXIT_INTERRUPTED)
             }
         }
     }
 
-    /// Runs a line as a `zk` of its own, and returns its exit status.
+    /// Runs history line `number` in a `zk` subprocess and returns its exit status.
     async fn run_in_subprocess(&mut self, number: usize, output: &Output) -> Result<u8, Failure> {
         let settings = self.session.settings();
         let credentials: Vec<_> = settings
@@ -422,13 +430,14 @@ impl Repl {
             .collect();
         let spawn_failure = |error| {
             Failure::new(format!(
-                "zk cannot be started again for this line: {error}; write it outside of the shell"
+                "failed to start a zk subprocess for this command: {error}; run it outside the \
+                 shell"
             ))
         };
         let mut process = Process::new(std::env::current_exe().map_err(spawn_failure)?);
         process
             .env("ZK_SERVERS", settings.servers.unwrap_or_default())
-            // Other users can see the command line.
+            // Pass credentials in the environment, because other users can see the command line.
             .env("ZK_AUTH", credentials.join("\n"))
             .args(output.to_args())
             .arg(format!(
@@ -449,7 +458,7 @@ impl Repl {
     }
 }
 
-/// Writes an event, or a line end, between the answers.
+/// Writes an event or newline directly to stdout and flushes it.
 fn write_stdout(text: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text)?;

@@ -1,23 +1,23 @@
-//! `TerminalGuard`: the settings of the terminal, as they were before the shell.
+//! Saving and restoring of the terminal settings around the shell.
 //!
-//! While somebody types, keys come one by one and are not shown by the terminal. A signal could end the shell then, and whoever types next would see
-//! nothing.
+//! While a line is being edited, the terminal is in raw mode with echo disabled. If a signal ended
+//! the shell at that point without restoring the settings, later input would be invisible.
 
 use std::io::{self, IsTerminal, Stdin};
 
 use nix::libc::_POSIX_VDISABLE;
 use nix::sys::termios::{SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr};
 
-/// Terminals on which no line can be edited.
+/// Values of `TERM` that do not support line editing.
 const UNSUPPORTED_TERMS: [&str; 3] = ["dumb", "cons25", "emacs"];
 
-/// Dropping it brings the settings back.
+/// A guard that restores the original terminal settings on drop.
 pub(super) struct TerminalGuard {
     stdin: Stdin,
     saved: Termios,
 }
 
-/// Whether somebody types lines, and can edit them there.
+/// Returns whether stdin and stdout are a terminal that supports line editing.
 pub(super) fn can_edit() -> bool {
     let is_unsupported =
         std::env::var("TERM").is_ok_and(|terminal| UNSUPPORTED_TERMS.contains(&&*terminal));
@@ -25,7 +25,9 @@ pub(super) fn can_edit() -> bool {
 }
 
 impl TerminalGuard {
-    /// Ctrl-Z does nothing from now on: a shell that stands still would lose its session, with all ephemeral nodes.
+    /// Saves the terminal settings and disables Ctrl-Z.
+    ///
+    /// A suspended shell would let its session expire and lose its ephemeral nodes.
     pub(super) fn new() -> io::Result<Self> {
         let stdin = io::stdin();
         let saved = tcgetattr(&stdin)?;
@@ -38,7 +40,7 @@ impl TerminalGuard {
 
 impl Drop for TerminalGuard {
     fn drop(&mut self) {
-        // A terminal that is gone has no settings.
+        // Ignore errors: the terminal may have been closed.
         let _ = tcsetattr(&self.stdin, SetArg::TCSANOW, &self.saved);
     }
 }

@@ -1,18 +1,19 @@
-//! The words of a line, by the rules of `zkCli.sh`. Pure.
+//! Splitting of shell lines into arguments, following the rules of `zkCli.sh`.
 //!
-//! Spaces and tabs separate words, and other blanks than those of ASCII do not. A word that begins with `"` or `'` ends with the same sign, and may have spaces. Elsewhere in a word these signs
-//! stand for themselves, and so does `\`: `set /a {"x":1}` writes just that.
+//! Only ASCII whitespace separates tokens. A token that starts with `"` or `'` extends to the
+//! matching quote and may contain spaces. Quotes elsewhere in a token are literal, and so is `\`,
+//! so `set /a {"x":1}` writes exactly that JSON.
 
-/// A word, and where it begins in its line, with its quotation mark if it has one.
+/// A token and its byte offset in the line. The offset includes the opening quote, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Token<'a> {
     start: usize,
     text: &'a str,
-    /// Its quotation mark has no other one yet.
+    /// Whether the closing quote is missing.
     is_unterminated: bool,
 }
 
-/// As `\s` in Java.
+/// Returns whether `ch` matches `\s` in a Java regex.
 fn is_blank(ch: char) -> bool {
     ch.is_ascii_whitespace() || ch == '\x0b'
 }
@@ -45,19 +46,22 @@ fn tokenize(line: &str) -> Vec<Token<'_>> {
     }
 }
 
-/// All words of a line, or why it cannot be read.
+/// Splits a line into arguments. Fails on an unterminated quote.
 pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
     let tokens = tokenize(line);
     if let Some(unterminated) = tokens.iter().find(|token| token.is_unterminated) {
         let quote_char = &line[unterminated.start..=unterminated.start];
         return Err(format!(
-            "the word that begins with {quote_char} does not end with it; write {quote_char} there"
+            "unterminated quoted argument; add the closing {quote_char}"
         ));
     }
     Ok(tokens.iter().map(|token| token.text.to_owned()).collect())
 }
 
-/// The words up to the cursor, and where the last one begins. That one may be empty: it is to be completed.
+/// Splits the text before the cursor for completion.
+///
+/// Returns the offset of the last token, followed by all tokens. The last token is the one to
+/// complete and may be empty.
 pub(super) fn split_partial(line: &str) -> (usize, Vec<String>) {
     let mut tokens = tokenize(line);
     let starts_new_token = tokens
@@ -77,7 +81,7 @@ pub(super) fn split_partial(line: &str) -> (usize, Vec<String>) {
     )
 }
 
-/// A word as it is written in a line.
+/// Quotes `token` if it would not otherwise parse as a single argument.
 pub(super) fn quote(token: &str) -> String {
     let needs_quotes =
         token.is_empty() || token.starts_with(['"', '\'']) || token.contains(is_blank);
@@ -116,7 +120,7 @@ mod tests {
             );
         }
         let error = split("set /a 'b c").unwrap_err();
-        assert!(error.contains("begins with '"), "{error}");
+        assert!(error.contains("closing '"), "{error}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Barriers: who waits for whom, and when.
+//! Tests for `zk barrier` and `zk double-barrier`.
 
 use testkit::curator::{Curator, Recipe};
 use testkit::wait::{WAIT_TIMEOUT, wait_until};
@@ -14,7 +14,7 @@ fn barrier_blocks_waiters_until_removed() {
         assert_eq!(fixture.zk_ok(&["barrier", "/a/b", "set"]), "");
     }
     let timed_out = fixture.zk(&[&wait[..], &["--timeout", "2s"]].concat());
-    let expected = "zk: /a/b: not removed in time; a longer --timeout waits longer\n";
+    let expected = "zk: /a/b: timed out waiting for the barrier to be removed; increase --timeout to wait longer\n";
     assert_eq!(
         (timed_out.status, timed_out.stderr.as_str()),
         (75, expected)
@@ -30,7 +30,7 @@ fn barrier_blocks_waiters_until_removed() {
 }
 
 fn wait_for_members(fixture: &Fixture, count: usize) {
-    wait_until("so many members are there", || {
+    wait_until("the expected number of members is present", || {
         let nodes = fixture.zk(&["ls", "/a"]).stdout_text();
         nodes.lines().filter(|node| *node != "ready").count() == count
     });
@@ -54,12 +54,12 @@ fn spawn_member(fixture: &Fixture) -> Process {
 fn double_barrier_members_enter_and_leave_together() {
     let fixture = Fixture::start();
     for (wait, hint) in [
-        (&["--try"][..], "without --try this waits"),
-        (&["--timeout", "2s"], "a longer --timeout waits longer"),
+        (&["--try"][..], "omit --try to wait"),
+        (&["--timeout", "2s"], "increase --timeout to wait longer"),
     ] {
         let alone = fixture.zk(&[&["double-barrier", "/a", "--members", "2"], wait].concat());
         let expected = format!(
-            "zk: /a: not all members came in time; group /a members lists who is there, {hint}\n"
+            "zk: /a: not all members arrived in time; use `group /a members` to list those present; {hint}\n"
         );
         assert_eq!((alone.status, alone.stderr), (75, expected));
     }
@@ -88,7 +88,7 @@ fn double_barrier_members_enter_and_leave_together() {
     assert_eq!(
         fixture.zk(&["stat", "/done"]).status,
         0,
-        "it did not wait for the other one"
+        "the first member exited before the second finished"
     );
     assert_eq!(second.finish().status, 3);
     wait_for_members(&fixture, 0);
@@ -105,8 +105,7 @@ fn signal_interrupts_wait_to_leave_double_barrier() {
     let [first, mut second] = members;
     first.signal("TERM");
     let output = first.finish();
-    let expected =
-        "zk: /a: SIGTERM came before all others had ended; they do not wait for this member\n";
+    let expected = "zk: /a: interrupted by SIGTERM before all members finished; the others will not wait for this member\n";
     assert_eq!(
         (output.status, output.stderr.as_str()),
         (128 + 15, expected)
@@ -127,7 +126,7 @@ fn double_barrier_member_fails_when_its_node_is_deleted() {
         member.write_stdin(b"\n");
         let output = member.finish();
         assert_eq!(output.status, 76);
-        let expected = "entered /a\nzk: /a: the others did not wait for this member, because its node was deleted; run all of them again\n";
+        let expected = "entered /a\nzk: /a: the other members did not wait for this member because its node was deleted; rerun all members\n";
         assert_eq!(output.stderr, expected);
     }
 }
@@ -142,7 +141,7 @@ async fn double_barrier_interoperates_with_curator() {
     let mut cli = spawn_member(&fixture);
     java.acquire(recipe, "/a", WAIT_TIMEOUT)
         .await
-        .expect("both are there");
+        .expect("both members have arrived");
     assert_ne!(cli.read_line(), "");
     cli.write_stdin(b"\n");
     java.release(recipe, "/a").await;

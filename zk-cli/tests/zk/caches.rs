@@ -1,4 +1,4 @@
-//! A copy of nodes that is told as lines.
+//! Tests for `zk cache`.
 
 use zk_client::{Acl, Client, Id, Perms};
 
@@ -31,7 +31,7 @@ fn cache_prints_initial_nodes_then_changes() {
     );
 }
 
-/// The copy itself goes on trying. Nobody would see that it has nothing.
+/// The cache retries indefinitely, so without an error the node would just appear to be empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_node_is_reported_as_error() {
     let fixture = Fixture::start();
@@ -46,7 +46,9 @@ async fn unreadable_node_is_reported_as_error() {
     ] {
         let denied = fixture.zk(args);
         assert_eq!((denied.status, &*denied.stdout_text()), (1, ""), "{args:?}");
-        let is_reported = denied.stderr.contains("/hidden/web: no permission");
+        let is_reported = denied
+            .stderr
+            .contains("/hidden/web: permission denied (NoAuth)");
         assert!(is_reported, "{}", denied.stderr);
     }
 }

@@ -1,4 +1,4 @@
-//! What other programs read of `zk`: completion files, which real shells use here, and manual pages.
+//! Tests for the man pages and for the completion scripts, which run in real shells.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use crate::support::{Fixture, zk};
 use crate::terminal::Terminal;
 
-/// Starts a shell at a terminal, with `zk` on its `PATH`.
+/// Starts `shell` in a terminal, with `zk` on its `PATH`.
 fn start_shell(shell: &str, args: &[&str], fixture: &Fixture) -> Terminal {
     let program = std::path::Path::new(env!("CARGO_BIN_EXE_zk"));
     let path = std::env::var("PATH").unwrap_or_default();
@@ -16,7 +16,13 @@ fn start_shell(shell: &str, args: &[&str], fixture: &Fixture) -> Terminal {
         .args(args)
         .env(
             "PATH",
-            format!("{}:{path}", program.parent().expect("a folder").display()),
+            format!(
+                "{}:{path}",
+                program
+                    .parent()
+                    .expect("the binary has a parent directory")
+                    .display()
+            ),
         )
         .env("PS1", "ready> ")
         .env("ZK_SERVERS", fixture.addr.to_string());
@@ -24,16 +30,16 @@ fn start_shell(shell: &str, args: &[&str], fixture: &Fixture) -> Terminal {
 }
 
 fn assert_completes_command_and_path(terminal: &mut Terminal) {
-    // Some shells show the list below the line that they complete.
+    // Some shells list the candidates below the line being edited.
     let has_line = |end: &'static str| {
         move |screen: &str| screen.lines().any(|line| line.trim_end().ends_with(end))
     };
     terminal.send_keys("zk getA\t");
     terminal.wait_for_text("getAllChildrenNumber");
     terminal.send_keys("c\t");
-    terminal.wait_for_screen("the command is complete", has_line("zk getAcl"));
+    terminal.wait_for_screen("the command is completed", has_line("zk getAcl"));
     terminal.send_keys("/oth\t");
-    terminal.wait_for_screen("the path is complete", has_line("zk getAcl /other"));
+    terminal.wait_for_screen("the path is completed", has_line("zk getAcl /other"));
     terminal.send_keys("\r");
     terminal.wait_for_text("world:anyone:cdrwa");
 }
@@ -56,7 +62,7 @@ fn bash_completes_commands_and_paths() {
     assert_completes_command_and_path(&mut bash);
 }
 
-/// Names of nodes are text of others: what stands there must not be run.
+/// Node names are untrusted input, so the shell must never execute them.
 #[test]
 fn bash_quotes_node_names_and_handles_servers_with_ports() {
     let fixture = Fixture::start();
@@ -71,7 +77,7 @@ fn bash_quotes_node_names_and_handles_servers_with_ports() {
     }
     let dir = TempDir::new().unwrap();
     let mut bash = start_shell("bash", &["--norc", "--noprofile", "-i"], &fixture);
-    // `clear` belongs to ncurses, which may not be installed.
+    // `clear` is part of ncurses, which may not be installed.
     bash.send_keys("clear() { printf '\\033[H\\033[2J'; }\r");
     let prepare = format!(
         "cd {}; source <(zk completion bash); unset ZK_SERVERS; clear",

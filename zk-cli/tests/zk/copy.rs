@@ -1,4 +1,4 @@
-//! `cp`: nodes that are copied to another place, or to other servers.
+//! Tests for `zk cp`, within one ensemble and between ensembles.
 
 use zk_client::{Acl, Client, CreateMode, Id, Perms};
 
@@ -21,9 +21,9 @@ async fn cp_preserves_acls_and_skips_ephemeral_nodes() {
     assert_eq!(fixture.zk_ok(&["ls", "/one"]), "");
     let copy = ["cp", "-r", "/app", "/x/copy"];
     let first = fixture.zk_ok(&copy);
-    assert_eq!(first, "3 created, 1 ephemeral and left out\n");
+    assert_eq!(first, "3 created, 1 ephemeral skipped\n");
     let again = fixture.zk_ok(&copy);
-    assert_eq!(again, "3 unchanged, 1 ephemeral and left out\n");
+    assert_eq!(again, "3 unchanged, 1 ephemeral skipped\n");
     client.sync("/").await.unwrap();
     let binary = client.get_data("/x/copy/binary").await.unwrap();
     assert_eq!(binary.data, vec![0xff, 0]);
@@ -36,8 +36,7 @@ async fn cp_preserves_acls_and_skips_ephemeral_nodes() {
         (rejected.status, &*rejected.stderr),
         (
             1,
-            "zk: /x/copy/binary: the node exists with other data or another access list; --overwrite replaces them; \
-             nothing was written\n"
+            "zk: /x/copy/binary: node already exists with different data or a different ACL; use --overwrite to replace them; nothing was written\n"
         )
     );
     assert_eq!(
@@ -62,11 +61,10 @@ fn cp_copies_tree_to_another_ensemble() {
     assert_eq!(source.zk_ok(&copy), "4 created\n");
     assert_eq!(target.zk_ok(&["ls", "/app/all"]), "app\n");
 
-    // What is wrong with the others is said of them.
+    // Errors from the target ensemble refer to `--to`.
     let missing = source.zk(&["cp", "/app", "--to", &format!("{to}/no")]);
     let expected = format!(
-        "zk: /app: the path behind the servers, of --to, does not exist; create it without naming it there, \
-         as in zk -s {to} create -p /no; nothing was written\n"
+        "zk: /app: the chroot in --to does not exist (NoNode); connect without the chroot to create it, for example with `zk -s {to} create -p /no`; nothing was written\n"
     );
     assert_eq!((missing.status, missing.stderr), (1, expected));
 }
@@ -78,15 +76,15 @@ fn cp_rejects_destination_inside_source() {
     for to in ["/app", "/app/a/copy"] {
         let rejected = fixture.zk(&["cp", "-r", "/app", to]);
         let expected = format!(
-            "zk: {to}: this is a part of what is copied; name another place; nothing was written\n"
+            "zk: {to}: cannot copy a node onto itself or into its own subtree; choose another destination; nothing was written\n"
         );
         assert_eq!((rejected.status, rejected.stderr), (1, expected));
     }
     assert_eq!(fixture.zk_ok(&["cp", "/app/a/b", "/app/c"]), "1 created\n");
-    // A name that only begins in the same way is another place.
+    // A sibling that shares a name prefix is not part of the subtree.
     assert_eq!(fixture.zk_ok(&["cp", "-r", "/app", "/app2"]), "4 created\n");
 
-    // The same server by another name, and behind a path.
+    // The overlap is also detected through another host name and through a chroot.
     let alias = format!("localhost:{}", fixture.addr.port());
     let chrooted = format!("{alias}/app/a");
     for copy in [
@@ -95,16 +93,17 @@ fn cp_rejects_destination_inside_source() {
     ] {
         let rejected = fixture.zk(&copy);
         let expected = format!(
-            "zk: {}: this is a part of what is copied; name another place; nothing was written\n",
+            "zk: {}: cannot copy a node onto itself or into its own subtree; choose another destination; nothing was written\n",
             copy[3]
         );
         assert_eq!((rejected.status, rejected.stderr), (1, expected));
     }
-    // What told that is gone.
+    // The temporary node that detected the overlap has been removed.
     assert_eq!(fixture.zk_ok(&["ls", "/"]), "app\napp2\nzookeeper\n");
 }
 
-/// All nodes of a transaction were created at the same time.
+/// Nodes created in one transaction share a czxid and ctime, but must not be mistaken for the same
+/// node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cp_distinguishes_nodes_created_in_same_transaction() {
     let fixture = Fixture::start();
@@ -131,19 +130,19 @@ fn cp_writes_nothing_if_it_would_overwrite_source() {
     let copy = ["cp", "-r", "--overwrite", "/v/b", "/v"];
     for extra_args in [&[][..], &["--to", &alias]] {
         let rejected = fixture.zk(&[&copy, extra_args].concat());
-        let expected = "zk: /v: the copy of /v/b/b would replace /v/b, which is copied; name another place; nothing was written\n";
+        let expected = "zk: /v: the copy of /v/b/b would overwrite the source node /v/b; choose another destination; nothing was written\n";
         assert_eq!((rejected.status, &*rejected.stderr), (1, expected));
         assert_eq!(fixture.zk_ok(&["get", "/v"]), "v");
         assert_eq!(fixture.zk_ok(&["get", "/v/b"]), "b");
     }
-    // Without such a node all fits in.
+    // Without the conflicting node, copying onto an ancestor succeeds.
     fixture.zk_ok(&["deleteall", "/v/b/b"]);
     fixture.zk_ok(&["create", "/v/b/c"]);
     assert_eq!(fixture.zk_ok(&copy), "1 created, 1 overwritten\n");
     assert_eq!(fixture.zk_ok(&["ls", "/v"]), "b\nc\n");
 }
 
-/// New data never are where those can read them who may only read the old ones.
+/// The new data must never be readable under the old ACL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cp_overwrite_replaces_both_data_and_acl_or_neither() {
     let fixture = Fixture::start();
@@ -154,23 +153,23 @@ async fn cp_overwrite_replaces_both_data_and_acl_or_neither() {
     create.await.unwrap();
     let copy = |to: &str| fixture.zk(&["cp", "--overwrite", "/secret", to]);
     let anyone = |perms| make_acl(perms, Id::anyone());
-    // The first user may not change the list, and the second one not the data.
+    // The first node's ACL cannot be changed, and the second node's data cannot be changed.
     for (path, perms) in [
-        ("/no-list", Perms::READ | Perms::WRITE),
+        ("/no-acl", Perms::READ | Perms::WRITE),
         ("/no-data", Perms::READ | Perms::ADMIN),
     ] {
         let create = client.create(path, "old").acl(anyone(perms));
         create.await.unwrap();
         let rejected = copy(path);
         let expected = format!(
-            "zk: {path}: no permission; --auth SCHEME:CREDENTIALS adds credentials; nothing was written\n"
+            "zk: {path}: permission denied (NoAuth); use --auth SCHEME:CREDENTIALS to authenticate; nothing was written\n"
         );
         assert_eq!((rejected.status, rejected.stderr), (1, expected));
         client.sync("/").await.unwrap();
         assert_eq!(client.get_data(path).await.unwrap().data, "old");
         assert_eq!(client.get_acl(path).await.unwrap().acl, anyone(perms));
     }
-    // As an overwrite leaves it that was interrupted.
+    // Simulate the state that an interrupted overwrite leaves behind.
     let interim_acl = anyone(Perms::WRITE | Perms::ADMIN);
     let create = client.create("/between", "old").acl(interim_acl);
     create.await.unwrap();
@@ -193,7 +192,7 @@ fn cp_rejects_ephemeral_destination() {
     for extra_args in [&[][..], &["--overwrite"]] {
         let rejected = fixture.zk(&[&["cp", "/app", "/held"], extra_args].concat());
         assert_eq!(rejected.status, 1);
-        let expected = "zk: /held: the node exists and is ephemeral";
+        let expected = "zk: /held: node already exists and is ephemeral";
         assert!(rejected.stderr.starts_with(expected), "{}", rejected.stderr);
     }
 }
@@ -208,16 +207,15 @@ fn failed_cp_reports_number_of_nodes_written() {
     fixture.zk_ok(&["set", "/copy", "new"]);
     let rejected = fixture.zk(&["cp", "-r", "/app", "/copy"]);
     assert_eq!(rejected.status, 1);
-    let expected = "--overwrite replaces them; 2 nodes were written\n";
+    let expected = "use --overwrite to replace them; 2 nodes were written\n";
     assert!(rejected.stderr.ends_with(expected), "{}", rejected.stderr);
     assert_eq!(fixture.zk_ok(&["ls", "/copy"]), "a\nb\nc\n");
 
-    // So it does if it cannot read on.
+    // The count is also reported when reading the source fails.
     fixture.zk_ok(&["setAcl", "/app/b", "world:anyone:cdwa"]);
     let rejected = fixture.zk(&["cp", "-r", "/app", "/other"]);
     assert_eq!(rejected.status, 1);
-    let expected =
-        "/app/b: no permission; --auth SCHEME:CREDENTIALS adds credentials; 1 node was written\n";
+    let expected = "/app/b: permission denied (NoAuth); use --auth SCHEME:CREDENTIALS to authenticate; 1 node was written\n";
     assert!(rejected.stderr.ends_with(expected), "{}", rejected.stderr);
 }
 
@@ -234,7 +232,7 @@ fn target_ensemble_accepts_separate_credentials() {
     let to = target.addr.to_string();
     let copy = ["cp", "/app", "/eve/app", "--to", &to];
     let rejected = source.zk(&[&copy[..], &["--auth", "digest:bob:secret"]].concat());
-    let expected = "zk: /eve/app: no permission; --to-auth SCHEME:CREDENTIALS names another user; nothing was written\n";
+    let expected = "zk: /eve/app: permission denied (NoAuth); use --to-auth SCHEME:CREDENTIALS to authenticate as another user; nothing was written\n";
     assert_eq!((rejected.status, &*rejected.stderr), (1, expected));
     let eve = "digest:eve:other";
     let copied = source.zk_ok(&[&copy[..], &["--to-auth", eve]].concat());
@@ -242,7 +240,7 @@ fn target_ensemble_accepts_separate_credentials() {
     let diff = ["diff", "/app", "/eve", "--to", &to];
     let differs = source.zk(&[&diff[..], &["--to-auth", eve]].concat());
     assert_eq!((differs.status, &*differs.stderr), (1, ""));
-    // Other users of the host see no environment.
+    // Unlike arguments, environment variables are hidden from other users on the host.
     let mut command = zk(source.addr, &copy);
     let copied = command.env("ZK_TO_AUTH", eve).output().unwrap();
     assert_eq!(String::from_utf8(copied.stdout).unwrap(), "1 unchanged\n");
@@ -256,7 +254,7 @@ fn cp_rejects_destination_with_trailing_slash() {
     let rejected = fixture.zk(&["cp", "--overwrite", "/a", "/old/"]);
     assert_eq!(rejected.status, 2);
     assert!(
-        rejected.stderr.contains("that of the copy itself"),
+        rejected.stderr.contains("the full path of the copy"),
         "{}",
         rejected.stderr
     );
@@ -266,7 +264,7 @@ fn cp_rejects_destination_with_trailing_slash() {
     assert!(
         missing
             .stderr
-            .contains("does not exist on the servers of --to"),
+            .contains("does not exist on the --to servers"),
         "{}",
         missing.stderr
     );

@@ -1,4 +1,4 @@
-//! Numbers that many clients set, or add to.
+//! Tests for `zk count` and `zk atomic-long`.
 
 use testkit::curator::Curator;
 
@@ -11,11 +11,11 @@ fn count_supports_get_set_and_watch() {
     assert_eq!(missing.status, 1);
     assert_eq!(
         missing.stderr,
-        "zk: /a: the node does not exist; ls shows which there are\n"
+        "zk: /a: the node does not exist (NoNode); use `ls` to list the existing nodes\n"
     );
     assert_eq!(fixture.zk_ok(&["ls", "/"]), "zookeeper\n");
     assert_eq!(fixture.zk_ok(&["count", "/a", "set", "42"]), "");
-    // Curator's bytes.
+    // The value uses Curator's encoding.
     assert_eq!(fixture.zk(&["get", "/a"]).stdout, [0, 0, 0, 42]);
     let mut watch = fixture.spawn_zk(&["count", "/a", "watch"]);
     assert_eq!(watch.read_line(), "42");
@@ -39,18 +39,18 @@ fn atomic_long_supports_get_set_add_and_cas() {
     assert_eq!(mismatch.status, 75);
     assert_eq!(
         mismatch.stderr,
-        "zk: /a: the number is not -7; get shows what it is\n"
+        "zk: /a: the value is not -7, so it was not changed; use `get` to see the current value\n"
     );
     assert_eq!(atomic(&["get"]).stdout_text(), "-8\n");
     assert_eq!(atomic(&["set", "9223372036854775807"]).stdout_text(), "");
     let overflow = atomic(&["add", "1"]);
     assert_eq!(overflow.status, 1);
     assert!(
-        overflow.stderr.contains("out of the range"),
+        overflow.stderr.contains("would overflow a 64-bit integer"),
         "{}",
         overflow.stderr
     );
-    // What one command leaves behind does not hold up who deletes the number.
+    // The commands leave nothing behind that would prevent deleting the counter.
     fixture.zk_ok(&["delete", "/a"]);
 }
 

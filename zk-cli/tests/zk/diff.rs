@@ -1,4 +1,4 @@
-//! `diff`: what two trees do not have in common.
+//! Tests for `zk diff`.
 
 use zk_client::{Acl, Client, Id, Perms};
 
@@ -9,7 +9,7 @@ async fn diff_reports_missing_nodes_and_data_and_acl_changes() {
     let fixture = Fixture::start();
     let client = Client::connect(fixture.addr.to_string()).await.unwrap();
     client.create("/one", "").await.unwrap();
-    // The order of paths as text is another one than that of trees.
+    // These paths sort differently as strings than in tree order.
     for path in ["a", "a-b", "a/x", "a/x/y", "b", "c", "c/z", "d"] {
         let create = client.create(format!("/one/{path}"), "1\n2\n");
         create.await.unwrap();
@@ -48,7 +48,9 @@ async fn diff_reports_missing_nodes_and_data_and_acl_changes() {
     );
 
     let missing = fixture.zk(&["diff", "/one", "/three"]);
-    let expected = "zk: /three: the node does not exist; ls shows which there are\n".to_owned();
+    let expected =
+        "zk: /three: the node does not exist (NoNode); use `ls` to list the existing nodes\n"
+            .to_owned();
     assert_eq!((missing.status, missing.stderr), (2, expected));
 }
 
@@ -60,7 +62,7 @@ fn diff_compares_trees_across_ensembles() {
     assert_eq!(owner.read_line(), "/app/here");
     let to = target.addr.to_string();
     source.zk_ok(&["cp", "-r", "/", "--to", &to]);
-    // Neither ephemeral nodes nor those of ZooKeeper itself are compared.
+    // Ephemeral nodes and ZooKeeper's system nodes are skipped by default.
     assert_eq!(source.zk_ok(&["diff", "/", "--to", &to]), "");
     let all = source.zk(&["diff", "--ephemeral", "/", "--to", &to]);
     assert_eq!(
@@ -68,7 +70,7 @@ fn diff_compares_trees_across_ensembles() {
         (1, "Only in /app: here\n")
     );
 
-    // What the user names is.
+    // An ephemeral node is compared if it is named explicitly.
     let named = source.zk(&["diff", "/app/here", "/app/a/b"]);
     assert_eq!(named.status, 1, "{}", named.stderr);
 

@@ -1,4 +1,4 @@
-//! Services: instances that are registered while a command runs, found and followed.
+//! Tests for `zk discover`.
 
 use crate::support::Fixture;
 
@@ -37,7 +37,7 @@ fn discover_registers_queries_and_watches_instances() {
     assert!(fields[2].parse::<std::net::IpAddr>().is_ok(), "{line}");
     assert_eq!(fields[3..], ["-", "8443", r#"{"zone":"b"}"#]);
 
-    // A node that holds no instance is told, and hides no other one.
+    // An invalid instance node is reported without hiding the valid ones.
     fixture.zk_ok(&["create", "/services/web/cleo", "on"]);
     let output = fixture.zk(&query);
     assert_eq!(output.status, 0, "{}", output.stderr);
@@ -76,11 +76,19 @@ fn discover_register_rejects_invalid_arguments() {
     };
     let bad_name = register(&["--name", "a/b", "--id", "c"]);
     assert_eq!(bad_name.status, 1);
-    assert!(bad_name.stderr.contains("no slash"), "{}", bad_name.stderr);
+    assert!(
+        bad_name
+            .stderr
+            .contains("must not be empty or contain a slash"),
+        "{}",
+        bad_name.stderr
+    );
     let bad_payload = register(&["--name", "a", "--id", "b", "--payload", "text"]);
     assert_eq!(bad_payload.status, 2);
     assert!(
-        bad_payload.stderr.contains("text is written with quotes"),
+        bad_payload
+            .stderr
+            .contains("JSON strings need double quotes"),
         "{}",
         bad_payload.stderr
     );
@@ -88,9 +96,9 @@ fn discover_register_rejects_invalid_arguments() {
     assert_eq!(bad_port.status, 2, "{}", bad_port.stderr);
     let misplaced_path = fixture.zk(&["discover", "register", "/services", "--name", "a"]);
     assert!(
-        misplaced_path
-            .stderr
-            .contains("the path comes first: zk discover /services register|query|watch"),
+        misplaced_path.stderr.contains(
+            "the path goes before the subcommand: zk discover /services register|query|watch"
+        ),
         "{}",
         misplaced_path.stderr
     );

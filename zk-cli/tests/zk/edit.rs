@@ -1,4 +1,4 @@
-//! `edit`: data in an editor, which is a script here.
+//! Tests for `zk edit`, with a shell script as the editor.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use crate::support::{Fixture, zk};
 use crate::terminal::Terminal;
 
-/// A folder for the files of `zk`, and in it an editor that does this with `$1`.
+/// An editor script in a temporary directory, which `zk` also uses as its `TMPDIR`.
 struct FakeEditor {
     dir: TempDir,
     script_path: PathBuf,
@@ -18,10 +18,12 @@ struct FakeEditor {
 
 impl FakeEditor {
     fn new(script: &str) -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory can be created");
         let script_path = dir.path().join("editor");
-        fs::write(&script_path, format!("#!/bin/sh\n{script}\n")).expect("a file");
-        fs::set_permissions(&script_path, PermissionsExt::from_mode(0o700)).expect("it is ours");
+        fs::write(&script_path, format!("#!/bin/sh\n{script}\n"))
+            .expect("the script can be written");
+        fs::set_permissions(&script_path, PermissionsExt::from_mode(0o700))
+            .expect("the test owns the script");
         Self { dir, script_path }
     }
 
@@ -34,18 +36,21 @@ impl FakeEditor {
         command
     }
 
-    /// The exit status and what is printed.
+    /// Runs `zk edit` and returns its exit status and combined output.
     fn run_edit(&self, fixture: &Fixture, path: &str) -> (i32, String) {
         let output = self.edit(fixture, path).output().expect("zk starts");
         let combined = [output.stdout, output.stderr].concat();
-        let combined = String::from_utf8(combined).expect("text");
-        (output.status.code().expect("it ends by itself"), combined)
+        let combined = String::from_utf8(combined).expect("the output is UTF-8");
+        (
+            output.status.code().expect("zk is not killed by a signal"),
+            combined,
+        )
     }
 
-    /// What `zk` has left behind.
+    /// Returns the temporary files that `zk` left behind.
     fn leftover_files(&self) -> Vec<PathBuf> {
-        let files = fs::read_dir(self.dir.path()).expect("a folder");
-        let files = files.map(|file| file.expect("a file").path());
+        let files = fs::read_dir(self.dir.path()).expect("the directory is readable");
+        let files = files.map(|file| file.expect("the entry is readable").path());
         files.filter(|file| *file != self.script_path).collect()
     }
 }
@@ -61,7 +66,7 @@ fn edit_writes_node_only_when_data_changed() {
     ));
     let written = "/config: written as version 1\n".to_owned();
     assert_eq!(editor.run_edit(&fixture, "/config"), (0, written));
-    // The editor has added a line end.
+    // The trailing newline added by the editor is stripped.
     assert_eq!(fixture.zk_ok(&["get", "/config"]), r#"{"a":2}"#);
     let unchanged = "/config: unchanged\n".to_owned();
     assert_eq!(editor.run_edit(&fixture, "/config"), (0, unchanged));
@@ -85,7 +90,7 @@ fn edit_does_not_overwrite_recreated_node() {
     let editor = FakeEditor::new(&format!("{recreate}; echo better > \"$1\""));
     let (status, output) = editor.run_edit(&fixture, "/config");
     assert_eq!((status, editor.leftover_files().len()), (1, 1), "{output}");
-    assert!(output.contains("deleted and created again"), "{output}");
+    assert!(output.contains("deleted and recreated"), "{output}");
     assert_eq!(fixture.zk_ok(&["get", "/config"]), "theirs");
 }
 
@@ -102,8 +107,7 @@ fn edit_keeps_draft_after_conflict_or_editor_failure() {
     assert_eq!(
         output,
         format!(
-            "zk: /config: somebody else has written it meanwhile, and get shows what; your text is in {file}; \
-             set /config --file {file} writes it\n"
+            "zk: /config: another client modified the node during the edit (BadVersion); use `get` to see the current data; your changes are saved in {file}; to apply them, run: set /config --file {file}\n"
         )
     );
     assert_eq!(fs::read(&drafts[0]).unwrap(), b"better\n");
@@ -112,15 +116,15 @@ fn edit_keeps_draft_after_conflict_or_editor_failure() {
     let failing = FakeEditor::new("echo better > \"$1\"; exit 3");
     let (status, output) = failing.run_edit(&fixture, "/config");
     assert_eq!((status, failing.leftover_files().len()), (1, 1));
-    assert!(output.contains("has failed: exit status: 3; "), "{output}");
-    // There is nothing to keep.
+    assert!(output.contains(" failed: exit status: 3; "), "{output}");
+    // An unmodified draft is not kept.
     let aborting = FakeEditor::new("exit 3");
     assert_eq!(aborting.run_edit(&fixture, "/config").0, 1);
     assert_eq!(aborting.leftover_files(), Vec::<PathBuf>::new());
     assert_eq!(fixture.zk_ok(&["get", "/config"]), "theirs");
 }
 
-/// Ctrl-C is a key like others in many editors.
+/// Many editors treat Ctrl-C as an ordinary key.
 #[test]
 fn ctrl_c_reaches_editor_without_aborting_edit() {
     let fixture = Fixture::start();
@@ -143,17 +147,18 @@ fn edit_keeps_draft_when_node_is_deleted() {
     let editor = FakeEditor::new(&format!("echo y > \"$1\" && {zk} delete '/my file'"));
     let (status, output) = editor.run_edit(&fixture, "/my file");
     let [draft] = &editor.leftover_files()[..] else {
-        panic!("no file is left: {output}");
+        panic!("expected exactly one leftover file: {output}");
     };
     let draft = draft.display();
     let expected = format!(
-        "somebody else has deleted it meanwhile; your text is in {draft}; create '/my file' --file {draft} writes it"
+        "another client deleted the node during the edit (NoNode); your changes are saved in \
+         {draft}; to apply them, run: create '/my file' --file {draft}"
     );
     assert_eq!((status, output), (1, format!("zk: /my file: {expected}\n")));
 
     fixture.zk_ok(&["create", "/a", "x"]);
     let editor = FakeEditor::new("rm \"$1\"");
-    let expected = "zk: /a: the editor has left no file; nothing was written\n".to_owned();
+    let expected = "zk: /a: the temporary file no longer exists after the editor exited; nothing was written\n".to_owned();
     assert_eq!(editor.run_edit(&fixture, "/a"), (1, expected));
 }
 

@@ -1,4 +1,4 @@
-//! Commands that take part in the election of a leader, also beside Java programs.
+//! Tests for the leader election commands, including interoperability with Curator.
 
 use testkit::curator::{Curator, Recipe};
 use testkit::wait::{WAIT_TIMEOUT, wait_until};
@@ -6,29 +6,29 @@ use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use crate::support::{Fixture, Process};
 
 const COMMANDS: [&str; 2] = ["latch", "elect"];
-/// With Curator's class, and a command that does not exclude it.
+/// Each command with its Curator recipe and a command that is incompatible with that recipe.
 const CURATOR_CASES: [(&str, Recipe, &str); 2] = [
     ("latch", Recipe::LeaderLatch, "elect"),
     ("elect", Recipe::LeaderSelector, "latch"),
 ];
 
-/// Waits for the line that says so, and returns the token.
+/// Asserts that `line` reports `id` as the leader, and returns the fencing token.
 fn expect_leader(line: &str, id: &str) -> u64 {
     let token = line.strip_prefix(&format!("leader /a id={id} token="));
-    let token = token.unwrap_or_else(|| panic!("{id} does not lead: {line}"));
-    token.parse().expect("a number")
+    let token = token.unwrap_or_else(|| panic!("expected {id} to be the leader, got: {line}"));
+    token.parse().expect("the token is a number")
 }
 
 fn wait_for_candidates(fixture: &Fixture, count: usize) {
-    wait_until("all are in the queue", || {
+    wait_until("the expected number of candidates is queued", || {
         fixture.zk_ok(&["participants", "/a"]).lines().count() == count
     });
 }
 
-/// Deletes the leader's node, and none that comes after it.
+/// Deletes only the current leader's node.
 fn delete_leader_node(fixture: &Fixture) {
     let rows = fixture.zk_ok(&["participants", "/a"]);
-    let leader = rows.split('\t').nth(1).expect("somebody leads");
+    let leader = rows.split('\t').nth(1).expect("there is a leader");
     fixture.zk_ok(&["delete", &format!("/a/{leader}")]);
 }
 
@@ -44,7 +44,7 @@ fn leader_runs_command_and_propagates_exit_status() {
             (output.status, output.stdout_text()),
             (7, format!("input {token}\n"))
         );
-        // The leadership is given back, and not only about to be.
+        // Leadership is already released when the process exits.
         let next = fixture.zk(&[command, "/a", "--id", "two", "--try", "--", "true"]);
         assert!(expect_leader(next.stderr.trim_end(), "two") > token);
         assert_eq!(next.status, 0);
@@ -58,7 +58,7 @@ fn leader_without_command_leads_until_eof_or_signal() {
         for release_by in ["input", "TERM"] {
             let mut leader = fixture.spawn_zk(&[command, "/a", "--id", "one"]);
             expect_leader(&leader.read_line(), "one");
-            // The timeout is real, so the quick run waits for it only once per command.
+            // The timeout elapses in real time, so a quick run tests it only once per command.
             let wait_options = [&["--try"][..], &["--timeout", "2s"]];
             for wait in wait_options.into_iter().take(if release_by == "input" {
                 2
@@ -102,7 +102,7 @@ fn leader_next_option_selects_successor() {
         assert!(rejected.stderr.contains(reason), "{}", rejected.stderr);
         fixture.zk_ok(&["leader", "/a", "--next", "three"]);
         expect_leader(fixture.zk_ok(&["leader", "/a"]).trim_end(), "one");
-        // The one that was ahead queues again.
+        // The candidate that was skipped rejoins the queue.
         wait_for_candidates(&fixture, 3);
         one.signal("TERM");
         assert_eq!(one.finish().status, 0);
@@ -150,11 +150,10 @@ fn deleting_leader_node_reports_loss_and_stops_command() {
         assert_eq!(with_command.read_line(), "ready");
         expect_leader(&with_command.read_stderr_line(), "one");
         fixture.zk_ok(&["deleteall", "/a"]);
-        // To wait for its end would end its input, and so the command.
-        wait_until("it has ended", || with_command.has_exited());
+        // Poll, because `finish` would close stdin and thereby end the command.
+        wait_until("the process exits", || with_command.has_exited());
         let output = with_command.finish();
-        let expected = "lost /a reason=node-deleted\n\
-                    zk: /a: lost, because its node was deleted; the command was stopped, run it again\n";
+        let expected = "lost /a reason=node-deleted\nzk: /a: ownership lost because its node was deleted; the command was stopped and must be rerun\n";
         assert_eq!((output.status, output.stderr.as_str()), (76, expected));
     }
 }
@@ -167,7 +166,7 @@ fn auto_requeue_rejoins_after_command_exit_or_leadership_loss() {
     let script = ["--", "sh", "-c", script];
     let mut requeuing = fixture.spawn_zk(&[&args[..], &script].concat());
     let first = expect_leader(&requeuing.read_stderr_line(), "one");
-    // Others have their turn in between.
+    // Another candidate gets a turn between terms.
     let mut other = fixture.spawn_zk(&["elect", "/a", "--id", "two"]);
     wait_for_candidates(&fixture, 2);
     requeuing.write_stdin(b"done\n");
@@ -194,8 +193,8 @@ fn auto_requeue_rejoins_after_command_exit_or_leadership_loss() {
     assert!(expect_leader(&requeuing.read_stderr_line(), "one") > third);
     assert_eq!(requeuing.read_line(), "ready");
     requeuing.signal("TERM");
-    // To wait for its end would end its input, too.
-    wait_until("it has ended", || requeuing.has_exited());
+    // Poll, because `finish` would also close stdin.
+    wait_until("the process exits", || requeuing.has_exited());
     let output = requeuing.finish();
     assert_eq!(output.status, 128 + 15, "{}", output.stderr);
 
@@ -227,7 +226,7 @@ fn signal_cancels_wait_with_or_without_auto_requeue() {
 fn leader_watch_reports_leadership_changes() {
     let fixture = Fixture::start();
     let no_leader = fixture.zk(&["leader", "/a"]);
-    let expected = "zk: /a: nobody leads; with --watch this waits for a leader\n";
+    let expected = "zk: /a: the election has no leader; use --watch to wait for one\n";
     assert_eq!((no_leader.status, no_leader.stderr.as_str()), (1, expected));
     let mut text = fixture.spawn_zk(&["leader", "/a", "--watch"]);
     let mut json = fixture.spawn_zk(&["leader", "/a", "--watch", "-o", "json"]);
@@ -255,7 +254,7 @@ async fn elections_interoperate_with_curator() {
         let fixture = Fixture::start();
         let java = curator.connect(fixture.addr).await;
         let held = java.acquire(recipe, "/a", WAIT_TIMEOUT).await;
-        let java_token = held.expect("nobody else leads").czxid.unsigned_abs();
+        let java_token = held.expect("there is no other leader").czxid.unsigned_abs();
         let observed = fixture.zk_ok(&["leader", "/a"]);
         assert_eq!(expect_leader(observed.trim_end(), java.name()), java_token);
         let mut cli = fixture.spawn_zk(&[command, "/a", "--id", "ours"]);
@@ -276,7 +275,7 @@ async fn elections_interoperate_with_curator() {
                 assert_eq!(cli.finish().status, 0);
             });
         });
-        acquired.expect("ours is gone");
+        acquired.expect("the CLI leader has resigned");
         java.release(recipe, "/a").await;
     }
 }

@@ -1,4 +1,4 @@
-//! Commands that hold something, where a reader, the servers or `zk` itself are gone.
+//! Tests for `zk lock` when stderr is blocked, the servers are unreachable or `zk` is killed.
 
 use std::io::{self, Write};
 
@@ -14,7 +14,7 @@ fn command_runs_when_stderr_is_closed_or_full() {
         let (reader, mut writer) = io::pipe().unwrap();
         let stderr = writer.try_clone().unwrap();
         let (reader, filler) = if is_full {
-            // More than a pipe takes: this goes on until nobody can read it any more.
+            // This exceeds the pipe's capacity, so the write blocks until the read end is closed.
             let filler = std::thread::spawn(move || writer.write_all(&[b'\n'; 1 << 21]));
             (Some(reader), Some(filler))
         } else {
@@ -23,7 +23,7 @@ fn command_runs_when_stderr_is_closed_or_full() {
         };
         let mut command = zk(fixture.addr, &["lock", "/a", "--", "echo", "ran"]);
         let output = command.stderr(stderr).output().unwrap();
-        // Its copy of the pipe goes with it.
+        // Close the command's copy of the pipe.
         drop(command);
         assert_eq!(
             (output.status.code(), &output.stdout[..]),
@@ -32,7 +32,7 @@ fn command_runs_when_stderr_is_closed_or_full() {
 
         drop(reader);
         if let Some(filler) = filler {
-            assert!(filler.join().unwrap().is_err(), "all of it fitted in");
+            assert!(filler.join().unwrap().is_err(), "the pipe never filled up");
         }
     }
 }
@@ -59,7 +59,7 @@ fn unreachable_servers_honor_timeout_and_exit_69() {
     ] {
         let output = start(timeout_args).finish();
         assert_eq!(output.status, 69, "{}", output.stderr);
-        let hint = "; check the servers of -s or ZK_SERVERS\n";
+        let hint = "; check the connect string in -s or ZK_SERVERS\n";
         assert!(output.stderr.ends_with(hint), "{}", output.stderr);
         assert!(
             output.stderr.contains(&unreachable_addr.to_string()),
@@ -80,12 +80,12 @@ fn killing_zk_kills_command_and_its_children() {
     expect_acquired(&holder.read_stderr_line(), "/a");
     assert!(pids.iter().all(|pid| is_running(pid)));
     holder.signal("KILL");
-    wait_until("the command and its child have ended", || {
+    wait_until("the command and its child exit", || {
         !pids.iter().any(|pid| is_running(pid))
     });
 }
 
-/// The watchdog that makes that sure has no other effects.
+/// The watchdog that kills the command along with `zk` must not affect a normal exit.
 #[test]
 fn background_children_survive_normal_command_exit() {
     let fixture = Fixture::start();
@@ -93,7 +93,7 @@ fn background_children_survive_normal_command_exit() {
     let script = format!("exec 3<&0; {script}");
     let mut holder = fixture.spawn_zk(&["lock", "/a", "--", "sh", "-c", &script]);
     assert_eq!(holder.read_line(), "started");
-    wait_until("the command has ended", || holder.has_exited());
+    wait_until("the command exits", || holder.has_exited());
     holder.write_stdin(b"on\n");
     assert_eq!(holder.read_line(), "on");
 }

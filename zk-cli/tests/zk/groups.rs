@@ -1,4 +1,4 @@
-//! Nodes that others see for as long as a process lives: members of groups, and others.
+//! Tests for `zk group` and `zk persistent-node`.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -9,9 +9,11 @@ use testkit::wait::WAIT_TIMEOUT;
 
 use crate::support::{Fixture, Process, zk};
 
-/// Without the session, which ends the line.
+/// Strips the trailing session ID field from `line`.
 fn without_session(line: &str) -> String {
-    let (fields, session) = line.rsplit_once('\t').expect("fields");
+    let (fields, session) = line
+        .rsplit_once('\t')
+        .expect("the line has tab-separated fields");
     assert!(session.starts_with("0x"), "{line}");
     fields.to_owned()
 }
@@ -26,7 +28,7 @@ fn group_members_reports_joins_changes_and_leaves() {
     );
 
     let join = ["group", "/a", "join", "--id"];
-    // No UTF-8, with a tab.
+    // The data contains a tab and is not valid UTF-8.
     let data = OsStr::from_bytes(b"x\t\xff");
     let ada =
         join.map(OsStr::new)
@@ -86,7 +88,7 @@ async fn group_interoperates_with_curator() {
     let member = Recipe::GroupMember;
     java.acquire(member, "/a", WAIT_TIMEOUT)
         .await
-        .expect("joined");
+        .expect("the Java member joins");
     let mut watch = fixture.spawn_zk(&["group", "/a", "members", "--watch"]);
     let joined = without_session(&watch.read_line());
     assert!(
@@ -97,7 +99,7 @@ async fn group_interoperates_with_curator() {
 
     let mut cli = fixture.spawn_zk(&["group", "/a", "join", "--id", "ours"]);
     assert_eq!(cli.read_line(), "present /a/ours");
-    // Without --data it tells what Curator's members tell: the address.
+    // Without `--data`, a member publishes its IP address, as in Curator.
     for line in [joined, without_session(&watch.read_line())] {
         let address = line.rsplit('\t').next().unwrap();
         assert!(address.parse::<std::net::IpAddr>().is_ok(), "{line}");
@@ -115,11 +117,11 @@ async fn group_interoperates_with_curator() {
     );
 }
 
-/// The next line that says this; those before it may be left out.
+/// Reads and discards lines until one equals `expected`.
 fn skip_to_line(process: &mut Process, expected: &str) {
     loop {
         let line = process.read_line();
-        assert!(!line.is_empty(), "no more, and no {expected}");
+        assert!(!line.is_empty(), "reached EOF before the line {expected:?}");
         if line == expected {
             return;
         }
@@ -156,7 +158,8 @@ fn persistent_node_is_recreated_and_yields_to_newer_owner() {
     );
 }
 
-/// Others do not get anything, so nothing has to stop.
+/// Unlike a lock, the node does not pass to another client on session expiry, so the command can
+/// keep running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn persistent_node_command_survives_session_expiry() {
     let fixture = Fixture::start();

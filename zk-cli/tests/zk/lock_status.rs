@@ -1,4 +1,4 @@
-//! Who holds and who waits, as people see it: names, words at a terminal, and a command that would wait for itself.
+//! Tests for holder identification, progress messages while waiting, and self-deadlock detection.
 
 use std::process::Command;
 
@@ -58,13 +58,16 @@ fn quiet_flag_suppresses_status_messages() {
     );
 }
 
-/// Waits until a line of the screen starts and ends like this.
+/// Waits until the screen has a line with the given prefix and suffix.
 #[track_caller]
 fn wait_for_line(terminal: &Terminal, prefix: &str, suffix: &str) {
-    terminal.wait_for_screen(&format!("a line {prefix:?}…{suffix:?}"), |screen| {
-        let mut lines = screen.lines().map(str::trim_end);
-        lines.any(|line| line.starts_with(prefix) && line.ends_with(suffix))
-    });
+    terminal.wait_for_screen(
+        &format!("a line matches {prefix:?}…{suffix:?}"),
+        |screen| {
+            let mut lines = screen.lines().map(str::trim_end);
+            lines.any(|line| line.starts_with(prefix) && line.ends_with(suffix))
+        },
+    );
 }
 
 #[test]
@@ -76,10 +79,10 @@ fn terminal_shows_member_count_at_double_barrier() {
     let terminal = Terminal::start(&zk(fixture.addr, &member));
     let wait_for_exact_text =
         |text: &str| terminal.wait_for_screen(text, |screen| screen.trim_end() == text);
-    let first = "waits at /a, where 1 of 3 members are";
+    let first = "waiting at /a: 1 of 3 members have arrived";
     wait_for_exact_text(first);
     let second = fixture.spawn_zk(&member);
-    let both = format!("{first}\nwaits at /a, where 2 of 3 members are");
+    let both = format!("{first}\nwaiting at /a: 2 of 3 members have arrived");
     wait_for_exact_text(&both);
     let third = fixture.spawn_zk(&member);
     wait_for_exact_text(&format!("{both}\nentered /a"));
@@ -96,16 +99,16 @@ fn terminal_shows_holder_while_waiting_for_lock() {
     expect_acquired(&first.read_line(), "/a");
     let mut second = fixture.spawn_zk(&["lock", "/a", "--data", "Bob"]);
     let queue_len = || fixture.zk_ok(&["participants", "/a"]).lines().count();
-    testkit::wait::wait_until("the second one queues", || queue_len() == 2);
+    testkit::wait::wait_until("the second client is queued", || queue_len() == 2);
 
     let terminal = Terminal::start(&zk(fixture.addr, &["lock", "/a", "--", "echo", "ran"]));
-    let held_by = |holder| format!("waits for /a, held by \"{holder}\", session 0x");
-    wait_for_line(&terminal, &held_by("Ada"), "; 1 other comes first");
+    let held_by = |holder| format!("waiting for /a, held by \"{holder}\", session 0x");
+    wait_for_line(&terminal, &held_by("Ada"), "; 1 other client is ahead");
     first.close_stdin();
     expect_acquired(&second.read_line(), "/a");
     terminal.wait_for_screen("only Bob is ahead", |screen| {
         let line = screen.lines().nth(1).unwrap_or_default();
-        line.starts_with(&held_by("Bob")) && !line.contains("first")
+        line.starts_with(&held_by("Bob")) && !line.contains("ahead")
     });
     second.close_stdin();
     wait_for_line(&terminal, "acquired /a token=", "");
@@ -118,7 +121,7 @@ fn nested_acquire_that_would_deadlock_is_rejected() {
     let fixture = Fixture::start();
     let zk = env!("CARGO_BIN_EXE_zk");
     let nested = |outer: &[&str], inner: &[&str]| {
-        // There may be others in between.
+        // The deadlock must be detected through intermediate `zk` processes too.
         let intermediate = ["--", zk, "lock", "/between", "--quiet", "--", zk];
         let output =
             fixture.zk(&[outer, &["--quiet"], &intermediate, inner, &["--", "true"]].concat());
@@ -126,7 +129,7 @@ fn nested_acquire_that_would_deadlock_is_rejected() {
             assert!(
                 output
                     .stderr
-                    .contains("held by the zk that runs this command"),
+                    .contains("already held by a parent zk process"),
                 "{}",
                 output.stderr
             );

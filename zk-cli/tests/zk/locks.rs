@@ -1,4 +1,4 @@
-//! Commands that hold something: when it is granted, how it ends, and what becomes of the work at a loss.
+//! Tests for the lock and semaphore commands: acquisition, release, signals and lock loss.
 
 use std::process::{Command, Stdio};
 
@@ -46,7 +46,7 @@ fn lock_without_command_is_held_until_eof_or_signal() {
             signal => holder.signal(signal),
         }
         assert_eq!(holder.finish().status, 0);
-        // Released, and not only about to be.
+        // The lock is already released when the process exits.
         assert_eq!(fixture.zk(&["lock", "/a", "--try", "--", "true"]).status, 0);
     }
 }
@@ -58,13 +58,13 @@ fn signal_cancels_wait_for_lock() {
     expect_acquired(&holder.read_line(), "/a");
     let waiter = fixture.spawn_zk(&["lock", "/a", "--", "true"]);
     let queue_len = || fixture.zk_ok(&["participants", "/a"]).lines().count();
-    wait_until("the second one queues", || queue_len() == 2);
+    wait_until("the waiter is queued", || queue_len() == 2);
     waiter.signal("TERM");
     assert_eq!(waiter.finish().status, 75);
     assert_eq!(queue_len(), 1);
 }
 
-/// Others wait for the lock: nobody may stop its holder for long.
+/// A stopped holder would block the waiters indefinitely.
 #[test]
 fn lock_resumes_command_stopped_by_sigstop() {
     let fixture = Fixture::start();
@@ -97,7 +97,7 @@ fn lock_hands_terminal_to_command_and_restores_it() {
 #[test]
 fn signals_are_forwarded_to_children_of_command() {
     let fixture = Fixture::start();
-    // The inner shell is a child of the command, which waits for it.
+    // The inner shell is a child of the command, and the command waits for it.
     let script =
         "sh -c 'trap \"echo child; exit\" TERM; echo ready; while :; do sleep 0.01; done'; exit 3";
     let script = format!("trap 'true' TERM; {script}");
@@ -111,7 +111,7 @@ fn signals_are_forwarded_to_children_of_command() {
     );
 }
 
-/// As with `nohup`.
+/// Simulates running under `nohup`.
 #[cfg(target_os = "linux")]
 #[test]
 fn ignored_sighup_does_not_terminate_command() {
@@ -143,7 +143,7 @@ fn deleting_lock_node_kills_command_and_its_children() {
     assert_eq!(output.status, 76);
     assert_eq!(
         output.stderr,
-        "zk: /a: lost, because its node was deleted; the command was stopped, run it again\n"
+        "zk: /a: ownership lost because its node was deleted; the command was stopped and must be rerun\n"
     );
     assert!(!is_running(&child_pid));
 }
@@ -154,8 +154,8 @@ async fn partitioned_holder_kills_command_before_lock_is_reacquired() {
     const SESSION_TIMEOUT: &str = "12s";
     let fixture = Fixture::start();
     let proxy = Proxy::start(fixture.addr).await.unwrap();
-    // The command takes note of SIGTERM and goes on: only SIGKILL ends it.
-    let script = "trap 'echo asked' TERM; echo $$; while :; do sleep 0.01; done";
+    // The command traps SIGTERM and keeps running, so only SIGKILL can stop it.
+    let script = "trap 'echo trapped' TERM; echo $$; while :; do sleep 0.01; done";
     let args = [
         "--session-timeout",
         SESSION_TIMEOUT,
@@ -180,11 +180,14 @@ async fn partitioned_holder_kills_command_before_lock_is_reacquired() {
         .await
         .unwrap()
         .unwrap();
-    assert!(!is_running(&command_pid), "two at work at the same time");
+    assert!(
+        !is_running(&command_pid),
+        "the old holder's command is still running"
+    );
     let output = holder.finish();
     assert_eq!(
         (output.status, output.stdout_text().as_str()),
-        (76, "asked\n"),
+        (76, "trapped\n"),
         "{}",
         output.stderr
     );
@@ -207,7 +210,7 @@ async fn brief_disconnect_does_not_interrupt_command() {
     assert_eq!(holder.read_line(), "ready");
     let connections = proxy.accepted();
     proxy.disconnect_all();
-    wait_until("it is connected again", || proxy.accepted() > connections);
+    wait_until("the client reconnects", || proxy.accepted() > connections);
     holder.write_stdin(b"done\n");
     let output = holder.finish();
     assert_eq!(
@@ -255,8 +258,7 @@ async fn lock_rejects_path_used_by_incompatible_recipe() {
     assert_eq!(rejected.status, 75);
     assert_eq!(
         rejected.stderr,
-        "zk: /a: not granted, because the path is used by a mutex, which a read-write lock does not exclude; take another \
-         path, or use lock or elect\n"
+        "zk: /a: not acquired because the path is in use by a mutex, which a read-write lock does not exclude; choose another path, or use `lock` or `elect`\n"
     );
     guard.release().await.unwrap();
 
@@ -289,7 +291,7 @@ fn semaphore_enforces_lease_limit() {
     expect_acquired(&one.read_line(), "/a");
     assert_eq!(try_once("1"), 75);
 
-    // Somebody waits for a lease, and somebody else behind him.
+    // Queue two waiters, one after the other.
     let states = || {
         let rows = fixture.zk_ok(&["participants", "/a"]);
         let states = rows
@@ -299,9 +301,13 @@ fn semaphore_enforces_lease_limit() {
     };
     let waiter_args = ["semaphore", "/a", "--leases", "3", "--", "true"];
     let first = fixture.spawn_zk(&waiter_args);
-    wait_until("one waits", || states() == "holds holds holds waits");
+    wait_until("one waiter is queued", || {
+        states() == "holds holds holds waits"
+    });
     let second = fixture.spawn_zk(&waiter_args);
-    wait_until("two wait", || states() == "holds holds holds waits waits");
+    wait_until("two waiters are queued", || {
+        states() == "holds holds holds waits waits"
+    });
     let explanation = fixture.zk_ok(&["explain", "/a"]);
     assert!(explanation.starts_with("/a: semaphore\n"), "{explanation}");
     let waiters: Vec<_> = explanation
@@ -309,7 +315,7 @@ fn semaphore_enforces_lease_limit() {
         .skip(4)
         .map(|line| line.split(' ').collect::<Vec<_>>())
         .collect();
-    // "  3. NODE waits for NODE, …": the last one waits for the one before it.
+    // Lines have the form "  3. NODE waits for NODE, …". The second waiter waits for the first.
     assert_eq!(
         waiters[1][6].trim_end_matches(','),
         waiters[0][3],
@@ -318,7 +324,7 @@ fn semaphore_enforces_lease_limit() {
     let rejected = fixture.zk(&["lock", "/a", "--", "true"]);
     assert_eq!(rejected.status, 75);
     assert!(
-        rejected.stderr.contains("used by a semaphore"),
+        rejected.stderr.contains("in use by a semaphore"),
         "{}",
         rejected.stderr
     );
@@ -355,7 +361,7 @@ fn semaphore_mutex_admits_one_holder() {
             .status,
         0
     );
-    // What the semaphore leaves behind are empty nodes, which are in nobody's way.
+    // The empty nodes that the semaphore leaves behind do not conflict with a lock.
     assert_eq!(fixture.zk(&["lock", "/a", "--try", "--", "true"]).status, 0);
 }
 
@@ -370,7 +376,7 @@ fn multilock_acquires_all_locks_or_none() {
     assert_eq!(rejected.status, 75);
     assert!(
         is_free("/0"),
-        "the first was kept, and the second not granted"
+        "/0 was not released after /a could not be acquired"
     );
     both.close_stdin();
     assert_eq!(both.finish().status, 0);
@@ -387,9 +393,9 @@ fn multilock_acquires_all_locks_or_none() {
     let (first, last): (u64, u64) = (first.parse().unwrap(), tokens[1].parse().unwrap());
     assert!(
         first < last,
-        "the token of the first is its own: {output:?}"
+        "each lock must have its own token: {output:?}"
     );
-    // It would wait for itself.
+    // Locking the same path twice would deadlock.
     assert_eq!(
         fixture.zk(&["multilock", "/a", "/a", "--", "true"]).status,
         1

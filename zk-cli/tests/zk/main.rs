@@ -1,4 +1,4 @@
-//! Runs the real `zk` against the server that the environment chooses.
+//! End-to-end tests that run the `zk` binary against the server selected by `ZK_TEST_SERVER`.
 
 mod barriers;
 mod caches;

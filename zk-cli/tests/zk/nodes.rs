@@ -1,4 +1,4 @@
-//! Commands on nodes, their output and their errors.
+//! Tests for the output and errors of the basic node commands.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -21,7 +21,7 @@ fn binary_data_round_trips_unchanged() {
     );
     assert_eq!(fixture.zk(&["get", "/a"]).stdout, data);
 
-    // No UTF-8, and what looks like an option of another command.
+    // The data is not valid UTF-8 and contains something that looks like an option.
     let arg = OsStr::from_bytes(b"\xff-s");
     assert_eq!(
         fixture
@@ -46,7 +46,7 @@ fn versions_are_checked_on_write_and_shown_by_stat() {
         &["delete", "-v", "0", "/a"],
     ] {
         let output = fixture.zk(args);
-        let expected = "zk: /a: the node has another version; stat shows which\n";
+        let expected = "zk: /a: the node's version does not match (BadVersion); use `stat` to see the current version\n";
         assert_eq!((output.status, output.stderr.as_str()), (1, expected));
     }
     for (command, prefix) in [(&["stat", "/a"][..], ""), (&["get", "-s", "/a"], "yz\n")] {
@@ -56,7 +56,7 @@ fn versions_are_checked_on_write_and_shown_by_stat() {
             .iter()
             .map(|field| field.split(" = ").next().unwrap())
             .collect();
-        // As zkCli.sh names them, in its order.
+        // The names and their order match zkCli.sh.
         let expected = [
             "cZxid",
             "ctime",
@@ -114,7 +114,7 @@ fn ls_and_tree_list_nodes_in_sorted_order() {
     let rejected = fixture.zk(&["delete", "/app"]);
     assert_eq!(
         rejected.stderr,
-        "zk: /app: the node has children; deleteall deletes them, too\n"
+        "zk: /app: the node has children (NotEmpty); use `deleteall` to delete recursively\n"
     );
     fixture.zk_ok(&["deleteall", "/app"]);
     assert_eq!(fixture.zk(&["ls", "/app"]).status, 1);
@@ -136,8 +136,7 @@ fn recursive_listing_reports_and_skips_unreadable_nodes() {
         (&["tree", "/app/b"], ""),
     ] {
         let output = fixture.zk(command);
-        let expected_stderr =
-            "zk: /app/b: no permission; --auth SCHEME:CREDENTIALS adds credentials\n";
+        let expected_stderr = "zk: /app/b: permission denied (NoAuth); use --auth SCHEME:CREDENTIALS to authenticate\n";
         assert_eq!(
             (
                 output.status,
@@ -244,26 +243,25 @@ fn watch_reports_gap_after_server_restart() {
 #[test]
 fn four_letter_word_prints_response_or_whitelist_hint() {
     let fixture = Fixture::start();
-    let response = fixture.zk_ok(&["word", "srvr"]);
+    let response = fixture.zk_ok(&["4lw", "srvr"]);
     let modes = ["standalone", "leader", "follower"].map(|mode| format!("\nMode: {mode}\n"));
     assert!(
         modes.iter().any(|mode| response.contains(mode)),
         "{response}"
     );
-    let json = fixture.zk_ok(&["word", "ruok", "-o", "json"]);
+    let json = fixture.zk_ok(&["4lw", "ruok", "-o", "json"]);
     assert!(
         json.starts_with("{\"answer\":\"imok\",\"server\":"),
         "{json}"
     );
-    assert_eq!(fixture.zk(&["word", "status"]).status, 2);
+    assert_eq!(fixture.zk(&["4lw", "status"]).status, 2);
 
     let strict = Options::default().set("4lw.commands.whitelist", "ruok");
     let strict = Fixture::with_options(strict);
-    assert!(strict.zk_ok(&["word", "ruok"]).starts_with("imok"));
-    let output = strict.zk(&["word", "mntr"]);
+    assert!(strict.zk_ok(&["4lw", "ruok"]).starts_with("imok"));
+    let output = strict.zk(&["4lw", "mntr"]);
     let expected = format!(
-        "zk: {} is not allowed to answer mntr; start it with a configuration file whose 4lw.commands.whitelist has the word
-",
+        "zk: {} does not allow mntr; add it to 4lw.commands.whitelist in the server's configuration file and restart the server\n",
         strict.addr
     );
     assert_eq!((output.status, output.stderr), (1, expected));
@@ -276,37 +274,39 @@ fn errors_are_single_lines_with_hints() {
         (
             &["get", "/a"][..],
             1,
-            "/a: the node does not exist; ls shows which there are",
+            "/a: the node does not exist (NoNode); use `ls` to list the existing nodes",
         ),
         (
             &["stat", "/a"],
             1,
-            "/a: the node does not exist; ls shows which there are",
+            "/a: the node does not exist (NoNode); use `ls` to list the existing nodes",
         ),
         (
             &["create", "/a/b"],
             1,
-            "/a/b: the parent node does not exist; create -p creates it, too",
+            "/a/b: the parent node does not exist (NoNode); use `create -p` to create missing \
+             parents",
         ),
         (
             &["get"],
             2,
-            "the following required arguments were not provided: <PATH>; --help shows how to write it",
+            "the following required arguments were not provided: <PATH>; see --help for usage",
         ),
         (
             &["set", "/a"],
             2,
-            "set needs data; write it behind the path, \"\" for none, or name a --file",
+            "no data given; pass it after the path (\"\" for empty data) or use --file",
         ),
         (
             &["--auth", "secret", "ls"],
             2,
-            "credentials have no scheme; write them as digest:user:password",
+            "credentials are missing a scheme; expected SCHEME:CREDENTIALS, such as \
+             digest:user:password",
         ),
         (
             &["-s", "", "ls"],
             2,
-            "connect: the connect string names no host",
+            "connect: the connect string contains no hosts",
         ),
     ] {
         let output = fixture.zk(args);
@@ -330,11 +330,11 @@ fn missing_chroot_is_reported_as_cause() {
     ] {
         let output = fixture.zk(&[&["-s", &servers], command].concat());
         assert!(
-            output.stderr.contains("the path behind the servers"),
+            output.stderr.contains("the chroot in -s or ZK_SERVERS"),
             "{}",
             output.stderr
         );
-        let hint = format!("as in zk -s {} create -p /app\n", fixture.addr);
+        let hint = format!("for example with `zk -s {} create -p /app`\n", fixture.addr);
         assert!(output.stderr.ends_with(&hint), "{}", output.stderr);
     }
     fixture.zk_ok(&["create", "/app"]);
@@ -348,8 +348,8 @@ fn closed_stdout_exits_silently_with_sigpipe_status() {
     let mut watch = fixture.spawn_zk(&["watch", "/a"]);
     assert_eq!(watch.read_line(), "watching /a");
     watch.close_stdout();
-    // The first line that nobody reads ends it.
-    wait_until("the watch has ended", || {
+    // The process exits on its first write to the closed pipe.
+    wait_until("the watch exits", || {
         fixture.zk(&["create", "/a"]);
         fixture.zk(&["delete", "/a"]);
         watch.has_exited()
@@ -377,7 +377,7 @@ fn acls_round_trip_through_set_acl_and_get_acl() {
     let acl = as_bob(&["getAcl", "/a/b"]);
     let hash = acl.strip_prefix("digest:bob:").unwrap();
     assert!(hash.ends_with(":cdrwa\nworld:anyone:r\n"), "{acl}");
-    // What is shown can be set.
+    // The output of `getAcl` is valid input for `setAcl`.
     let acl_arg = acl.trim_end().replace('\n', ",");
     assert_eq!(as_bob(&["setAcl", "-v", "1", "/a/b", &acl_arg]), "");
     assert_eq!(as_bob(&["getAcl", "/a/b"]), acl);
@@ -400,7 +400,7 @@ fn get_prints_data_to_terminal() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/a", "x"]);
     let terminal = Terminal::start(&zk(fixture.addr, &["get", "/a"]));
-    terminal.wait_for_screen("the data and an empty line", |screen| screen == "x");
+    terminal.wait_for_screen("the screen shows only the data", |screen| screen == "x");
     assert_eq!(terminal.wait(), 0);
 }
 

@@ -1,4 +1,4 @@
-//! `participants` and `explain`, on nodes that no program of this project made.
+//! Tests for `zk participants` and `zk explain` on nodes created by Curator and kazoo.
 
 use std::process::{Command, Stdio};
 
@@ -10,12 +10,16 @@ use crate::support::{Fixture, Process};
 const CURATOR_PREFIX: &str = "_c_870f69b4-5e3c-4dcb-94b0-278556d7761f-";
 const KAZOO_PREFIX: &str = "5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7";
 
-/// Creates a node as the other clients do, with the server's number at its end.
+/// Creates an ephemeral sequential node, as Curator and kazoo do, and returns its name.
 async fn create_contender(client: &Client, path: &str, data: &str) -> String {
     let create = client.create(path, data.to_owned());
     let create = create.mode(CreateMode::EphemeralSequential).with_parents();
-    let created = create.await.expect("it is created");
-    created.path.name().expect("it has a name").to_owned()
+    let created = create.await.expect("the create succeeds");
+    created
+        .path
+        .name()
+        .expect("the node is not the root")
+        .to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,7 +49,7 @@ async fn explain_and_participants_recognize_curator_nodes() {
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(lines[0], format!("{path}: {kind}"));
         assert!(
-            lines[1].starts_with(&format!("  0. {first} holds, for ")),
+            lines[1].starts_with(&format!("  0. {first} holds, age ")),
             "{text}"
         );
         assert!(
@@ -53,13 +57,10 @@ async fn explain_and_participants_recognize_curator_nodes() {
             "{text}"
         );
         assert!(
-            lines[2].starts_with(&format!("  1. {second} waits for {first}, for ")),
+            lines[2].starts_with(&format!("  1. {second} waits for {first}, age ")),
             "{text}"
         );
-        assert_eq!(
-            lines[3],
-            "  \"README\" takes no part: its name is that of no participant"
-        );
+        assert_eq!(lines[3], "  \"README\" is ignored: not a participant node");
 
         let rows = fixture.zk_ok(&["participants", path]);
         let rows: Vec<Vec<_>> = rows.lines().map(|row| row.split('\t').collect()).collect();
@@ -124,14 +125,13 @@ fn path_without_contenders_has_no_participants() {
     let fixture = Fixture::start();
     assert_eq!(
         fixture.zk_ok(&["explain", "/none"]),
-        "/none: nobody takes part\n  the node does not exist\n"
+        "/none: no participants\n  the node does not exist\n"
     );
     let mut member = fixture.spawn_zk(&["group", "/workers", "join", "--id", "ada"]);
     assert_eq!(member.read_line(), "present /workers/ada");
     assert_eq!(
         fixture.zk_ok(&["explain", "/workers"]),
-        "/workers: nobody takes part\n  \"ada\" takes no part: its name is that of no participant\n  \
-         if this is a group or a double barrier, group /workers members lists who is there\n"
+        "/workers: no participants\n  \"ada\" is ignored: not a participant node\n  if this is a group or a double barrier, use `group /workers members` to list its members\n"
     );
     assert_eq!(fixture.zk_ok(&["participants", "/none"]), "");
     assert_eq!(

@@ -1,16 +1,16 @@
-//! `find`, `grep` and `du`: what is said of many nodes.
+//! Tests for `zk find`, `zk grep` and `zk du`.
 
 use zk_client::{Acl, Client, CreateMode, Id, Perms};
 
 use crate::support::{Fixture, zk};
 use crate::terminal::Terminal;
 
-/// `/app` with a few nodes, one of which belongs to the session of the client.
+/// Creates a small tree under `/app`, including an ephemeral node owned by the returned client.
 async fn populated_fixture() -> (Fixture, Client) {
     let fixture = Fixture::start();
     let client = Client::connect(fixture.addr.to_string())
         .await
-        .expect("a session");
+        .expect("the client connects");
     for (path, data) in [
         ("/app", ""),
         ("/app/a", "on\nTimeout = 5\n"),
@@ -18,20 +18,26 @@ async fn populated_fixture() -> (Fixture, Client) {
         ("/app/a-b", "12345"),
         ("/app/b", "x"),
     ] {
-        client.create(path, data).await.expect("a node");
+        client
+            .create(path, data)
+            .await
+            .expect("the create succeeds");
     }
     let create = client.create("/app/b/web-2", "here");
-    create.mode(CreateMode::Ephemeral).await.expect("a node");
+    create
+        .mode(CreateMode::Ephemeral)
+        .await
+        .expect("the create succeeds");
     let create = client.create("/app/bin", vec![0xff, b'x']);
-    create.await.expect("a node");
+    create.await.expect("the create succeeds");
     (fixture, client)
 }
 
-/// Nobody may read what is below it.
+/// Makes the node at `path` unreadable for the test's clients.
 async fn deny_access(client: &Client, path: &str) {
     let (perms, id) = (Perms::ALL, Id::new("digest", "bob:x="));
     let set = client.set_acl(path, vec![Acl { perms, id }]);
-    set.await.expect("it is ours");
+    set.await.expect("the node still has an open ACL");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -41,7 +47,7 @@ async fn find_filters_nodes_by_metadata() {
         let found = fixture.zk_ok(&[&["find", "/app"], options].concat());
         found.lines().map(str::to_owned).collect::<Vec<_>>()
     };
-    // A node comes before its children, and those of one node in order.
+    // The traversal is pre-order, with siblings sorted by name.
     assert_eq!(
         find(&[]),
         [
@@ -80,7 +86,7 @@ async fn find_filters_nodes_by_metadata() {
     let invalid = fixture.zk(&["find", "--larger", "much"]);
     assert_eq!(invalid.status, 2);
     assert!(
-        invalid.stderr.contains("a size is written"),
+        invalid.stderr.contains("expected a size such as"),
         "{}",
         invalid.stderr
     );
@@ -94,7 +100,9 @@ async fn find_filters_nodes_by_metadata() {
         partial.stderr
     );
     assert!(
-        partial.stderr.starts_with("zk: /app/a: no permission; "),
+        partial
+            .stderr
+            .starts_with("zk: /app/a: permission denied (NoAuth); "),
         "{}",
         partial.stderr
     );
@@ -137,8 +145,7 @@ async fn grep_matches_lines_in_node_data() {
     }
     let invalid = fixture.zk(&["grep", "("]);
     assert_eq!(invalid.status, 2);
-    let expected =
-        "zk: \"(\" is no regular expression: unclosed group; -F searches for the text as it is\n";
+    let expected = "zk: invalid regular expression \"(\": unclosed group; use -F to search for a literal string\n";
     assert_eq!(invalid.stderr, expected);
     assert_eq!(fixture.zk(&["grep", "x", "/missing"]).status, 2);
 
@@ -151,7 +158,9 @@ async fn grep_matches_lines_in_node_data() {
         (2, "/app/b:x\n/app/bin: binary data matches\n")
     );
     assert!(
-        partial.stderr.starts_with("zk: /app/a: no permission; "),
+        partial
+            .stderr
+            .starts_with("zk: /app/a: permission denied (NoAuth); "),
         "{}",
         partial.stderr
     );
@@ -177,7 +186,8 @@ async fn du_reports_subtree_sizes() {
     );
 }
 
-/// More than are asked for at the same time, at several levels, and more data than is read in one go.
+/// The tree spans several levels and exceeds both the limit on in-flight requests and the amount of
+/// data read per batch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_tree_is_walked_in_order() {
     let fixture = Fixture::start();
@@ -220,7 +230,7 @@ fn output_is_colored_only_in_terminal_without_no_color() {
     }
 }
 
-/// Some patterns need the square of the time for all of their places in a line.
+/// For some patterns, finding every match in a line takes quadratic time.
 #[test]
 fn grep_stops_at_first_match_in_long_line() {
     let fixture = Fixture::start();
@@ -238,7 +248,7 @@ fn grep_stops_at_first_match_in_long_line() {
     );
     let rejected = fixture.zk(&["grep", "->", "/a"]);
     assert!(
-        rejected.stderr.contains("write -- before a pattern"),
+        rejected.stderr.contains("put -- before a pattern"),
         "{}",
         rejected.stderr
     );

@@ -1,4 +1,4 @@
-//! `zk shell`, at a terminal and with scripts.
+//! Tests for `zk shell`, both interactive and scripted.
 
 use std::fs::File;
 use std::io::Write;
@@ -14,7 +14,7 @@ use testkit::wait::wait_until;
 use crate::support::{Fixture, Process, zk};
 use crate::terminal::Terminal;
 
-/// A shell at a terminal, that has a home of its own.
+/// Starts `zk shell` in a terminal, with its state stored under `home`, and waits for the prompt.
 fn start_shell(fixture: &Fixture, home: &TempDir) -> Terminal {
     let mut command = zk(fixture.addr, &["shell"]);
     command.env("XDG_STATE_HOME", home.path());
@@ -23,7 +23,7 @@ fn start_shell(fixture: &Fixture, home: &TempDir) -> Terminal {
     terminal
 }
 
-/// What follows the last prompt.
+/// Returns the text after the last prompt.
 fn after_prompt(screen: &str) -> &str {
     screen.rsplit("] ").next().unwrap_or_default()
 }
@@ -37,20 +37,20 @@ fn tab_completes_commands_and_paths() {
     let home = TempDir::new().unwrap();
     let mut terminal = start_shell(&fixture, &home);
     terminal.send_keys("getA\t");
-    // There are two of them.
+    // Two commands share this prefix.
     terminal.wait_for_text("getAllChildrenNumber");
     terminal.send_keys("c\t");
-    terminal.wait_for_screen("the command is complete", |screen| {
+    terminal.wait_for_screen("the command is completed", |screen| {
         after_prompt(screen) == "getAcl"
     });
     terminal.send_keys(" /ap\t");
-    terminal.wait_for_screen("the path is complete", |screen| {
+    terminal.wait_for_screen("the path is completed", |screen| {
         after_prompt(screen) == "getAcl /app"
     });
     terminal.send_keys("\r");
     terminal.wait_for_text("world:anyone:cdrwa\n");
     terminal.wait_for_text("(CONNECTED) 1] ");
-    // Where there is a space, quotation marks.
+    // A path that contains a space is quoted.
     terminal.send_keys("get /app/m\t\r");
     terminal.wait_for_text("get \"/app/my file\"\non\n");
     terminal.send_keys("\x04");
@@ -66,7 +66,7 @@ fn events_are_printed_above_input_line() {
     terminal.wait_for_text(") 1] ");
     terminal.send_keys("get /a");
     fixture.zk_ok(&["create", "/app", "x"]);
-    terminal.wait_for_screen("the event, and the line below it", |screen| {
+    terminal.wait_for_screen("the event is shown above the input line", |screen| {
         screen.contains("created /app\n") && after_prompt(screen) == "get /a"
     });
     terminal.send_keys("pp\r");
@@ -77,7 +77,7 @@ fn events_are_printed_above_input_line() {
     fixture.target.restart().unwrap();
     terminal.wait_for_text("\nconnected session=0x");
     terminal.send_keys("removewatches /app\rremovewatches /app\r");
-    terminal.wait_for_text("zk: /app: this shell has no such watch there");
+    terminal.wait_for_text("zk: /app: this shell has no matching watch on the node");
     terminal.send_keys("quit\r");
     assert_eq!(terminal.wait(), 0);
 }
@@ -91,16 +91,18 @@ fn ctrl_c_cancels_command_without_exiting_shell() {
     terminal.wait_for_text("watching /a");
     terminal.send_keys("\x03");
     terminal.wait_for_text(") 2] ");
-    // The lock is held by a process of its own, with a session of its own.
+    // The lock is held by a subprocess with its own session.
     terminal.send_keys("lock /l\r");
     terminal.wait_for_text("acquired /l token=");
     assert_eq!(fixture.zk_ok(&["participants", "/l"]).lines().count(), 1);
     terminal.send_keys("\x03");
     terminal.wait_for_text(") 3] ");
     assert_eq!(fixture.zk_ok(&["participants", "/l"]), "");
-    // A line that is given up has no number.
+    // A canceled line does not advance the line number.
     terminal.send_keys("deleteall /\x03");
-    terminal.wait_for_screen("a new line", |screen| screen.matches(") 3] ").count() == 2);
+    terminal.wait_for_screen("a new prompt appears", |screen| {
+        screen.matches(") 3] ").count() == 2
+    });
     terminal.send_keys("getEphemerals\r");
     terminal.wait_for_text("getEphemerals\n/mine\n");
     terminal.send_keys("lock /l -- sh -c 'exit 3'\r");
@@ -123,9 +125,9 @@ fn history_supports_redo_and_persists_across_runs() {
     assert_eq!(terminal.wait(), 0);
 
     let mut terminal = start_shell(&fixture, &home);
-    // quit, history and ls: the line with the password was not kept.
+    // This recalls `quit`, `history` and `ls`, because the line with the password was not saved.
     terminal.send_keys("\x1b[A\x1b[A\x1b[A");
-    terminal.wait_for_screen("the third line from the end", |screen| {
+    terminal.wait_for_screen("the third most recent line is recalled", |screen| {
         after_prompt(screen) == "ls /"
     });
     terminal.send_keys("\r");
@@ -188,7 +190,7 @@ fn cve_2016_5017_shell_handles_lines_of_any_length() {
     let long = "x".repeat(2 << 20);
     let script = format!("{long}\nget /{long}\ncreate /a '{long}\ncreate /after\n");
     let mut shell = zk(fixture.addr, &["shell"]);
-    // Files, because the errors would fill a pipe while the script is still being written.
+    // Use files, because the errors would fill a pipe while the script is still being written.
     let dir = TempDir::new().unwrap();
     let (input, errors) = (dir.path().join("script"), dir.path().join("errors"));
     std::fs::write(&input, script).unwrap();
@@ -203,7 +205,7 @@ fn zkcli_script_produces_expected_output() {
     let fixture = Fixture::start();
     let script = include_bytes!("zkcli.script");
     let output = fixture.zk_with_input(script, &["shell"]);
-    // The event of a write comes before or behind the answer to it.
+    // A watch event may be printed before or after the output of the write that triggered it.
     let is_event = |line: &&str| {
         ["created ", "changed ", "children "]
             .iter()
@@ -219,8 +221,8 @@ fn zkcli_script_produces_expected_output() {
         output.stderr
     );
     let errors = [
-        "line 7: /app: the node exists already; set changes its data",
-        "line 27: /app/a: this shell has no such watch there",
+        "line 7: /app: the node already exists (NodeExists); use `set` to change its data",
+        "line 27: /app/a: this shell has no matching watch on the node",
     ];
     let errors = errors.map(|error| format!("zk: {error}\n")).concat();
     assert_eq!((output.stderr, output.status), (errors, 1));
@@ -246,12 +248,13 @@ fn script_stops_at_first_error_only_with_e_flag() {
     assert_eq!(output.status, 2);
 }
 
-/// The judge of scripts is ZooKeeper's own shell.
+/// Differential test with zkCli.sh as the reference.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn script_produces_same_tree_as_zkcli() {
     let distribution = Distribution::from_env().unwrap();
-    // Without those whose version differs from server to server, and in words that both shells have.
+    // Uses only syntax that both shells accept, and avoids commands whose versions differ between
+    // servers.
     let script = "create /app \"hello world\" world:anyone:cdrwa\nset /app {\"x\":1}\ncreate /app/a 'it is \"q\"'\ncreate /app/b\n\
                   set /app/b \"\"\ncreate -s /app/n- x\ncreate /app/gone\ndelete /app/gone 0\ncreate -e /app/mine\n\
                   create -c /app/container\nsetquota -n 5 /app/a\nsetquota -B 1000 /app/a\nsetquota -b 7 /app/b\nsetquota -n 7 /app/b\n\
@@ -296,13 +299,13 @@ fn rejected_addauth_keeps_session() {
     let home = TempDir::new().unwrap();
     let mut terminal = start_shell(&fixture, &home);
     terminal.send_keys("addauth digest bob:secret\rcreate -e /mine\raddauth nosuch scheme\r");
-    terminal.wait_for_text("zk: the servers refuse the credentials");
+    terminal.wait_for_text("zk: the server rejected the credentials");
     terminal.send_keys("whoami\rgetEphemerals\r");
     terminal.wait_for_text("getEphemerals\n/mine\n");
     terminal.wait_for_text("digest:bob");
 }
 
-/// As at a terminal that Ctrl-S holds up.
+/// Simulates a terminal that is paused with Ctrl-S.
 #[test]
 #[ignore = "slow: waits for real timeouts"]
 fn session_stays_alive_while_stdout_is_blocked() {
@@ -311,16 +314,16 @@ fn session_stays_alive_while_stdout_is_blocked() {
     let mut shell = fixture.spawn_zk(&["--session-timeout", "4s", "shell"]);
     shell.write_stdin(b"create -e /mine\n");
     assert_eq!(shell.read_line(), "/mine");
-    // More than a pipe holds.
+    // This output exceeds the pipe's capacity.
     shell.write_stdin(b"get /big\nget /big\nget /big\n");
     let session = fixture.zk_ok(&["stat", "/mine"]);
     let timeouts = 3;
     let mut timer = fixture.spawn_zk(&["--session-timeout", "4s", "create", "-e", "/clock"]);
     assert_eq!(timer.read_line(), "/clock");
     for _ in 0..timeouts {
-        // The server ends the session of a process that stands still, and takes its time for that.
+        // Measure one session timeout by waiting for the session of a stopped process to expire.
         timer.signal("STOP");
-        wait_until("a session timeout is over", || {
+        wait_until("the stopped process's session expires", || {
             fixture.zk(&["stat", "/clock"]).status == 1
         });
         timer.signal("CONT");
@@ -345,13 +348,13 @@ fn sigterm_restores_terminal_settings() {
         .env("XDG_STATE_HOME", home.path());
     let mut terminal = Terminal::start(&command);
     terminal.wait_for_text(") 0] ");
-    // It does not stop, and its session goes on.
+    // Ctrl-Z does not suspend the shell, so its session stays alive.
     terminal.send_keys("create -e /mine\r\x1a");
     terminal.wait_for_text("\n/mine\n");
     let pid = std::fs::read_to_string(home.path().join("pid")).unwrap();
     send_signal(pid.trim().parse().unwrap(), Signal::SIGTERM);
     terminal.wait_for_text("status=143\n");
-    terminal.wait_for_screen("lines are edited by the terminal", |screen| {
+    terminal.wait_for_screen("the terminal settings are restored", |screen| {
         let settings = screen.split_whitespace();
         let settings: Vec<_> = settings
             .map(|setting| setting.trim_end_matches(';'))
@@ -398,7 +401,9 @@ fn script_stops_on_closed_stdout_but_not_on_invalid_utf8() {
     assert_eq!(
         (
             output.status,
-            output.stderr.contains("line 1: the line is no UTF-8 text")
+            output
+                .stderr
+                .contains("line 1: the line is not valid UTF-8")
         ),
         (2, true),
         "{}",
@@ -421,7 +426,8 @@ fn shell_supports_every_zkcli_command_and_option() {
     process.stdin.take().unwrap().write_all(b"help\n").unwrap();
     let usage = process.wait_with_output().unwrap().stderr;
     let usage = String::from_utf8_lossy(&usage).into_owned();
-    // A tab, the command, and its options: "[-s]", "[-t ttl]", "[-c|-d|-a]", "[[-file path] |".
+    // Each usage line has a tab, the command and its options, such as "[-s]", "[-t ttl]",
+    // "[-c|-d|-a]" or "[[-file path] |".
     let commands: Vec<_> = usage
         .lines()
         .filter_map(|line| line.strip_prefix('\t'))

@@ -1,4 +1,4 @@
-//! A server, and `zk` processes on it.
+//! Helpers that start a server and run `zk` processes against it.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -9,10 +9,11 @@ use testkit::options::Options;
 use testkit::process::{send_signal, unignore_signals};
 use tests::target::Target;
 
-/// A server of its own for each test.
+/// A dedicated server for one test.
 pub(crate) struct Fixture {
     pub(crate) target: Target,
-    /// Where all clients of the test connect. At one member of an ensemble each reads what the others have written.
+    /// The address that all of the test's clients connect to. Using a single ensemble member
+    /// ensures that they see each other's writes.
     pub(crate) addr: SocketAddr,
 }
 
@@ -21,30 +22,28 @@ impl Fixture {
         Self::with_options(Options::default())
     }
 
-    /// With these settings of the server.
     pub(crate) fn with_options(options: Options) -> Self {
         unignore_signals();
-        let target = Target::start(options).expect("a server");
+        let target = Target::start(options).expect("the server starts");
         let addr = target.addr();
         Self { target, addr }
     }
 
-    /// Runs `zk` with these words, without input.
+    /// Runs `zk` to completion with empty stdin.
     pub(crate) fn zk<S: AsRef<OsStr>>(&self, args: &[S]) -> ProcessOutput {
         self.zk_with_input(b"", args)
     }
 
-    /// The same with standard input.
     pub(crate) fn zk_with_input<S: AsRef<OsStr>>(&self, input: &[u8], args: &[S]) -> ProcessOutput {
         let mut child = self.command(args).spawn().expect("zk starts");
-        let mut stdin = child.stdin.take().expect("it is a pipe");
-        // One that does not read its input is no failure of the test.
+        let mut stdin = child.stdin.take().expect("stdin is piped");
+        // The process may exit without reading its input.
         drop(stdin.write_all(input));
         drop(stdin);
-        ProcessOutput::from_output(child.wait_with_output().expect("zk ends"))
+        ProcessOutput::from_output(child.wait_with_output().expect("zk exits"))
     }
 
-    /// Runs `zk` where the environment names no server: the words have to.
+    /// Runs `zk` with `ZK_SERVERS` unset, so `args` must specify the servers.
     pub(crate) fn zk_without_env(&self, args: &[&str]) -> ProcessOutput {
         let mut command = self.command(args);
         ProcessOutput::from_output(
@@ -55,12 +54,11 @@ impl Fixture {
         )
     }
 
-    /// Starts `zk` with these words.
     pub(crate) fn spawn_zk<S: AsRef<OsStr>>(&self, args: &[S]) -> Process {
         Process::spawn(self.command(args))
     }
 
-    /// The text that `zk` prints, which must do what it is asked.
+    /// Runs `zk`, asserts that it succeeds with empty stderr, and returns its stdout.
     #[track_caller]
     pub(crate) fn zk_ok<S: AsRef<OsStr>>(&self, args: &[S]) -> String {
         let output = self.zk(args);
@@ -78,7 +76,7 @@ impl Fixture {
     }
 }
 
-/// `zk`, connected to a server or to what stands before it.
+/// Returns a `zk` command that connects to `server`, which may be a proxy.
 pub(crate) fn zk<S: AsRef<OsStr>>(server: SocketAddr, args: &[S]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
     command
@@ -92,7 +90,7 @@ pub(crate) fn zk<S: AsRef<OsStr>>(server: SocketAddr, args: &[S]) -> Command {
     command
 }
 
-/// What came of a process.
+/// The exit status and output of a finished process.
 #[derive(Debug)]
 pub(crate) struct ProcessOutput {
     pub(crate) status: i32,
@@ -103,9 +101,9 @@ pub(crate) struct ProcessOutput {
 impl ProcessOutput {
     fn from_output(output: Output) -> Self {
         Self {
-            status: output.status.code().expect("zk ends by itself"),
+            status: output.status.code().expect("zk is not killed by a signal"),
             stdout: output.stdout,
-            stderr: String::from_utf8(output.stderr).expect("errors are text"),
+            stderr: String::from_utf8(output.stderr).expect("stderr is UTF-8"),
         }
     }
 
@@ -114,10 +112,10 @@ impl ProcessOutput {
     }
 }
 
-/// A process that is still at work. Dropping it ends it.
+/// A running child process, which is killed on drop.
 pub(crate) struct Process {
     pub(crate) child: Child,
-    /// `None` once nobody reads it any more.
+    /// `None` once the test has closed the pipe.
     stdout: Option<BufReader<ChildStdout>>,
     stderr: BufReader<ChildStderr>,
 }
@@ -125,8 +123,8 @@ pub(crate) struct Process {
 impl Process {
     pub(crate) fn spawn(mut command: Command) -> Self {
         let mut child = command.spawn().expect("zk starts");
-        let stdout = child.stdout.take().expect("it is a pipe");
-        let stderr = child.stderr.take().expect("it is a pipe");
+        let stdout = child.stdout.take().expect("stdout is piped");
+        let stderr = child.stderr.take().expect("stderr is piped");
         Self {
             child,
             stdout: Some(BufReader::new(stdout)),
@@ -134,36 +132,37 @@ impl Process {
         }
     }
 
-    /// The next line of standard output, without its end; nothing at the end.
+    /// Reads a line from stdout, without the newline. Returns an empty string at EOF.
     pub(crate) fn read_line(&mut self) -> String {
-        next_line(self.stdout.as_mut().expect("it is read"))
+        next_line(self.stdout.as_mut().expect("stdout is still open"))
     }
 
-    /// The next line of standard error.
     pub(crate) fn read_stderr_line(&mut self) -> String {
         next_line(&mut self.stderr)
     }
 
     pub(crate) fn signal(&self, name: &str) {
-        let signal = format!("SIG{name}").parse().expect("a signal name");
+        let signal = format!("SIG{name}")
+            .parse()
+            .expect("the signal name is valid");
         send_signal(self.child.id(), signal);
     }
 
     pub(crate) fn write_stdin(&mut self, input: &[u8]) {
-        let stdin = self.child.stdin.as_mut().expect("it is open");
-        stdin.write_all(input).expect("it reads");
+        let stdin = self.child.stdin.as_mut().expect("stdin is still open");
+        stdin.write_all(input).expect("the process accepts input");
     }
 
-    /// Waits until it has begun to print. What it has printed is read later.
+    /// Blocks until stdout has data, without consuming it.
     pub(crate) fn wait_for_output(&mut self) {
-        let stdout = self.stdout.as_mut().expect("it is read");
+        let stdout = self.stdout.as_mut().expect("stdout is still open");
         assert!(
-            !stdout.fill_buf().expect("output").is_empty(),
-            "it has ended"
+            !stdout.fill_buf().expect("stdout is readable").is_empty(),
+            "the process exited without output"
         );
     }
 
-    /// Reads nothing more of standard output.
+    /// Closes the read end of the stdout pipe.
     pub(crate) fn close_stdout(&mut self) {
         self.stdout = None;
     }
@@ -171,27 +170,26 @@ impl Process {
     pub(crate) fn has_exited(&mut self) -> bool {
         self.child
             .try_wait()
-            .expect("it can be waited for")
+            .expect("the process can be polled")
             .is_some()
     }
 
-    /// Ends standard input.
     pub(crate) fn close_stdin(&mut self) {
         drop(self.child.stdin.take());
     }
 
-    /// Ends standard input, and waits for the end; with what was not read yet.
+    /// Closes stdin, waits for the process to exit, and returns its unread output.
     pub(crate) fn finish(mut self) -> ProcessOutput {
         self.close_stdin();
         let (mut stdout, mut stderr) = (Vec::new(), String::new());
         if let Some(reader) = &mut self.stdout {
-            reader.read_to_end(&mut stdout).expect("output");
+            reader.read_to_end(&mut stdout).expect("stdout is readable");
         }
-        let status = self.child.wait().expect("zk ends");
+        let status = self.child.wait().expect("zk exits");
         self.stderr
             .read_to_string(&mut stderr)
-            .expect("errors are text");
-        let status = status.code().expect("zk ends by itself");
+            .expect("stderr is UTF-8");
+        let status = status.code().expect("zk is not killed by a signal");
         ProcessOutput {
             status,
             stdout,
@@ -202,7 +200,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended, or be waited for already.
+        // The process may already have exited or been reaped.
         drop(self.child.kill());
         drop(self.child.wait());
     }
@@ -210,18 +208,18 @@ impl Drop for Process {
 
 fn next_line(stream: &mut impl BufRead) -> String {
     let mut line = String::new();
-    stream.read_line(&mut line).expect("lines of text");
+    stream.read_line(&mut line).expect("the output is UTF-8");
     line.trim_end_matches('\n').to_owned()
 }
 
-/// Waits for the line that says so, and returns the token.
+/// Asserts that `line` reports the acquisition of `path`, and returns the fencing token.
 pub(crate) fn expect_acquired(line: &str, path: &str) -> u64 {
     let token = line.strip_prefix(&format!("acquired {path} token="));
-    let token = token.unwrap_or_else(|| panic!("not granted: {line}"));
-    token.parse().expect("a number")
+    let token = token.unwrap_or_else(|| panic!("expected an `acquired` line, got: {line}"));
+    token.parse().expect("the token is a number")
 }
 
-/// Whether a process does something still: one that has ended, and that nobody has waited for, does not.
+/// Returns whether the process is alive. Zombies count as dead.
 pub(crate) fn is_running(pid: &str) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .is_ok_and(|stat| !stat.contains(") Z ") && !stat.contains(") X "))

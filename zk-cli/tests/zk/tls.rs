@@ -1,4 +1,5 @@
-//! Connections with TLS, as a file for ZooKeeper's Java clients says: to servers behind TLS, and to Apache ZooKeeper's own port for it.
+//! Tests for TLS configured through a Java client properties file, against a TLS proxy and against
+//! Apache ZooKeeper's secure client port.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,9 +13,9 @@ use testkit::tls::{Certificates, TlsProxy};
 
 use crate::support::{Fixture, Process, ProcessOutput, zk};
 
-/// The usual lines, and more of them.
+/// Writes a client configuration with the standard TLS properties, followed by `extra`.
 fn write_config(certificates: &Certificates, extra: &str) -> (TempDir, PathBuf) {
-    let directory = TempDir::new().expect("a directory");
+    let directory = TempDir::new().expect("a temporary directory can be created");
     let file = directory.path().join("client.properties");
     let (key, trust) = (certificates.client(), certificates.ca());
     let text = format!(
@@ -25,7 +26,7 @@ fn write_config(certificates: &Certificates, extra: &str) -> (TempDir, PathBuf) 
         key.display(),
         trust.display()
     );
-    std::fs::write(&file, text).expect("a file");
+    std::fs::write(&file, text).expect("the configuration can be written");
     (directory, file)
 }
 
@@ -52,11 +53,11 @@ async fn sessions_and_four_letter_words_work_over_tls() {
     };
     run_ok(&["create", "/a", "one"]);
     assert_eq!(run_ok(&["get", "/a"]), "one");
-    assert!(run_ok(&["word", "srvr"]).contains("Mode: "));
+    assert!(run_ok(&["4lw", "srvr"]).contains("Mode: "));
     assert!(
-        run_ok(&["top", "--every", "10ms", "--count", "1"]).contains(&proxy.addr().to_string())
+        run_ok(&["top", "--interval", "10ms", "--count", "1"]).contains(&proxy.addr().to_string())
     );
-    // As zkCli.sh is called.
+    // The zkCli.sh spelling of the options also works.
     let (file, server) = (file.to_str().unwrap(), proxy.addr().to_string());
     let zkcli_args = [
         "-client-configuration",
@@ -78,7 +79,7 @@ fn tls_to_plaintext_port_fails_with_hint() {
     let output = fixture.zk(&["--client-configuration", file, "get", "/a"]);
     assert_eq!(output.status, 69, "{}", output.stderr);
     assert!(
-        output.stderr.contains("does not take TLS on this port"),
+        output.stderr.contains("does not accept TLS on this port"),
         "{}",
         output.stderr
     );
@@ -94,28 +95,29 @@ async fn handshake_fails_without_valid_certificates() {
     let proxy = TlsProxy::start(&certificates, &wrong_host, fixture.addr).await;
     let no_host_check = "zookeeper.ssl.hostnameVerification=false\n";
     let anonymous = format!("{no_host_check}zookeeper.ssl.keyStore.location=\n");
-    let cert_rejected = "the server refuses the certificate of this client, or wants one";
+    let cert_rejected =
+        "the server rejected the client certificate, or requires one and none was sent";
     let mut attempts = Vec::new();
     for (client_certificates, extra, args, expected) in [
         (
             &certificates,
             "",
             ["get", "/a"],
-            "has to be in its subjectAltName",
+            "must be listed in the certificate's subjectAltName",
         ),
-        // Whatever its name is, it has to be certified.
+        // The certificate chain is verified even when host name verification is disabled.
         (
             &untrusted,
             no_host_check,
             ["get", "/a"],
             "invalid peer certificate",
         ),
-        // The server wants a certificate, too.
+        // The server requires a client certificate.
         (&certificates, &anonymous, ["get", "/a"], cert_rejected),
-        (&certificates, &anonymous, ["word", "srvr"], cert_rejected),
+        (&certificates, &anonymous, ["4lw", "srvr"], cert_rejected),
     ] {
         let (dir, file) = write_config(client_certificates, extra);
-        // They go on trying for a while: all at the same time.
+        // Each client retries for a while, so run them concurrently.
         attempts.push((dir, spawn(proxy.addr(), &file, &args), expected));
     }
     for (_dir, process, expected) in attempts {
@@ -128,7 +130,8 @@ async fn handshake_fails_without_valid_certificates() {
         run(proxy.addr(), &file, &["get", "/a"]).stdout_text(),
         "one"
     );
-    // One that is trusted itself needs no authority, though it is that of one.
+    // A certificate in the trust store is accepted as the server certificate, even if it is a CA
+    // certificate.
     let ca_certificate = certificates.ca_as_server();
     let proxy = TlsProxy::start(&certificates, &ca_certificate, fixture.addr).await;
     let (_dir, file) = write_config(&certificates, no_host_check);
@@ -138,7 +141,8 @@ async fn handshake_fails_without_valid_certificates() {
     );
 }
 
-/// A trust store can have the certificates of servers. Whoever has the key of one cannot certify others with it.
+/// A trust store may contain server certificates. Their keys must not be able to sign other
+/// certificates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn trusted_server_certificate_cannot_act_as_ca() {
     let certificates = Certificates::generate();
@@ -157,7 +161,7 @@ async fn trusted_server_certificate_cannot_act_as_ca() {
     );
     let forged = certificates.server_forged();
     let proxy = TlsProxy::start(&certificates, &forged, fixture.addr).await;
-    let output = run(proxy.addr(), &file, &["word", "srvr"]);
+    let output = run(proxy.addr(), &file, &["4lw", "srvr"]);
     assert_eq!(output.status, 1);
     assert!(output.stderr.contains("UnknownIssuer"), "{}", output.stderr);
 }
@@ -169,7 +173,7 @@ async fn cve_2026_24281_host_name_verification_does_not_use_reverse_dns() {
     let server_certificate = certificates.server_without_ip();
     let proxy = TlsProxy::start(&certificates, &server_certificate, fixture.addr).await;
     let (_dir, file) = write_config(&certificates, "");
-    let output = run(proxy.addr(), &file, &["word", "srvr"]);
+    let output = run(proxy.addr(), &file, &["4lw", "srvr"]);
     assert_eq!(output.status, 1);
     assert!(
         output.stderr.contains("subjectAltName"),
@@ -177,7 +181,7 @@ async fn cve_2026_24281_host_name_verification_does_not_use_reverse_dns() {
         output.stderr
     );
     let by_name = format!("localhost:{}", proxy.addr().port());
-    let output = run(proxy.addr(), &file, &["-s", &by_name, "word", "srvr"]);
+    let output = run(proxy.addr(), &file, &["-s", &by_name, "4lw", "srvr"]);
     assert_eq!(output.status, 0, "{}", output.stderr);
 }
 
@@ -189,7 +193,7 @@ async fn cve_2026_59969_fips_mode_does_not_disable_host_name_verification() {
     for value in [true, false] {
         let line = format!("zookeeper.fips-mode={value}\n");
         let (_dir, file) = write_config(&certificates, &line);
-        let output = run(proxy.addr(), &file, &["word", "srvr"]);
+        let output = run(proxy.addr(), &file, &["4lw", "srvr"]);
         assert_eq!(output.status, 2, "{}", output.stderr);
         assert!(
             output.stderr.contains("zookeeper.fips-mode"),
@@ -206,8 +210,12 @@ fn invalid_or_ineffective_properties_are_rejected() {
     let directory = TempDir::new().unwrap();
     let file = directory.path().join("client.properties");
     let trust = certificates.ca();
+    let no_key = format!(
+        "no usable private key in {}; if the key is encrypted,",
+        trust.display()
+    );
     let trust = format!("zookeeper.ssl.trustStore.location={}", trust.display());
-    // There is no key in it.
+    // The CA file contains no private key, which looks the same as an encrypted key store.
     let encrypted = trust.replace("trustStore", "keyStore");
     let encrypted = format!(
         "zookeeper.client.secure=true\n{trust}\n{encrypted}\nzookeeper.ssl.keyStore.password=secret"
@@ -219,32 +227,30 @@ fn invalid_or_ineffective_properties_are_rejected() {
         ),
         (
             "zookeeper.client.secure=true",
-            "nobody is trusted; add zookeeper.ssl.trustStore.location=FILE",
+            "no trust store configured; set zookeeper.ssl.trustStore.location to a PEM file",
         ),
         (
             &trust,
-            "TLS is described, and not asked for; add zookeeper.client.secure=true",
+            "zookeeper.ssl.* properties are set, but TLS is not enabled; add \
+             zookeeper.client.secure=true",
         ),
         (
             "\nzookeeper.ssl.crl=true",
-            "line 2: zookeeper.ssl.crl: zk does not know this; take the line out",
+            "line 2: zookeeper.ssl.crl: unsupported property; remove this line",
         ),
         (
             "zookeeper.ssl.protocol=TLSv1.1",
-            "zk has TLSv1.2 and TLSv1.3",
+            "unsupported protocol; expected TLS, TLSv1.2 or TLSv1.3",
         ),
-        ("zookeeper.sasl.client=true", "zk has no SASL"),
+        ("zookeeper.sasl.client=true", "SASL is not supported"),
         (
             "zookeeper.ssl.keyStore.password=secret",
             "add zookeeper.client.secure=true",
         ),
-        (
-            &encrypted,
-            "has no private key that zk can read; if it is encrypted,",
-        ),
+        (&encrypted, no_key.as_str()),
         (
             "zookeeper.client.secure=true\nzookeeper.ssl.trustStore.location=trust.jks",
-            "trust.jks is a store of Java's (JKS), and zk reads PEM files; write",
+            "trust.jks is a Java keystore (JKS), but zk only reads PEM files; to export",
         ),
         (
             "zookeeper.client.secure=true\nzookeeper.ssl.trustStore.location=/missing.pem",
@@ -294,7 +300,7 @@ fn connects_to_apache_secure_client_port() {
         assert_eq!((output.status, &*output.stderr), (0, ""), "{args:?}");
         output.stdout_text()
     };
-    // By its certificate the server knows who this is.
+    // The server identifies the client by its certificate.
     assert!(
         run_ok(&["whoami"]).contains("x509"),
         "{}",
@@ -302,7 +308,7 @@ fn connects_to_apache_secure_client_port() {
     );
     run_ok(&["create", "/a", "one"]);
     assert_eq!(run_ok(&["get", "/a"]), "one");
-    assert!(run_ok(&["word", "srvr"]).contains("Mode: "));
+    assert!(run_ok(&["4lw", "srvr"]).contains("Mode: "));
 }
 
 /// Java omits the public point from EC private keys, and `ring` requires it.
@@ -318,7 +324,7 @@ async fn keytool_generated_keys_authenticate_client() {
         "RSA -keysize 2048",
     ] {
         let directory = TempDir::new().unwrap();
-        // The conversion that `zk` suggests for a Java key store, and a certificate from our CA.
+        // Convert the Java keystore as `zk` suggests, and have the test CA sign the certificate.
         let script = format!(
             "store='-keystore client.p12 -storepass secret -alias client'
              keytool -genkeypair $store -keyalg {algorithm} -dname CN=client

@@ -1,4 +1,4 @@
-//! `top`: what servers do, as it changes.
+//! Tests for `zk top`.
 
 use testkit::options::Options;
 
@@ -10,7 +10,7 @@ fn top_prints_one_json_line_per_interval() {
     let fixture = Fixture::start();
     let mut owner = fixture.spawn_zk(&["create", "-e", "/here"]);
     assert_eq!(owner.read_line(), "/here");
-    let lines = fixture.zk_ok(&["top", "--every", "50ms", "--count", "2", "-o", "json"]);
+    let lines = fixture.zk_ok(&["top", "--interval", "50ms", "--count", "2", "-o", "json"]);
     assert_eq!(lines.lines().count(), 2, "{lines}");
     for line in lines.lines() {
         let load: serde_json::Value = serde_json::from_str(line).unwrap();
@@ -30,11 +30,11 @@ fn top_prints_one_json_line_per_interval() {
 fn top_reports_four_letter_words_missing_from_whitelist() {
     let options = Options::default().set("4lw.commands.whitelist", "srvr");
     let fixture = Fixture::with_options(options);
-    let text = fixture.zk_ok(&["top", "--every", "50ms", "--count", "1"]);
+    let text = fixture.zk_ok(&["top", "--interval", "50ms", "--count", "1"]);
     for (word, missing) in [("mntr", "sessions and watches"), ("cons", "connections")] {
         let addr = fixture.addr;
         let line = format!(
-            "\n{addr} does not allow {word}, so {missing} are missing: add it to 4lw.commands.whitelist there\n"
+            "\n{addr} does not allow {word}, so {missing} are not shown; add {word} to 4lw.commands.whitelist\n"
         );
         assert!(text.contains(&line), "{text}");
     }
@@ -45,23 +45,22 @@ fn top_reports_four_letter_words_missing_from_whitelist() {
             .any(|role| row.contains(role)),
         "{text}"
     );
-    let zero_interval = fixture.zk(&["top", "--every", "0s"]);
+    let zero_interval = fixture.zk(&["top", "--interval", "0s"]);
     assert_eq!(zero_interval.status, 2);
 }
 
-/// The screen is that of a person who looks on while a server goes and comes back.
 #[test]
 fn top_shows_server_as_down_until_it_restarts() {
     let mut fixture = Fixture::start();
     let addr = fixture.addr.to_string();
-    let mut terminal = Terminal::start(&zk(fixture.addr, &["top", "--every", "50ms"]));
+    let mut terminal = Terminal::start(&zk(fixture.addr, &["top", "--interval", "50ms"]));
     let row = |screen: &str| {
         let mut rows = screen.lines().filter(|line| line.starts_with(&addr));
         rows.next().unwrap_or_default().to_owned()
     };
     let is_up = |screen: &str| {
         let row = row(screen);
-        // With a rate.
+        // The server counts as up once its row shows a request rate.
         !row.contains(" down ")
             && row
                 .split_whitespace()
@@ -71,11 +70,11 @@ fn top_shows_server_as_down_until_it_restarts() {
     terminal.wait_for_screen("the server is up", is_up);
     fixture.target.kill().unwrap();
     terminal.wait_for_screen("the server is down", |screen| {
-        row(screen).contains(" down ") && screen.contains("does not answer: ")
+        row(screen).contains(" down ") && screen.contains("is not responding: ")
     });
     fixture.target.restart().unwrap();
     terminal.wait_for_screen("the server is up again", |screen| {
-        // In place: there is one table.
+        // The table is redrawn in place, so its header appears only once.
         is_up(screen) && screen.matches("server ").count() == 1
     });
     terminal.send_keys("\x03");

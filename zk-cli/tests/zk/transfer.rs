@@ -1,4 +1,4 @@
-//! Nodes that are written to a file, and read from it.
+//! Tests for `zk export` and `zk import`.
 
 use std::io::Write;
 use std::net::TcpListener;
@@ -9,7 +9,7 @@ use zk_client::{Acl, Client, CreateMode, Id, Perms};
 
 use crate::support::{Fixture, Process, zk};
 
-/// Whoever may read `/app/secret`.
+/// Returns the ACL of `/app/secret`.
 fn secret_acl() -> Vec<Acl> {
     let bob = Id::new("digest", "bob:vrzr2hBrh2vvUHVRhzYSOmyo6sI=");
     let (perms, id) = (Perms::READ | Perms::WRITE, bob);
@@ -27,7 +27,7 @@ async fn export_round_trips_and_import_is_idempotent() {
     create.await.unwrap();
     let create = client.create("/app/here", "").mode(CreateMode::Ephemeral);
     create.await.unwrap();
-    // More than fit into one batch, and deeper.
+    // Add a deeper level with more nodes than fit in one batch.
     for number in 0..300 {
         client
             .create(format!("/app/binary/{number}"), "")
@@ -44,10 +44,7 @@ async fn export_round_trips_and_import_is_idempotent() {
     };
     let first = import(&[]);
     assert_eq!((first.status, &*first.stderr), (0, ""));
-    assert_eq!(
-        first.stdout_text(),
-        "303 created, 1 ephemeral and left out\n"
-    );
+    assert_eq!(first.stdout_text(), "303 created, 1 ephemeral skipped\n");
     client.sync("/").await.unwrap();
     assert_eq!(client.get_data("/x/copy").await.unwrap().data, "top");
     let node = client.get_data("/x/copy/binary").await.unwrap();
@@ -68,13 +65,12 @@ async fn export_round_trips_and_import_is_idempotent() {
     assert_eq!(rejected.status, 1);
     assert_eq!(
         rejected.stderr,
-        "zk: /x/copy: the node exists with other data or another access list; --overwrite replaces them; \
-         nothing was written\n"
+        "zk: /x/copy: node already exists with different data or a different ACL; use --overwrite to replace them; nothing was written\n"
     );
     let replaced = import(&["--overwrite"]);
     assert_eq!(
         replaced.stdout_text(),
-        "302 unchanged, 1 overwritten, 1 ephemeral and left out\n"
+        "302 unchanged, 1 overwritten, 1 ephemeral skipped\n"
     );
     client.sync("/").await.unwrap();
     assert_eq!(client.get_data("/x/copy").await.unwrap().data, "top");
@@ -89,7 +85,7 @@ fn export_replaces_file_only_on_success() {
     let name = file.to_str().unwrap();
     assert_eq!(fixture.zk_ok(&["export", "/", name]), "");
     let written = std::fs::read_to_string(&file).unwrap();
-    // Not /zookeeper, which every server has.
+    // The /zookeeper system subtree is not exported.
     assert_eq!(written.lines().count(), 2, "{written}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     let missing = fixture.zk(&["export", "/missing", name]);
@@ -113,16 +109,17 @@ fn import_reports_line_number_of_invalid_record() {
     assert!(
         rejected
             .stderr
-            .starts_with("zk: line 3 is no node of an export: "),
+            .starts_with("zk: line 3 is not a valid export record: "),
         "{}",
         rejected.stderr
     );
     let missing = fixture.zk(&["import", "/a", "/no/such/file"]);
     assert_eq!(missing.status, 1);
-    assert!(missing.stderr.contains("/no/such/file cannot be read"));
+    assert!(missing.stderr.contains("failed to read /no/such/file"));
 }
 
-/// With what the server shows instead of the hash, nobody could use the node.
+/// Importing the placeholder that the server returns in place of the password hash would make the
+/// node unusable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_fails_on_masked_acl() {
     let fixture = Fixture::start();
@@ -134,20 +131,21 @@ async fn export_fails_on_masked_acl() {
     let rejected = fixture.zk(&["export", "/a"]);
     assert_eq!(rejected.status, 1);
     assert!(
-        rejected.stderr.contains("hides who may use"),
+        rejected.stderr.contains("masks the node's ACL"),
         "{}",
         rejected.stderr
     );
     assert_eq!(rejected.stdout_text(), "");
 }
 
-/// Another file cannot take the place of a device or a pipe, and a link or the rights of a file are not the export's to change.
+/// A device or FIFO cannot be replaced by renaming a file, and the export must not replace a
+/// symlink or loosen file permissions.
 #[test]
 fn export_writes_through_devices_fifos_and_symlinks() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/app", "on"]);
     let exported = fixture.zk_ok(&["export", "/app"]);
-    // As /dev/stdout leads to.
+    // This is the target of /dev/stdout.
     assert_eq!(
         fixture.zk_ok(&["export", "/app", "/proc/self/fd/1"]),
         exported
@@ -202,7 +200,7 @@ fn export_under_chroot_includes_node_named_zookeeper() {
     assert_eq!(exported.lines().count(), 3, "{exported}");
 }
 
-/// Servers show the hash of a password only to those who may change the list.
+/// Servers reveal password hashes only to clients with ADMIN permission.
 #[test]
 fn reimport_fails_when_existing_acl_is_masked() {
     let fixture = Fixture::start();
@@ -213,8 +211,7 @@ fn reimport_fails_when_existing_acl_is_masked() {
     assert_eq!(import(&[]).stdout_text(), "1 created\n");
     for extra_args in [&[][..], &["--overwrite"]] {
         let rejected = import(extra_args);
-        let expected = "zk: /a: the node exists, and the server hides whether its access list is the same; \
-             name a user with --auth who may change that list; nothing was written\n";
+        let expected = "zk: /a: node already exists and the server masks its ACL, so it cannot be compared; specify a user with --auth who has ADMIN permission on the node; nothing was written\n";
         assert_eq!((rejected.status, &*rejected.stderr), (1, expected));
     }
     let as_admin = import(&["--auth", "digest:bob:secret"]);
@@ -229,7 +226,7 @@ fn empty_import_reports_zero_created() {
     assert_eq!(Fixture::start().zk_ok(&["import", "/a"]), "0 created\n");
 }
 
-/// Neither a file of the user nor one that another export writes at the same time.
+/// The temporary file must not clobber a user's file or the temporary file of a concurrent export.
 #[test]
 fn export_uses_unique_temp_file_and_removes_it() {
     let fixture = Fixture::start();
@@ -241,7 +238,7 @@ fn export_uses_unique_temp_file_and_removes_it() {
     let file_count = || std::fs::read_dir(dir.path()).unwrap().count();
     assert_eq!(file_count(), 2);
 
-    // One that waits for its server, and is ended.
+    // Interrupt an export that is waiting for an unresponsive server.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let args = ["export", "/", file.to_str().unwrap()];
     let export = Process::spawn(zk(silent.local_addr().unwrap(), &args));
@@ -250,14 +247,14 @@ fn export_uses_unique_temp_file_and_removes_it() {
     export.signal("INT");
     let output = export.finish();
     let expected = format!(
-        "zk: SIGINT came before all was there; {} is as it was\n",
+        "zk: export interrupted by SIGINT; {} was not modified\n",
         file.display()
     );
     assert_eq!((output.status, output.stderr), (130, expected));
     assert_eq!(file_count(), 2);
 }
 
-/// What is read ahead is limited by its bytes, not only by its lines.
+/// Read-ahead must be bounded in bytes as well as in lines.
 #[cfg(target_os = "linux")]
 #[test]
 fn import_of_large_nodes_uses_bounded_memory() {
@@ -265,7 +262,7 @@ fn import_of_large_nodes_uses_bounded_memory() {
     let data = "x".repeat(1_000_000);
     let acl = r#"[{"scheme":"world","id":"anyone","perms":"cdrwa"}]"#;
     let node = format!("{{\"path\":\"\",\"data\":\"{data}\",\"acl\":{acl}}}\n");
-    // From a file, which is read faster than the server answers.
+    // Import from a file, which can be read faster than the server replies.
     let mut file = tempfile::NamedTempFile::new().unwrap();
     for _ in 0..150 {
         file.write_all(node.as_bytes()).unwrap();

@@ -1,4 +1,4 @@
-//! How a command line is read, and what a wrong one is told.
+//! Tests for command-line parsing and usage errors.
 
 use std::fs;
 use std::path::Path;
@@ -10,54 +10,51 @@ use crate::support::Fixture;
 fn usage_errors_suggest_correct_command() {
     let fixture = Fixture::start();
     for (args, hint) in [
-        (&["crate", "/a"][..], "did you mean create?"),
-        (&["frobnicate"], "zk --help lists all commands"),
-        (&["rmr", "/a"], "deleteall does that here"),
-        (&["put", "/a", "x"], "set does that here"),
-        (&["del", "/a"], "delete does that here"),
+        (&["crate", "/a"][..], "did you mean `create`?"),
+        (&["frobnicate"], "run `zk --help` to list all commands"),
+        (&["rmr", "/a"], "use `deleteall` instead"),
+        (&["put", "/a", "x"], "use `set` instead"),
+        (&["del", "/a"], "use `delete` instead"),
         (
             &["lock", "/a", "./report.sh", "-x"],
-            "write -- before the command that is to run, as in zk lock … -- ./report.sh",
+            "put -- before the command to run, as in `zk lock … -- ./report.sh`",
         ),
         (
             &["multilock", "/a", "/b", "./report.sh"],
-            "write -- before the command that is to run",
+            "put -- before the command to run",
         ),
-        (
-            &["grep", "-r", "x", "/a"],
-            "grep takes all nodes below in any case",
-        ),
+        (&["grep", "-r", "x", "/a"], "`grep` is always recursive"),
         (
             &["find", "/a", "-name", "x"],
-            "its options have two hyphens, as in --name",
+            "`find` options start with two hyphens, as in --name",
         ),
         (
             &["group", "join", "/workers", "--id", "ada"],
-            "the path comes first: zk group /workers join|members",
+            "the path goes before the subcommand: zk group /workers join|members",
         ),
         (
             &["barrier", "wait", "/a"],
-            "the path comes first: zk barrier /a set|remove|wait",
+            "the path goes before the subcommand: zk barrier /a set|remove|wait",
         ),
         (
             &["queue", "take", "/a"],
-            "the path comes first: zk queue /a put|take|peek",
+            "the path goes before the subcommand: zk queue /a put|take|peek",
         ),
         (
             &["set", "/a", "hello", "world"],
-            "data with spaces need quotation marks, as in 'hello world'",
+            "quote data that contains spaces, as in 'hello world'",
         ),
         (
             &["latch", "/a", "--id", ""],
-            "a value is required for '--id <ID>' but none was supplied; --help shows how to write it",
+            "a value is required for '--id <ID>' but none was supplied; see --help for usage",
         ),
         (
             &["create", "-t", "soon", "/a"],
-            "a time to live is written 5000 (milliseconds), 5s or 2h; --help shows how to write it",
+            "expected a TTL such as 5000 (milliseconds), 5s or 2h; see --help for usage",
         ),
         (
             &["tree", "-w", "/a"],
-            "watch PATH prints the changes of a node",
+            "use `watch PATH` to print the changes to a node",
         ),
     ] {
         let output = fixture.zk(args);
@@ -82,7 +79,7 @@ fn global_options_work_before_or_after_subcommand() {
         output.stdout_text()
     };
     assert_eq!(run(&["create", "/a", "x", "--servers", &server]), "/a\n");
-    // Where -s has another meaning it keeps that.
+    // Subcommands that define their own `-s` keep its meaning.
     let sequential = run(&["create", "-s", "/a/n-", "--servers", &server]);
     assert_eq!(sequential, "/a/n-0000000000\n");
     assert!(run(&["get", "-s", "/a", "--servers", &server]).starts_with("x\ncZxid = "));
@@ -101,7 +98,7 @@ fn global_options_work_before_or_after_subcommand() {
         "true",
     ];
     assert_eq!(run(&trailing_options), "");
-    // The one behind the command is the nearer one.
+    // An option after the subcommand overrides one before it.
     assert_eq!(
         run(&["-s", "nobody.invalid", "sync", "-s", &server, "/"]),
         ""
@@ -114,7 +111,7 @@ fn first_documentation_example_works_on_fresh_server() {
     let page = include_str!("../../../docs/zk.md");
     let lines = page.split("```sh\n").nth(1).unwrap();
     let lines = lines.split("```").next().unwrap();
-    // The servers are those of the test.
+    // Skip the first line, so that the commands use the test's server.
     let (servers, commands) = lines.split_once('\n').unwrap();
     assert!(servers.starts_with("export ZK_SERVERS="), "{servers}");
 

@@ -1,4 +1,4 @@
-//! Queues of work: what is put is taken once, whatever happens to the one who takes it.
+//! Tests for `zk queue`, including that no item is lost when a consumer fails.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -10,7 +10,7 @@ use zk_client::OpCode;
 
 use crate::support::{Fixture, Process, ProcessOutput, zk};
 
-/// More than a pipe takes: whoever prints it waits for a reader.
+/// An item size that exceeds the pipe capacity, so that printing blocks until the test reads.
 const LARGE_ITEM_BYTES: usize = 1 << 18;
 
 #[track_caller]
@@ -22,7 +22,7 @@ fn assert_exit(output: &ProcessOutput, status: i32, stderr: &str) {
 fn items_are_taken_in_fifo_order() {
     let fixture = Fixture::start();
     assert_eq!(fixture.zk_ok(&["queue", "/a/b", "put", "one"]), "");
-    // No UTF-8. The last line needs no end, and an empty one is an item, too.
+    // Items may be empty or invalid UTF-8, and the last line needs no newline.
     let output = fixture.zk_with_input(b"two\n\xff\0\n\n\tthree", &["queue", "/a/b", "put"]);
     assert_exit(&output, 0, "");
     for _ in 0..2 {
@@ -43,7 +43,7 @@ fn items_are_taken_in_fifo_order() {
         "{}",
         output.stderr
     );
-    let expected = "zk: /a/b: there is no item; take waits for one\n";
+    let expected = "zk: /a/b: no items in the queue; use `take` to wait for one\n";
     assert_exit(&fixture.zk(&["queue", "/a/b", "peek"]), 1, expected);
 
     let args = ["queue", "/a/b", "put"].map(OsStr::new);
@@ -92,7 +92,7 @@ fn simple_queue_stores_raw_item_bytes() {
     assert_exit(
         &output,
         2,
-        "zk: a queue of --kind simple has no --lock-path\n",
+        "zk: --lock-path cannot be used with --kind simple\n",
     );
 }
 
@@ -127,19 +127,19 @@ fn options_for_other_queue_kinds_are_rejected() {
     for (args, expected) in [
         (
             &["put", "x", "--priority", "1"][..],
-            "--priority is for queues of another kind; write --kind priority",
+            "--priority requires --kind priority",
         ),
         (
             &["--kind", "delay", "put", "--id", "x", "--delay", "1s"],
-            "--id is for queues of another kind; write --kind id",
+            "--id requires --kind id",
         ),
         (
             &["put", "x", "--delay", "1s"],
-            "--delay is for queues of another kind; write --kind delay",
+            "--delay requires --kind delay",
         ),
         (
             &["put", "x", "--kind", "id"],
-            "each item of such a queue needs --id; write it behind put",
+            "--kind id requires --id; add it after `put`",
         ),
     ] {
         let output = fixture.zk(&[&["queue", "/a"], args].concat());
@@ -149,13 +149,17 @@ fn options_for_other_queue_kinds_are_rejected() {
         let output = fixture.zk(&[&["queue", "/a"], args].concat());
         assert_eq!(output.status, 2, "{}", output.stderr);
     }
-    assert_eq!(fixture.zk(&["stat", "/a"]).status, 1, "something was put");
+    assert_eq!(
+        fixture.zk(&["stat", "/a"]).status,
+        1,
+        "a rejected command created the queue"
+    );
 }
 
 #[test]
 fn put_batches_stdin_lines_and_preserves_order() {
     let fixture = Fixture::start();
-    // 256 of them are too long for one transaction.
+    // A batch of 256 lines exceeds the size limit of one transaction.
     let padding = "x".repeat(50_000);
     let lines = (0..1_000).map(|line| match line % 10 {
         0 => format!("{line}{padding}\n"),
@@ -169,9 +173,15 @@ fn put_batches_stdin_lines_and_preserves_order() {
         stat.lines().next().unwrap().to_owned()
     });
     let transactions = created.collect::<BTreeSet<_>>().len();
-    assert!(transactions < 10, "{transactions} for 20 lines");
+    assert!(
+        transactions < 10,
+        "20 lines took {transactions} transactions"
+    );
     let taken = fixture.zk_ok(&["queue", "/a", "take", "--count", "1000"]);
-    assert!(taken == lines, "another order, or other lines");
+    assert!(
+        taken == lines,
+        "the items differ from the input in content or order"
+    );
 }
 
 #[test]
@@ -180,7 +190,7 @@ fn partial_put_reports_line_to_resume_from() {
     let input = [&b"1\n2\n3\n"[..], &vec![b'x'; 1 << 20], b"\n5\n"].concat();
     let output = fixture.zk_with_input(&input, &["queue", "/a", "put"]);
     assert_eq!(output.status, 1);
-    let suffix = "; the first 3 lines are in the queue; go on with line 4\n";
+    let suffix = "; the first 3 lines were enqueued; resume from line 4\n";
     assert!(output.stderr.ends_with(suffix), "{}", output.stderr);
     assert_eq!(
         fixture.zk_ok(&["queue", "/a", "take", "--count", "3"]),
@@ -189,15 +199,17 @@ fn partial_put_reports_line_to_resume_from() {
 
     let mut producer = fixture.spawn_zk(&["queue", "/a", "put"]);
     producer.write_stdin(b"1\nhalf a li");
-    wait_until("it does not wait for more lines", || {
+    wait_until("the first line is enqueued before EOF", || {
         fixture.zk_ok(&["ls", "/a"]).lines().count() == 1
     });
     producer.signal("INT");
-    wait_until("the signal has ended it", || producer.has_exited());
-    let expected = "zk: /a: SIGINT came before the end of standard input; the first line is in the queue; go on with line 2\n";
+    wait_until("the signal terminates the producer", || {
+        producer.has_exited()
+    });
+    let expected = "zk: /a: interrupted by SIGINT before the end of standard input; the first line was enqueued; resume from line 2\n";
     assert_exit(&producer.finish(), 75, expected);
     assert_eq!(fixture.zk_ok(&["queue", "/a", "take"]), "1\n");
-    let expected = "zk: /a: the time is up; 0 of 1 items were taken\n";
+    let expected = "zk: /a: timed out; took 0 of 1 items\n";
     let output = fixture.zk(&["queue", "/a", "take", "--timeout", "2s"]);
     assert_exit(&output, 75, expected);
 }
@@ -216,11 +228,7 @@ fn take_waits_for_items_until_signal_or_timeout() {
     fixture.zk_ok(&["queue", "/a", "put", "3"]);
     let output = fixture.zk(&[&take[..], &["--timeout", "3s"]].concat());
     assert_eq!(output.stdout_text(), "3\n");
-    assert_exit(
-        &output,
-        75,
-        "zk: /a: the time is up; 1 of 2 items were taken\n",
-    );
+    assert_exit(&output, 75, "zk: /a: timed out; took 1 of 2 items\n");
 
     fixture.zk_ok(&["queue", "/a", "put", "4"]);
     let mut consumer = fixture.spawn_zk(&take);
@@ -229,7 +237,7 @@ fn take_waits_for_items_until_signal_or_timeout() {
     assert_exit(
         &consumer.finish(),
         75,
-        "zk: /a: SIGINT came; 1 of 2 items were taken\n",
+        "zk: /a: interrupted by SIGINT; took 1 of 2 items\n",
     );
     assert_eq!(fixture.zk_ok(&["ls", "/a"]), "");
 }
@@ -246,7 +254,7 @@ fn item_stays_queued_when_stdout_is_closed() {
     assert_eq!(fixture.zk_ok(&["queue", "/a", "take"]), "2\n");
 }
 
-/// A process that has an item, and waits for somebody to read the rest of it.
+/// Waits until the consumer has claimed an item and started to print it.
 fn wait_until_printing(mut consumer: Process) -> Process {
     consumer.wait_for_output();
     consumer
@@ -264,10 +272,12 @@ fn signal_releases_partially_printed_item() {
     let take = ["queue", "/a", "take", "--lock-path", "/claims/a"];
     let mut consumer = wait_until_printing(fixture.spawn_zk(&take));
     consumer.signal("TERM");
-    // Nobody reads what it prints.
-    wait_until("the signal has ended it", || consumer.has_exited());
+    // Leave stdout unread, so that the consumer stays blocked on the write.
+    wait_until("the signal terminates the consumer", || {
+        consumer.has_exited()
+    });
     let output = consumer.finish();
-    let expected = "zk: /a: a signal came before queue-0000000000 was out of the queue; it may have been printed, and others may get it, too\n";
+    let expected = "zk: /a: interrupted by a signal before queue-0000000000 was removed from the queue; the item may have been printed and may also be delivered to another consumer\n";
     assert_exit(&output, 76, expected);
     let output = fixture.zk(&take);
     assert_eq!(
@@ -294,7 +304,7 @@ fn signal_during_print_finishes_item_then_exits() {
     assert_exit(
         &output,
         75,
-        "zk: /a: SIGINT came; 1 of 2 items were taken\n",
+        "zk: /a: interrupted by SIGINT; took 1 of 2 items\n",
     );
     assert_eq!(fixture.zk_ok(&["ls", "/a"]), "");
 }
@@ -312,8 +322,7 @@ fn take_reports_item_deleted_during_print() {
     fixture.zk_ok(&["delete", "/a/queue-0000000000"]);
     let output = consumer.finish();
     assert_eq!(output.stdout.len(), LARGE_ITEM_BYTES + 1);
-    let expected = "zk: /a: queue-0000000000 could not be taken out of the queue, because its node was deleted; it may have been printed, and \
-                others may get it, too\n";
+    let expected = "zk: /a: failed to remove queue-0000000000 from the queue: its node was deleted; the item may have been printed and may also be delivered to another consumer\n";
     assert_exit(&output, 76, expected);
 }
 
@@ -332,13 +341,13 @@ async fn item_is_redelivered_when_consumer_is_partitioned() {
     for direction in [Direction::ToServer, Direction::ToClient] {
         proxy.stall(direction, true);
     }
-    wait_until("it gives up", || consumer.has_exited());
+    wait_until("the consumer exits", || consumer.has_exited());
     let output = consumer.finish();
     assert_eq!(output.status, 76, "{}", output.stderr);
     assert!(
         output
             .stderr
-            .contains("could not be taken out of the queue, because "),
+            .contains("failed to remove queue-0000000000 from the queue: "),
         "{}",
         output.stderr
     );
@@ -359,11 +368,14 @@ async fn signal_during_delete_does_not_lose_simple_queue_item() {
     proxy.stall_at_request(&[OpCode::MULTI]);
     let take = ["queue", "/a", "--kind", "simple", "take"];
     let consumer = Process::spawn(zk(proxy.addr(), &take));
-    wait_until("the delete", || proxy.requests().contains(&OpCode::MULTI));
+    wait_until("the consumer sends the delete", || {
+        proxy.requests().contains(&OpCode::MULTI)
+    });
     consumer.signal("TERM");
     proxy.heal();
     let output = consumer.finish();
-    // The reply may overtake the signal. The item is then printed instead of put back.
+    // The reply may arrive before the signal, in which case the item is printed instead of
+    // requeued.
     let remaining = fixture.zk(&["queue", "/a", "--kind", "simple", "peek"]);
     assert_eq!(
         output.stdout_text() + &remaining.stdout_text(),

@@ -1,4 +1,4 @@
-//! Commands and options that people know from `zkCli.sh`, as commands of their own.
+//! Tests for the commands and options that `zk` shares with `zkCli.sh`, run outside the shell.
 
 use crate::support::Fixture;
 
@@ -36,7 +36,7 @@ fn data_can_be_written_and_read_in_base64() {
     let rejected = fixture.zk(&["set", "-b", "/a", "ä"]);
     assert_eq!(rejected.status, 2);
     assert!(
-        rejected.stderr.contains("not in base64"),
+        rejected.stderr.contains("not valid base64"),
         "{}",
         rejected.stderr
     );
@@ -46,7 +46,7 @@ fn data_can_be_written_and_read_in_base64() {
 fn quotas_are_set_listed_and_removed() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "-p", "/app/a/b", "12345"]);
-    let no_quota = "zk: /app/a: the node has no quota; setquota sets one\n";
+    let no_quota = "zk: /app/a: the node has no quota; use `setquota` to set one\n";
     assert_eq!(fixture.zk(&["listquota", "/app/a"]).stderr, no_quota);
     fixture.zk_ok(&["setquota", "-n", "5", "/app/a"]);
     fixture.zk_ok(&["setquota", "-B", "100", "/app/a"]);
@@ -62,18 +62,18 @@ fn quotas_are_set_listed_and_removed() {
     for other in ["/app", "/app/a/b"] {
         let rejected = fixture.zk(&["setquota", "-n", "5", other]);
         assert!(
-            rejected.stderr.contains("/app/a has a quota"),
+            rejected.stderr.contains("/app/a already has a quota"),
             "{}",
             rejected.stderr
         );
     }
     let stderr = fixture.zk(&["listquota", "/app/a/b"]).stderr;
     assert!(
-        stderr.contains("/app/a has one, which counts this node"),
+        stderr.contains("it counts toward the quota of its ancestor /app/a"),
         "{stderr}"
     );
 
-    // The quota lies at the root, also for those who see only a part of the nodes.
+    // Quotas are stored under the real root, even for clients with a chroot.
     let chroot = format!("{}/app", fixture.addr);
     let chrooted = fixture.zk_ok(&["-s", &chroot, "listquota", "/a"]);
     assert_eq!(chrooted, fixture.zk_ok(&["listquota", "/app/a"]));
@@ -117,7 +117,7 @@ fn zkcli_argument_syntax_is_accepted() {
     let (_, stderr) = run(&["-server", &server, "delete", "/a", "7"]);
     assert_eq!(
         stderr,
-        "zk: /a: the node has another version; stat shows which\n"
+        "zk: /a: the node's version does not match (BadVersion); use `stat` to see the current version\n"
     );
     let (_, stderr) = run(&["-server", &server, "reconfig", "-remove", "3"]);
     assert!(stderr.contains("reconfig"), "{stderr}");
@@ -136,7 +136,7 @@ fn reconfig_rejects_file_without_members_and_invalid_options() {
     let rejected = fixture.zk(&["reconfig".as_ref(), "-file".as_ref(), file.as_os_str()]);
     assert_eq!(rejected.status, 2);
     assert!(
-        rejected.stderr.contains("no line that begins with server."),
+        rejected.stderr.contains("contains no server.N lines"),
         "{}",
         rejected.stderr
     );

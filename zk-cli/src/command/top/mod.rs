@@ -1,6 +1,6 @@
-//! `top`: what the servers do, again and again.
+//! The `top` command: a periodically refreshed view of server load.
 //!
-//! It asks four-letter words, without a session: a server that has no quorum answers, too.
+//! It uses four-letter words and needs no session, so it also works on servers that have no quorum.
 
 mod stats;
 
@@ -20,23 +20,23 @@ use crate::output::view::{ConnectionLoad, Load, ServerLoad};
 use crate::session::Session;
 use stats::{ConnectionStats, ServerStats};
 
-/// How many connections are shown.
 const MAX_CONNECTIONS_SHOWN: usize = 10;
 
-/// Show requests, latency, sessions and watches of each server, and the busiest connections
+/// Monitor server load and the busiest connections
 ///
-/// At a terminal it goes on in place until Ctrl-C. Otherwise it prints a block for each interval, or
-/// with -o json a line. Latencies are those since the start of a server or of a connection.
+/// Shows request rate, latency, sessions and watches for each server. On a terminal, the display
+/// refreshes in place until Ctrl-C. Otherwise, one block is printed per interval (one line with -o
+/// json). Latencies cover the whole lifetime of the server or connection.
 ///
-/// It asks the four-letter words mntr and cons, or srvr in place of mntr, and says which of them a
-/// server does not allow.
+/// Uses the four-letter words mntr (falling back to srvr) and cons, and reports any that a server
+/// does not allow.
 #[derive(Debug, Args)]
-#[command(verbatim_doc_comment, after_help = "Example: zk top --every 5s")]
+#[command(verbatim_doc_comment, after_help = "Example: zk top --interval 5s")]
 pub(crate) struct Top {
-    /// How long an interval is
+    /// Time between updates
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "2s")]
     every: Duration,
-    /// End after so many intervals
+    /// Exit after this many intervals
     #[arg(long, value_name = "NUMBER")]
     count: Option<usize>,
 }
@@ -45,7 +45,7 @@ impl Top {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         if self.every.is_zero() {
             return Err(Failure::usage(
-                "an interval takes some time; write --every 1s",
+                "--interval must be greater than zero; try --interval 1s",
             ));
         }
         let result = tokio::select! {
@@ -65,7 +65,7 @@ impl Top {
         let mut has_reply = false;
         while remaining != Some(0) {
             ticker.tick().await;
-            // A server that does not answer must not keep the others from being seen.
+            // An unresponsive server must not hold up the display of the others.
             let reply_timeout = self.every.clamp(Duration::from_secs(1), REPLY_TIMEOUT);
             let current = join_all(
                 hosts
@@ -73,7 +73,7 @@ impl Top {
                     .map(|host| Sample::collect(session, host, reply_timeout)),
             )
             .await;
-            // Rates need two moments. People want to see the rest at once.
+            // Rates need two samples, but on a terminal the other columns are shown right away.
             if !previous.is_empty() || output.can_refresh_in_place() {
                 output.refresh(&compute_load(&previous, &current))?;
             }
@@ -85,19 +85,19 @@ impl Top {
         }
         match has_reply {
             true => Ok(()),
-            false => Err(Failure::unreachable("no server answers")),
+            false => Err(Failure::unreachable("no server responded")),
         }
     }
 }
 
-/// What a server said.
+/// The statistics collected from one server in one interval.
 struct Sample {
     server: String,
     taken_at: Instant,
     stats: ServerStats,
     connections: Vec<ConnectionStats>,
     refused_words: Vec<&'static str>,
-    /// Why it did not answer.
+    /// The error, if the server could not be queried.
     error: Option<io::Error>,
 }
 
@@ -131,7 +131,7 @@ impl Sample {
         Ok(())
     }
 
-    /// Nothing if the server is not allowed to answer.
+    /// Returns `None` if `word` is not on the server's whitelist.
     async fn query_word(
         &mut self,
         session: &Session,
@@ -146,11 +146,11 @@ impl Sample {
     }
 }
 
-/// What has happened since `previous`, which may be empty.
+/// Computes the load between two rounds of samples. Rates are unknown if `previous` is empty.
 fn compute_load(previous: &[Sample], current: &[Sample]) -> Load {
     let (mut servers, mut busiest) = (Vec::new(), Vec::new());
     for (index, sample) in current.iter().enumerate() {
-        // One that was down has counted from its start.
+        // A server that was down may have restarted and reset its counters.
         let previous = previous
             .get(index)
             .filter(|previous| previous.error.is_none());
@@ -177,7 +177,7 @@ fn compute_load(previous: &[Sample], current: &[Sample]) -> Load {
             };
             let previous_received = previous.map(|previous| {
                 let same = previous.connections.iter().find(is_same);
-                // A new one has sent all of its requests since.
+                // A new connection sent all its requests during this interval.
                 same.map_or(0, |same| same.received)
             });
             ConnectionLoad {
@@ -206,7 +206,8 @@ fn compute_load(previous: &[Sample], current: &[Sample]) -> Load {
     }
 }
 
-/// Per second. Nobody knows it if the counter began anew.
+/// Returns a counter's increase per second, or `None` if a value is missing or the counter was
+/// reset.
 fn rate(current: Option<u64>, previous: Option<u64>, seconds: Option<f64>) -> Option<f64> {
     let delta = current?.checked_sub(previous?)?;
     Some(delta as f64 / seconds.filter(|seconds| *seconds > 0.0)?)

@@ -1,17 +1,17 @@
-//! What servers say to `mntr`, `srvr` and `cons`, as numbers. Pure.
+//! Parsers for the output of `mntr`, `srvr` and `cons`.
 
 use std::collections::BTreeMap;
 
-/// What a server says that has no quorum, or has just started.
+/// Part of the reply from a server that has no quorum or is still starting.
 const NOT_SERVING_MESSAGE: &str = "not currently serving requests";
 
-/// A server at one moment. What it does not tell is not there.
+/// A server's statistics at one point in time. Values that it does not report are `None`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ServerStats {
     pub(super) role: Option<String>,
-    /// Requests since its start.
+    /// Requests received since the server started.
     pub(super) received: Option<u64>,
-    /// Milliseconds, since its start.
+    /// Average latency since the server started, in milliseconds.
     pub(super) average_latency: Option<f64>,
     pub(super) max_latency: Option<u64>,
     pub(super) outstanding: Option<u64>,
@@ -22,7 +22,7 @@ pub(super) struct ServerStats {
 }
 
 impl ServerStats {
-    /// Lines with a name, a tab and a value.
+    /// Parses `mntr` output, which has a tab-separated name and value on each line.
     pub(super) fn from_mntr(reply: &str) -> Self {
         let fields = parse_fields(reply, "\t");
         let number = |name| parse_number(&fields, name);
@@ -33,7 +33,8 @@ impl ServerStats {
             max_latency: number("zk_max_latency"),
             outstanding: number("zk_outstanding_requests"),
             connections: number("zk_num_alive_connections"),
-            // A leader counts those of all servers. Local sessions are known to one server alone.
+            // The leader counts the global sessions of the whole ensemble. Local sessions are known
+            // only to the server that hosts them.
             sessions: number("zk_global_sessions")
                 .map(|global| global + number("zk_local_sessions").unwrap_or(0)),
             watches: number("zk_watch_count"),
@@ -41,7 +42,7 @@ impl ServerStats {
         }
     }
 
-    /// Lines with a name, a colon and a value.
+    /// Parses `srvr` output, which consists of `name: value` lines.
     pub(super) fn from_srvr(reply: &str) -> Self {
         let fields = parse_fields(reply, ": ");
         let number = |name| parse_number(&fields, name);
@@ -64,21 +65,23 @@ impl ServerStats {
     }
 }
 
-/// A connection that a session uses.
+/// Statistics for one client connection that has a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ConnectionStats {
     pub(super) client: String,
     pub(super) session: String,
-    /// Requests since its start.
+    /// Requests received since the connection was opened.
     pub(super) received: u64,
-    /// As servers abbreviate it.
+    /// The server's abbreviation for the last operation, such as `GETD`.
     pub(super) last_operation: String,
-    /// Milliseconds, since its start.
+    /// Average latency since the connection was opened, in milliseconds.
     pub(super) average_latency: u64,
 }
 
 impl ConnectionStats {
-    /// A line for each, such as ` /10.0.0.7:53318[1](queued=0,recved=7,…,sid=0x1000a,lop=PING,…)`.
+    /// Parses `cons` output, which has one line per connection.
+    ///
+    /// A line looks like ` /10.0.0.7:53318[1](queued=0,recved=7,…,sid=0x1000a,lop=PING,…)`.
     pub(super) fn from_cons(reply: &str) -> Vec<Self> {
         let lines = reply.lines().filter_map(|line| {
             let (head, fields) = line.trim().split_once("](")?;
@@ -87,7 +90,8 @@ impl ConnectionStats {
             let fields: BTreeMap<_, _> = fields.filter_map(|field| field.split_once('=')).collect();
             Some(Self {
                 client: client.trim_start_matches('/').to_owned(),
-                // Without one it is what asks this very question, or a client that does not come further.
+                // Skip connections without a session: the one that sent `cons`, and clients that
+                // have not completed the handshake.
                 session: (*fields.get("sid")?).to_owned(),
                 received: parse_number(&fields, "recved")?,
                 last_operation: fields.get("lop").copied().unwrap_or_default().to_owned(),

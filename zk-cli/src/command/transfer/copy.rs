@@ -1,4 +1,4 @@
-//! `cp`: an export and an import, without a file between them.
+//! The `cp` command: an export and import without an intermediate file.
 
 use super::overlap::{Location, check_no_overlap};
 use super::progress::Progress;
@@ -11,30 +11,31 @@ use crate::output::Output;
 use crate::session::Session;
 use clap::Args;
 
-/// Copy a node, or with -r all nodes below it, too
+/// Copy a node or subtree
 ///
-/// Data and access lists are copied. A node that exists stays if it has the same. If it has not, the
-/// copy fails, unless --overwrite is given. Nodes are written many at a time, so some behind that one
-/// may be written; the error says how many are. A copy that failed can be repeated. Ephemeral nodes
-/// are left out: they belong to a session. /zookeeper is left out, too. Nodes that are only in the
-/// other place stay; diff shows them.
+/// Copies data and ACLs. Destination nodes that are already identical are left unchanged. If one
+/// differs, the copy fails unless --overwrite is given. Writes are pipelined, so some later nodes
+/// may have been written by then; the error reports the number written. A failed copy can be rerun.
+///
+/// Ephemeral nodes, which belong to a session, and /zookeeper are skipped. Nodes that exist only at
+/// the destination are kept; use diff to list them.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk cp -r /app --to zk9:2181"
 )]
 pub(crate) struct Copy {
-    /// The node
+    /// Source path
     from: String,
-    /// Where it is to be, missing parents included; on other servers this is the same path unless another one is named
+    /// Destination path; missing parents are created. With --to, defaults to the source path
     #[arg(required_unless_present = "others")]
     to: Option<String>,
-    /// Copy all nodes below it, too
+    /// Also copy all descendants
     #[arg(short, visible_short_alias = 'R', long)]
     recursive: bool,
     #[command(flatten)]
     others: TargetEnsemble,
-    /// Give nodes that exist the data and the access lists of those that are copied
+    /// Overwrite the data and ACLs of existing nodes
     #[arg(long)]
     overwrite: bool,
 }
@@ -58,8 +59,9 @@ impl Copy {
         let (client, from) = (session.client()?, self.from.as_str());
         let to = self.to.as_deref().unwrap_or(from);
         if to != "/" && to.ends_with('/') {
-            // The shell's cp would put it below. That would replace the data of the node above here.
-            let message = "the second path is that of the copy itself, and does not end with /";
+            // Unix `cp` would copy into the directory. Here the copy would instead overwrite the
+            // data of the intended parent.
+            let message = "the destination must be the full path of the copy, without a trailing /";
             return Err(Failure::usage(format!("{to}: {message}")));
         }
         let target = target_session.unwrap_or(session);

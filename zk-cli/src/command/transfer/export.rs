@@ -1,4 +1,4 @@
-//! `export`: a node with all below it, as lines of JSON.
+//! The `export` command, which writes a subtree as JSON lines.
 
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, Write};
@@ -17,22 +17,22 @@ use crate::input::STDIO_PATH;
 use crate::output::Output;
 use crate::session::Session;
 
-/// Write a node and all nodes below it as lines of JSON
+/// Export a subtree as JSON lines
 ///
-/// A line has the path below PATH, the data, the access list, and whether the node is ephemeral.
-/// What clients change meanwhile may be in it or not. /zookeeper is left out.
+/// Each line holds a node's path relative to PATH, its data, its ACL and whether it is ephemeral.
+/// Changes made during the export may or may not be included. /zookeeper is skipped.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk export /app app.jsonl")]
 pub(crate) struct Export {
-    /// The node
+    /// Root of the subtree to export
     path: String,
-    /// Where to write, once all is there; - is standard output
+    /// Output file, put in place once the export is complete; - for standard output
     #[arg(default_value = STDIO_PATH)]
     file: PathBuf,
 }
 
 impl Export {
-    /// Not to standard output.
+    /// Returns whether the export goes to a file rather than stdout.
     pub(in crate::command) fn writes_file(&self) -> bool {
         self.file != Path::new(STDIO_PATH)
     }
@@ -41,12 +41,12 @@ impl Export {
         if !self.writes_file() {
             return self.write(session, output).await;
         }
-        // What is there of a file is deleted, also if the user has enough.
+        // Handle signals so that an interrupted export still deletes its temporary file.
         let mut signals = Signals::install(&[])?;
         tokio::select! {
             biased;
             signal = signals.wait_for_shutdown() => {
-                let message = format!("{signal} came before all was there; {} is as it was", self.file.display());
+                let message = format!("export interrupted by {signal}; {} was not modified", self.file.display());
                 Err(Failure::with_status(EXIT_SIGNAL_BASE + signal as u8, message))
             }
             result = self.write(session, output) => result,
@@ -73,12 +73,13 @@ impl Export {
     }
 }
 
-/// Where an export goes.
 enum Destination {
     Stdout,
-    /// What is no file that another one could replace: a device, a pipe, or what the shell has opened.
+    /// A destination that cannot be replaced by a rename: a device, a pipe, or a file descriptor
+    /// opened by the shell.
     Stream(File),
-    /// A file that has another name until it is whole: what was there before is not lost to half of something new. Dropping it deletes it.
+    /// A temporary file that is renamed to `path` once complete, so a partial export never replaces
+    /// an existing file. Deleted on drop.
     File {
         temp: NamedTempFile,
         path: PathBuf,
@@ -98,11 +99,11 @@ impl Destination {
                 stream.map_err(|error| write_failure(file, &error))?,
             ));
         }
-        // A link stays, and leads to the new file.
+        // Resolve symlinks, so that the link is kept and its target is replaced.
         let path = file.canonicalize().unwrap_or_else(|_| file.to_owned());
         let dir = path.parent().filter(|dir| *dir != Path::new(""));
-        // Its name is one that nothing else has: neither a file of the user nor another export. It holds data and password hashes, so
-        // it is private even if the file that it replaces was not.
+        // The random name cannot collide with a user's file or another export. The file holds node
+        // data and password hashes, so it is private even if the file it replaces was not.
         let temp = tempfile::Builder::new()
             .prefix("zk-export-")
             .permissions(Permissions::from_mode(0o600))
@@ -111,7 +112,7 @@ impl Destination {
         Ok(Self::File { temp, path })
     }
 
-    /// While the session goes on: whoever reads the other end may take his time.
+    /// Writes on a blocking thread, so a slow reader cannot stall the session.
     async fn write(mut self, lines: String) -> Result<Self, Failure> {
         let written = tokio::task::spawn_blocking(move || {
             let written = match &mut self {
@@ -141,6 +142,6 @@ impl Destination {
 fn write_failure(file: &Path, error: &io::Error) -> Failure {
     let file = file.display();
     Failure::new(format!(
-        "{file} cannot be written: {error}; name another file"
+        "failed to write {file}: {error}; choose another output file"
     ))
 }

@@ -1,4 +1,4 @@
-//! `import`: creates nodes from the lines of an export.
+//! The `import` command, which creates nodes from the output of `export`.
 
 use std::path::{Path, PathBuf};
 
@@ -12,24 +12,26 @@ use crate::input::{LineReader, STDIO_PATH};
 use crate::output::Output;
 use crate::session::Session;
 
-/// Create a node and all nodes below it from what export has written
+/// Import a subtree from the output of export
 ///
-/// A node that exists stays if it has the same data and access list. If it has not, the import fails,
-/// unless --overwrite is given. Nodes are written many at a time, so some behind that one may be
-/// written; the error says how many are. An import that failed can be repeated. Ephemeral nodes are
-/// left out: they belonged to a session. Nodes that are not in the file stay.
+/// Existing nodes with the same data and ACL are left unchanged. If one differs, the import fails
+/// unless --overwrite is given. Writes are pipelined, so some later nodes may have been written by
+/// then; the error reports the number written. A failed import can be rerun.
+///
+/// Ephemeral nodes are skipped because they belonged to a session. Nodes that are not in the file
+/// are kept.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk export /app | zk -s other:2181 import /app"
 )]
 pub(crate) struct Import {
-    /// Where the node that was exported is to be
+    /// Destination path for the root of the exported subtree
     path: String,
-    /// What to read; - is standard input
+    /// Input file; - for standard input
     #[arg(default_value = STDIO_PATH)]
     file: PathBuf,
-    /// Give nodes that exist the data and the access list of the file
+    /// Overwrite the data and ACLs of existing nodes
     #[arg(long)]
     overwrite: bool,
 }
@@ -58,7 +60,7 @@ impl Import {
                 }
                 records.push(Record::parse(line).map_err(|reason| {
                     let number = lines_read + index + 1;
-                    let message = format!("line {number} is no node of an export: {reason}");
+                    let message = format!("line {number} is not a valid export record: {reason}");
                     Failure::new(message).with_note(writer.summary.progress_note())
                 })?);
             }

@@ -1,7 +1,8 @@
-//! `export`, `import` and `cp`: a node with all below it, as lines of JSON that can be kept, changed, and given to another ensemble, or
-//! straight to another place.
+//! The `export`, `import` and `cp` commands, which transfer subtrees.
 //!
-//! A node comes before those below it, so that it can be created as it comes.
+//! `export` and `import` use JSON lines that can be archived, edited or loaded into another
+//! ensemble. `cp` writes directly to the destination. Parents always precede their children, so
+//! nodes can be created as they are read.
 
 mod copy;
 mod export;
@@ -21,8 +22,10 @@ pub(crate) use export::Export;
 pub(crate) use import::Import;
 pub(super) use record::Record;
 
-/// Nodes below `root` with their data and access lists; nothing for those that are gone. A node whose access list is hidden is a failure:
-/// nobody could tell what it says, or use a copy.
+/// Reads the data and ACL of `nodes` into records with paths relative to `root`.
+///
+/// Deleted nodes yield `None`. A masked ACL is an error, because it can be neither compared nor
+/// copied.
 pub(super) async fn read_records(
     client: &Client,
     root: &str,
@@ -33,7 +36,8 @@ pub(super) async fn read_records(
         match tokio::try_join!(data.send(), acl.send()) {
             Ok((_, acl)) if acl.acl.iter().any(is_masked) => {
                 let message = format!(
-                    "{}: the server hides who may use the node; name a user with --auth who may change its access list",
+                    "{}: the server masks the node's ACL; specify a user with --auth who has ADMIN \
+                     permission on the node",
                     node.path
                 );
                 Err(Failure::new(message))
@@ -51,12 +55,14 @@ pub(super) async fn read_records(
     join_all(reads).await.into_iter().collect()
 }
 
-/// Servers show the hash of a password only to those who may change the access list.
+/// Returns whether the server masked the password hash, as it does for clients without ADMIN
+/// permission.
 fn is_masked(entry: &Acl) -> bool {
     entry.id.scheme == "digest" && entry.id.id.ends_with(":x")
 }
 
-/// How many nodes are there, with the topmost one. A server before 3.6 does not know.
+/// Counts the nodes in the subtree, including `root`. Returns `None` on failure; servers before 3.6
+/// do not support the request.
 async fn count_nodes(client: &Client, root: &str) -> Option<u64> {
     let descendants = client.get_all_children_number(root).await.ok()?;
     u64::try_from(descendants)
@@ -64,7 +70,7 @@ async fn count_nodes(client: &Client, root: &str) -> Option<u64> {
         .map(|descendants| descendants + 1)
 }
 
-/// The path of what is at `below` below `root`.
+/// Appends `relative`, which is empty or starts with a slash, to `root`.
 pub(super) fn join_path(root: &str, relative: &str) -> String {
     match (root.trim_end_matches('/'), relative) {
         ("", "") => "/".to_owned(),
@@ -72,7 +78,7 @@ pub(super) fn join_path(root: &str, relative: &str) -> String {
     }
 }
 
-/// Where a node is below `root`: what [`join_path`] adds.
+/// Returns `path` relative to `root`. The inverse of [`join_path`].
 pub(super) fn relative_path<'a>(root: &str, path: &'a str) -> &'a str {
     match path.strip_prefix(root.trim_end_matches('/')) {
         Some("/") | None => "",

@@ -1,5 +1,8 @@
-//! Whether a copy would be written over what is copied, or go on for ever because it is a part of that. This is found out before anything is
-//! written, also if the servers of both are the same by another name or behind another chroot.
+//! Detection of copies whose source and destination overlap.
+//!
+//! Such a copy would overwrite its own source or recurse forever. The check runs before anything is
+//! copied, and also works when both sides are the same ensemble under different addresses or
+//! chroots.
 
 use futures_util::future::try_join;
 use zk_client::{Client, CreateMode, Error, ErrorCode, Stat};
@@ -8,7 +11,7 @@ use super::join_path;
 use crate::failure::Failure;
 use crate::session::Session;
 
-/// The node of a session, and how it is called from the root of its ensemble.
+/// A path in a session, together with its full path including the chroot.
 pub(super) struct Location<'a> {
     session: &'a Session,
     path: &'a str,
@@ -27,7 +30,9 @@ impl<'a> Location<'a> {
     }
 }
 
-/// Refuses to copy `from`, or all below it, too, to `to`. `has_target_ensemble` says that this is on servers that are named apart.
+/// Fails if copying `from` to `to` would write into the source.
+///
+/// `has_target_ensemble` is true if the destination servers were given with `--to`.
 pub(super) async fn check_no_overlap(
     from: &Location<'_>,
     to: &Location<'_>,
@@ -35,10 +40,10 @@ pub(super) async fn check_no_overlap(
     has_target_ensemble: bool,
 ) -> Result<(), Failure> {
     let reject = |reason: &str| {
-        let message = format!("{}: {reason}; name another place", to.path);
+        let message = format!("{}: {reason}; choose another destination", to.path);
         Err(Failure::new(message))
     };
-    // The node whose copy would take the place of the one that is copied.
+    // The descendant, if any, whose copy would overwrite the source root.
     let overwriting_node = match (
         subpath(&from.full_path, &to.full_path),
         subpath(&to.full_path, &from.full_path),
@@ -57,15 +62,17 @@ pub(super) async fn check_no_overlap(
         return Ok(());
     }
     match overwriting_node {
-        None => reject("this is a part of what is copied"),
+        None => reject("cannot copy a node onto itself or into its own subtree"),
         Some(path) => reject(&format!(
-            "the copy of {path} would replace {}, which is copied",
+            "the copy of {path} would overwrite the source node {}",
             from.path
         )),
     }
 }
 
-/// What leads from one node down to another: nothing if they are the same, else with a slash first.
+/// Returns `path` relative to `root`, or `None` if it is outside that subtree.
+///
+/// The result is empty for `root` itself and otherwise starts with a slash.
 fn subpath<'a>(root: &str, path: &'a str) -> Option<&'a str> {
     let rest = path.strip_prefix(root.trim_end_matches('/'))?;
     match rest {
@@ -77,7 +84,7 @@ fn subpath<'a>(root: &str, path: &'a str) -> Option<&'a str> {
 async fn is_same_ensemble(from: &Location<'_>, to: &Location<'_>) -> Result<bool, Failure> {
     let target_failure = |error: Error| Failure::from(error).for_target(to.session);
     let (source, target) = (from.session.root_client()?, to.session.root_client()?);
-    // A server that lags behind would not know the node yet.
+    // Sync first, because a lagging server might not have the node yet.
     target.sync("/").await.map_err(target_failure)?;
     let (on_source, on_target) = (
         source.exists(&from.full_path),
@@ -89,13 +96,14 @@ async fn is_same_ensemble(from: &Location<'_>, to: &Location<'_>) -> Result<bool
     {
         return Ok(false);
     }
-    // Nodes of one transaction have that in common, and so have those of an ensemble that began as a copy of the other one's files. Only
-    // a new node tells for sure.
+    // A matching czxid and ctime are not proof: nodes created in one transaction share them, and so
+    // do ensembles cloned from the same data files. Only a newly created node is conclusive.
     let marker = create_marker(target, &to.full_path)
         .await
         .map_err(|error| {
             target_failure(error).with_note(
-                "a node there for a moment is to tell whether these are the same servers",
+                "a temporary node is needed there to check whether source and destination are the \
+                 same ensemble",
             )
         })?;
     let is_visible = exists_after_sync(source, &marker).await;
@@ -103,19 +111,21 @@ async fn is_same_ensemble(from: &Location<'_>, to: &Location<'_>) -> Result<bool
     Ok(is_visible?)
 }
 
-/// When a node was created, which never changes.
+/// Returns the node's czxid and ctime, which never change.
 fn creation_id(stat: &Stat) -> (i64, i64) {
     (stat.czxid.0, stat.ctime)
 }
 
-/// Creates an ephemeral node that no other ensemble has, as far up as the user may, and returns its path.
+/// Creates a uniquely named ephemeral node and returns its path.
+///
+/// The node is created as close to the root along `path` as the ACLs allow.
 async fn create_marker(client: &Client, path: &str) -> Result<String, Error> {
     let ends = path.match_indices('/').skip(1).map(|(end, _)| end);
     let mut ancestors = ends.chain([path.len()]).map(|end| &path[..end]);
     let (mut parent, mut no_auth_error) = ("/", None);
     loop {
         let marker = join_path(parent, "/zk-cp");
-        // Such a name has a part that nobody else has.
+        // Protected mode adds a unique ID to the name.
         let create = client.create(&marker, "").mode(CreateMode::Ephemeral);
         let error = match create.protected().await {
             Ok(created) => return Ok(created.path.to_string()),
@@ -136,7 +146,8 @@ async fn create_marker(client: &Client, path: &str) -> Result<String, Error> {
 
 async fn exists_after_sync(client: &Client, path: &str) -> Result<bool, Error> {
     match client.sync("/").await {
-        // It is cut off from the others, and the user has allowed that: no copy reaches it.
+        // The source server is read-only, which the user opted into. It is partitioned from the
+        // quorum, so the copy cannot reach it.
         Err(error) if error.code() == Some(ErrorCode::NOT_READ_ONLY) => return Ok(false),
         synced => synced?,
     };

@@ -1,24 +1,27 @@
-//! How far a long command is, on a terminal.
+//! A terminal progress bar for long transfers.
 
 use std::io::{self, IsTerminal};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// On standard error. Gone when it is dropped.
+/// A progress bar on stderr, cleared on drop.
 pub(super) struct Progress(ProgressBar);
 
 impl Progress {
-    /// Nothing is shown where nobody looks, or where it would stand between the lines that `writes_stdout` says there are.
+    /// Creates a progress bar, or a spinner if `total` is unknown.
+    ///
+    /// It is hidden if `quiet` is set, stderr is not a terminal, or it would interleave with output
+    /// that the command writes to a terminal on stdout.
     pub(super) fn new(total: Option<u64>, quiet: bool, writes_stdout: bool) -> Self {
         let would_interleave = writes_stdout && io::stdout().is_terminal();
         let bar = if quiet || !io::stderr().is_terminal() || would_interleave {
             ProgressBar::hidden()
         } else if let Some(total) = total {
             let style = ProgressStyle::with_template("{bar:40} {pos} of {len} nodes, {eta} left");
-            ProgressBar::new(total).with_style(style.expect("it is well formed"))
+            ProgressBar::new(total).with_style(style.expect("the progress template is valid"))
         } else {
             let style = ProgressStyle::with_template("{spinner} {pos} nodes in {elapsed}");
-            ProgressBar::new_spinner().with_style(style.expect("it is well formed"))
+            ProgressBar::new_spinner().with_style(style.expect("the progress template is valid"))
         };
         Self(bar)
     }

@@ -1,4 +1,4 @@
-//! `Record`: a node as a line of JSON, which `export` writes and `import` reads.
+//! The export format: one line of JSON per node.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,10 +9,10 @@ use zk_client::{Acl, Id};
 use crate::output::view::{acl_json, with_bytes};
 use crate::permissions::parse_perms;
 
-/// A node without what its server has counted.
+/// An exported node, without its server-maintained stat.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::command) struct Record {
-    /// Below the node that was exported: empty for that one, else with a slash first.
+    /// The path relative to the exported root: empty for the root, otherwise starting with a slash.
     pub(in crate::command) path: String,
     pub(in crate::command) data: Bytes,
     pub(in crate::command) acl: Vec<Acl>,
@@ -20,32 +20,33 @@ pub(in crate::command) struct Record {
 }
 
 impl Record {
-    /// With its end.
+    /// Serializes the record as a line of JSON, including the newline.
     pub(super) fn to_line(&self) -> String {
         let record = json!({ "path": self.path, "acl": acl_json(&self.acl), "ephemeral": self.is_ephemeral });
         format!("{}\n", with_bytes(record, "data", &self.data))
     }
 
-    /// Or why it is none.
     pub(super) fn parse(line: &[u8]) -> Result<Self, String> {
         let value: Value = serde_json::from_slice(line).map_err(|error| error.to_string())?;
         let string_field = |value: &Value, name: &str| {
             let text = value[name].as_str().map(str::to_owned);
-            text.ok_or_else(|| format!("it has no text {name:?}"))
+            text.ok_or_else(|| format!("field {name:?} is missing or not a string"))
         };
         let path = string_field(&value, "path")?;
         if !path.is_empty() && !path.starts_with('/') {
-            return Err(format!("{path:?} is not below the node that was exported"));
+            return Err(format!("path {path:?} must be empty or start with /"));
         }
         let data = match &value["data_base64"] {
             Value::Null => string_field(&value, "data")?.into(),
             _ => {
                 let data = STANDARD.decode(string_field(&value, "data_base64")?);
-                data.map_err(|error| format!("\"data_base64\": {error}"))?
+                data.map_err(|error| format!("field \"data_base64\" is not valid base64: {error}"))?
                     .into()
             }
         };
-        let acl = value["acl"].as_array().ok_or("it has no list \"acl\"")?;
+        let acl = value["acl"]
+            .as_array()
+            .ok_or("field \"acl\" is missing or not an array")?;
         let acl = acl.iter().map(|entry| {
             let perms = parse_perms(&string_field(entry, "perms")?)?;
             let id = Id::new(string_field(entry, "scheme")?, string_field(entry, "id")?);
@@ -58,7 +59,7 @@ impl Record {
             is_ephemeral: match &value["ephemeral"] {
                 Value::Null => false,
                 Value::Bool(is_ephemeral) => *is_ephemeral,
-                _ => return Err("\"ephemeral\" is neither true nor false".to_owned()),
+                _ => return Err("field \"ephemeral\" is not a boolean".to_owned()),
             },
         })
     }
@@ -107,22 +108,22 @@ mod tests {
     fn invalid_record_is_rejected_with_reason() {
         for (line, reason) in [
             ("", "EOF"),
-            ("{}", "no text \"path\""),
-            (r#"{"path":"a","data":"","acl":[]}"#, "not below"),
-            (r#"{"path":"/a","acl":[]}"#, "no text \"data\""),
+            ("{}", "\"path\" is missing"),
+            (r#"{"path":"a","data":"","acl":[]}"#, "start with /"),
+            (r#"{"path":"/a","acl":[]}"#, "\"data\" is missing"),
             (r#"{"path":"/a","data_base64":"?","acl":[]}"#, "data_base64"),
             (
                 r#"{"path":"/a","data_base64":5}"#,
-                "no text \"data_base64\"",
+                "\"data_base64\" is missing or not a string",
             ),
-            (r#"{"path":"/a","data":""}"#, "no list \"acl\""),
+            (r#"{"path":"/a","data":""}"#, "\"acl\" is missing"),
             (
                 r#"{"path":"/a","data":"","acl":[],"ephemeral":"no"}"#,
-                "neither true",
+                "not a boolean",
             ),
             (
                 r#"{"path":"/a","data":"","acl":[{"perms":"x","scheme":"a","id":""}]}"#,
-                "no permission 'x'",
+                "'x'",
             ),
         ] {
             let error = Record::parse(line.as_bytes()).unwrap_err();

@@ -1,4 +1,4 @@
-//! `Writer`: creates nodes below a path. It can be repeated, whatever became of it before.
+//! Idempotent writing of exported records, so that a failed import or copy can be rerun.
 
 use futures_util::future::join_all;
 use zk_client::{Acl, AclList, Client, Error, ErrorCode, Id, Outcome, Perms};
@@ -8,27 +8,27 @@ use super::{is_masked, join_path};
 use crate::failure::Failure;
 use crate::output::view::CopySummary;
 
-/// What became of one.
+/// The result of writing one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteResult {
     Created,
     Unchanged,
     Overwritten,
-    /// It exists, and stays as it is.
+    /// The node already exists and was left unchanged, for the given reason.
     Conflict(&'static str),
 }
 
 const CONFLICT_DIFFERS: &str =
-    "the node exists with other data or another access list; --overwrite replaces them";
-const CONFLICT_ACL_MASKED: &str = "the node exists, and the server hides whether its access list is the same; \
-    name a user with --auth who may change that list";
-const CONFLICT_EPHEMERAL: &str = "the node exists and is ephemeral, so a copy would vanish with the session that it belongs to; \
-    end that session, or name another place";
+    "node already exists with different data or a different ACL; use --overwrite to replace them";
+const CONFLICT_ACL_MASKED: &str = "node already exists and the server masks its ACL, so it cannot \
+    be compared; specify a user with --auth who has ADMIN permission on the node";
+const CONFLICT_EPHEMERAL: &str = "node already exists and is ephemeral, so the copy would be \
+    deleted with its session; close that session or choose another destination";
 
-/// Why one was not written.
+/// A failure to write one record.
 struct WriteError {
     error: Error,
-    /// The node may have only some of what it was to have.
+    /// Whether the node may have been only partially updated.
     is_partial: bool,
 }
 
@@ -41,7 +41,7 @@ impl From<Error> for WriteError {
     }
 }
 
-/// Where nodes are written, and what became of them so far.
+/// A writer that creates nodes under a root path and counts the results.
 pub(super) struct Writer<'a> {
     client: &'a Client,
     root: &'a str,
@@ -50,7 +50,7 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// With `overwrite`, nodes that exist are given the data and the access lists that are written.
+    /// Creates a writer. If `overwrite` is set, it replaces the data and ACLs of existing nodes.
     pub(super) fn new(client: &'a Client, root: &'a str, overwrite: bool) -> Self {
         Self {
             client,
@@ -60,18 +60,19 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Writes nodes, each of which comes before those below it. Ephemeral ones are left out. After a failure others of them may be written
-    /// nevertheless: all are sent at the same time.
+    /// Writes `records`, skipping ephemeral nodes. Parents must precede their children.
+    ///
+    /// The writes are pipelined, so records after a failed one may still have been written.
     pub(super) async fn write(&mut self, mut records: Vec<Record>) -> Result<(), Failure> {
         let total = records.len();
         records.retain(|record| !record.is_ephemeral);
         self.summary.ephemeral += total - records.len();
-        // Sent in their order, so that a node comes before those below it.
+        // Requests are sent in order, so parents are created before their children.
         let writes = records.iter().map(|record| self.write_one(record));
         let results = join_all(writes).await;
         let mut first_failure = None;
         for (record, mut result) in records.iter().zip(results) {
-            // A lost connection took it, or the one above it: now it is that one's turn.
+            // Connection loss may have failed this write or its parent's. Retry in order.
             if let Err(WriteError { error, .. }) = &result
                 && (error.is_transient() || error.is_no_node())
                 && first_failure.is_none()
@@ -100,7 +101,8 @@ impl<'a> Writer<'a> {
                     let failure = Failure::from(error);
                     match is_partial {
                         true => failure.with_note(format!(
-                            "{} may be written in part, and hidden from its readers; the same command completes it",
+                            "{} may be partially written and inaccessible to its readers; rerun \
+                             the command to complete it",
                             join_path(self.root, &record.path)
                         )),
                         false => failure,
@@ -115,7 +117,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Can be repeated, whatever became of it.
+    /// Writes one record. Safe to retry regardless of how an earlier attempt ended.
     async fn write_one(&self, record: &Record) -> Result<WriteResult, WriteError> {
         let (client, path) = (self.client, join_path(self.root, &record.path));
         let create = client.create(&path, record.data.clone());
@@ -137,7 +139,8 @@ impl<'a> Writer<'a> {
         }
         let has_same_data = match node {
             Ok(node) => node.data == record.data,
-            // Whoever may write may not be one who may read, above all where an earlier attempt was interrupted.
+            // A client may have WRITE but not READ permission, especially if an interrupted attempt
+            // left the interim ACL in place.
             Err(error) if self.overwrite && error.code() == Some(ErrorCode::NO_AUTH) => false,
             Err(error) => return Err(error.into()),
         };
@@ -155,8 +158,10 @@ impl<'a> Writer<'a> {
         Ok(WriteResult::Overwritten)
     }
 
-    /// Gives a node the data and the list of `record`. No transaction can do both. So in between only those can read the node who may read
-    /// the old data and the new ones: neither are ever under the other's list.
+    /// Replaces a node's data and ACL with those of `record`.
+    ///
+    /// No transaction can change both, so an interim ACL limits reads to clients that both ACLs
+    /// allow. The old data is never exposed under the new ACL, nor the new data under the old one.
     async fn replace(
         &self,
         path: &str,
@@ -173,12 +178,13 @@ impl<'a> Writer<'a> {
         let set_acl = |acl, version| client.set_acl(path, acl).version(version).send();
         let mut version = old.stat.aversion;
         if !has_same_data {
-            // Also if it is the old list: whoever may not change that must not write the data either.
+            // Set the interim ACL even if it equals the old one: a client that cannot change the
+            // ACL must fail before it writes the data.
             let interim_acl = readable_by_both(&old.acl, &record.acl);
             let changed = set_acl(interim_acl, version).await;
             version = changed.map_err(partial_if_outcome_unknown)?.aversion;
             if let Err(error) = set_data().await {
-                // After a lost connection this is tried again.
+                // Do not roll back after a transient error, because the caller retries.
                 let is_rolled_back =
                     !error.is_transient() && set_acl(old.acl, version).await.is_ok();
                 let is_partial = !is_rolled_back;
@@ -202,7 +208,7 @@ fn partial_if_outcome_unknown(error: Error) -> WriteError {
     WriteError { error, is_partial }
 }
 
-/// The old list, in which only those may read who may also do so by the new one.
+/// Returns `old` with READ removed from every ID that `new` does not allow to read.
 fn readable_by_both(old: &[Acl], new: &[Acl]) -> Vec<Acl> {
     let may_read = |id: &Id| {
         let mut readers = new.iter().filter(|entry| entry.perms.contains(Perms::READ));

@@ -1,7 +1,7 @@
-//! `queue`: items that some processes put and others take, on the same nodes as Java Curator.
+//! The `queue` command: work queues that interoperate with Apache Curator.
 //!
-//! Here are the kinds of queues, and what all actions have in common. [`put`] and [`take`] say when an item is in the queue, and when it is
-//! not any more.
+//! This module defines the queue kinds and the code shared by all actions. See [`put`] and [`take`]
+//! for exactly when an item enters and leaves the queue.
 
 mod put;
 mod take;
@@ -21,26 +21,27 @@ use crate::hold::Signals;
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// How long somebody who asked for the end waits for the answer to what was begun.
+/// How long an in-flight operation may take to finish after a shutdown signal.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Put items into a queue of work, take them out, or look at the first ones
+/// Put, take or peek at items in a work queue
 ///
-/// An item is a line of text, or any bytes. Java programs can use the same queue with Curator's
-/// DistributedQueue, DistributedPriorityQueue, DistributedDelayQueue, DistributedIdQueue and
-/// SimpleDistributedQueue. All who use a queue must name the same kind.
+/// An item is a line of text or arbitrary bytes. Java programs can share the queue through
+/// Curator's DistributedQueue, DistributedPriorityQueue, DistributedDelayQueue, DistributedIdQueue
+/// or SimpleDistributedQueue. All users of a queue must specify the same kind.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk queue /jobs take --count 10 > jobs.txt"
 )]
 pub(crate) struct Queue {
-    /// The path of the queue
+    /// Path of the queue
     path: String,
-    /// What decides who comes first
+    /// Queue kind, which determines the order of items
     #[arg(long, global = true, value_enum, default_value_t)]
     kind: Kind,
-    /// Where consumers say which items they have, as Java's lockPath does [default: the queue's path with -locks behind it]
+    /// Path under which consumers lock items, like Curator's lockPath [default: the queue path
+    /// followed by -locks]
     #[arg(long, global = true, value_name = "PATH")]
     lock_path: Option<String>,
     #[command(subcommand)]
@@ -49,16 +50,16 @@ pub(crate) struct Queue {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Kind {
-    /// The oldest item comes first
+    /// First in, first out
     #[default]
     Plain,
-    /// The item with the smallest --priority comes first
+    /// Lowest --priority first
     Priority,
-    /// An item comes when its --delay is over
+    /// Items become available once their --delay has elapsed
     Delay,
-    /// As plain, and each item has an --id
+    /// Like plain, but each item has an --id
     Id,
-    /// The queue of ZooKeeper's own recipes: as plain, but an item is out of it before it is printed
+    /// ZooKeeper's own queue recipe: like plain, but items are removed before they are printed
     Simple,
 }
 
@@ -66,24 +67,23 @@ enum Kind {
 enum Action {
     Put(put::Put),
     Take(take::Take),
-    /// Print the first item, or several, which stay in the queue
+    /// Print the first items without removing them
     ///
-    /// Somebody may be at work on them. If there is none, the exit status is 1.
+    /// Includes items that a consumer is processing. Exits with status 1 if there are no items.
     #[command(after_help = "Example: zk queue /jobs-aside peek --count 10")]
     Peek {
-        /// How many items to print at most, each on a line of its own
+        /// Maximum number of items to print, one per line
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         count: u32,
     },
 }
 
 impl Queue {
-    /// Whether the items are lines of standard input.
     pub(super) fn reads_stdin(&self) -> bool {
         matches!(&self.action, Action::Put(put) if put.reads_stdin())
     }
 
-    /// Whether it waits for items, and minds signals meanwhile.
+    /// Returns whether the action is `take`, which handles signals itself while it waits.
     pub(super) fn is_take(&self) -> bool {
         matches!(&self.action, Action::Take(_))
     }
@@ -97,7 +97,7 @@ impl Queue {
         match self.action {
             Action::Put(put) => put.run(&spec, session, output).await,
             _ if spec.kind == Kind::Simple && spec.lock_path.is_some() => {
-                let message = "a queue of --kind simple has no --lock-path";
+                let message = "--lock-path cannot be used with --kind simple";
                 Err(Failure::usage(message.to_owned()))
             }
             Action::Take(take) => take.run(&spec, session, output).await,
@@ -105,7 +105,7 @@ impl Queue {
                 let queue = spec.open(session.client()?)?;
                 let items = queue.peek_many(count as usize).await?;
                 if items.is_empty() {
-                    let message = "there is no item; take waits for one";
+                    let message = "no items in the queue; use `take` to wait for one";
                     return Err(Failure::new(format!("{}: {message}", self.path)));
                 }
                 let path = spec.path;
@@ -118,7 +118,7 @@ impl Queue {
     }
 }
 
-/// Which queue the user names.
+/// The queue selected on the command line.
 #[derive(Debug)]
 struct QueueSpec<'a> {
     path: &'a str,
@@ -126,7 +126,6 @@ struct QueueSpec<'a> {
     kind: Kind,
 }
 
-/// A queue of any kind.
 #[derive(Debug)]
 enum AnyQueue {
     Plain(DistributedQueue),
@@ -137,7 +136,7 @@ enum AnyQueue {
 }
 
 impl QueueSpec<'_> {
-    /// Sends nothing.
+    /// Creates the queue handle without contacting the server.
     fn open(&self, client: &Client) -> Result<AnyQueue, Error> {
         macro_rules! open {
             ($queue:ident) => {{
@@ -181,7 +180,10 @@ impl AnyQueue {
     }
 }
 
-/// Finishes what was begun, but soon if a signal asks for the end, and at once if a second one does. `None`: nobody knows what came of it.
+/// Awaits `work`, allowing it [`GRACE_PERIOD`] to finish after a shutdown signal.
+///
+/// Returns `None` if the grace period elapses or a second signal arrives. The outcome of `work` is
+/// then unknown.
 async fn finish_gracefully<T>(signals: &mut Signals, work: impl Future<Output = T>) -> Option<T> {
     let mut work = pin!(work);
     tokio::select! {

@@ -1,8 +1,9 @@
-//! `queue put`: one item, or each line of standard input.
+//! The `queue put` command, which enqueues one item or each line of stdin.
 //!
-//! Lines that have come already share a transaction. So the first lines of a long input are in the queue before its last ones are read, and
-//! whoever follows a log sees each line at once. The lines go into the queue in their order, and none before the last one is known to be
-//! there: so one number says where to go on after a failure.
+//! Lines that are already available are batched into one transaction. The start of a long input is
+//! therefore enqueued before its end is read, and lines from a followed log are enqueued
+//! immediately. Batches are sent in order, each only after the previous one has committed, so a
+//! single line number identifies where to resume after a failure.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -23,24 +24,24 @@ use crate::input::LineReader;
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Put an item at the end of the queue, or each line of standard input
+/// Add an item, or each line of standard input, to the queue
 ///
-/// Many lines share a transaction. If some cannot be put, the error says how many are in the queue.
+/// Lines are batched into transactions. On failure, the error reports how many were enqueued.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk queue /jobs put < jobs.txt"
 )]
 pub(super) struct Put {
-    /// The item; without it, each line of standard input is one
+    /// Item to add; if omitted, each line of standard input is an item
     item: Option<OsString>,
-    /// The smallest number comes first; for --kind priority
+    /// Item priority, lowest first (for --kind priority)
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     priority: Option<i32>,
-    /// By which Java programs can remove the item; for --kind id
+    /// ID by which Java programs can remove the item (for --kind id)
     #[arg(long)]
     id: Option<String>,
-    /// Nobody gets the item before this time is over (500ms, 5s, 2m); for --kind delay
+    /// Time until the item becomes available, such as 500ms, 5s or 2m (for --kind delay)
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     delay: Option<Duration>,
 }
@@ -50,7 +51,7 @@ impl Put {
         self.item.is_none()
     }
 
-    /// The options must be those of the kind.
+    /// Checks that the options match the queue kind.
     fn check_options(&self, kind: Kind) -> Result<(), Failure> {
         for (option, required_kind, is_given) in [
             ("--priority", Kind::Priority, self.priority.is_some()),
@@ -59,13 +60,11 @@ impl Put {
         ] {
             let name = option.trim_start_matches('-');
             if is_given && kind != required_kind {
-                let message =
-                    format!("{option} is for queues of another kind; write --kind {name}");
+                let message = format!("{option} requires --kind {name}");
                 return Err(Failure::usage(message));
             }
             if !is_given && kind == required_kind {
-                let message =
-                    format!("each item of such a queue needs {option}; write it behind put");
+                let message = format!("--kind {name} requires {option}; add it after `put`");
                 return Err(Failure::usage(message));
             }
         }
@@ -81,7 +80,7 @@ impl Put {
         self.check_options(spec.kind)?;
         let (client, path) = (session.client()?, spec.path);
         let queue = spec.open(client)?;
-        // The recipe would wait for a server for ever.
+        // Fail if no server is reachable; the recipe would wait forever.
         client.exists(path).await?;
         let items = if let Some(item) = &self.item {
             let item = item.clone().into_vec().into();
@@ -122,7 +121,7 @@ impl Put {
         }
     }
 
-    /// With as few transactions as can hold them.
+    /// Enqueues `items`, splitting the batch only if it is too large for one transaction.
     async fn put_all(
         &self,
         queue: &AnyQueue,
@@ -143,7 +142,7 @@ impl Put {
                     progress.committed += batch.len();
                     items = rest;
                 }
-                // Nothing was sent.
+                // The batch was rejected before it was sent, so it is safe to retry.
                 Err(error) if batch.len() > 1 && is_too_large(&error) => {
                     batch_size = batch.len() / 2
                 }
@@ -153,7 +152,7 @@ impl Put {
         Ok(())
     }
 
-    /// In one transaction.
+    /// Enqueues `items` in one transaction.
     async fn put_batch(&self, queue: &AnyQueue, items: &[Bytes]) -> Result<(), Error> {
         match queue {
             AnyQueue::Plain(queue) => queue.put_all(items).await,
@@ -179,15 +178,15 @@ fn is_too_large(error: &Error) -> bool {
 }
 
 fn interrupted_failure(path: &str, signal: Signal) -> Failure {
-    let message = format!("{path}: {signal} came before the end of standard input");
+    let message = format!("{path}: interrupted by {signal} before the end of standard input");
     Failure::with_status(EXIT_NOT_ACQUIRED, message)
 }
 
-/// How many lines are in the queue.
+/// The number of input lines enqueued so far, for error messages.
 #[derive(Debug, Default)]
 struct Progress {
     committed: usize,
-    /// So many behind them may be.
+    /// The number of lines after the committed ones whose outcome is unknown.
     in_doubt: usize,
 }
 
@@ -198,14 +197,18 @@ impl fmt::Display for Progress {
             in_doubt,
         } = self;
         match committed {
-            0 => write!(f, "no line is in the queue")?,
-            1 => write!(f, "the first line is in the queue")?,
-            _ => write!(f, "the first {committed} lines are in the queue")?,
+            0 if *in_doubt > 0 => write!(f, "no lines are known to have been enqueued")?,
+            0 => write!(f, "no lines were enqueued")?,
+            1 => write!(f, "the first line was enqueued")?,
+            _ => write!(f, "the first {committed} lines were enqueued")?,
         }
         match in_doubt {
-            0 => write!(f, "; go on with line {}", committed + 1),
-            1 => write!(f, ", but the next one may be"),
-            _ => write!(f, ", but the next {in_doubt} may be, all of them or none"),
+            0 => write!(f, "; resume from line {}", committed + 1),
+            1 => write!(f, "; the next line may have been enqueued"),
+            _ => write!(
+                f,
+                "; the next {in_doubt} lines may have been enqueued (all or none)"
+            ),
         }
     }
 }

@@ -1,7 +1,8 @@
-//! `queue take`: items are printed, and then they are out of the queue.
+//! The `queue take` command, which prints items and then removes them from the queue.
 //!
-//! An item is acknowledged when all of it was written. Whatever ends the process before that, a reader that has gone or a signal, the item is
-//! in its place for the next one who takes.
+//! An item is acknowledged only after it has been written in full. If a closed pipe or a signal
+//! stops the process earlier, the item keeps its position for the next consumer. The exception is
+//! `--kind simple`, which removes items before delivering them.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -16,20 +17,20 @@ use crate::hold::Signals;
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Print the next item and take it out of the queue, or wait for one
+/// Wait for the next item, print it and remove it from the queue
 ///
-/// An item is out of the queue when all of it was written, and not before: if this is stopped, or
-/// nobody reads its output any more, others get the item.
+/// An item is removed only after it has been written in full (except with --kind simple). If zk is
+/// interrupted or its output is closed first, the item stays available to other consumers.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk queue /jobs take --count 10 --timeout 5s > jobs.txt"
 )]
 pub(super) struct Take {
-    /// How many items to take, each on a line of its own
+    /// Number of items to take, printed one per line
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
-    /// Wait no longer than this (500ms, 5s, 2m) for the items; the exit status is 75 then
+    /// Maximum time to wait for all items (500ms, 5s, 2m); exit with status 75 on timeout
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     timeout: Option<Duration>,
 }
@@ -54,26 +55,26 @@ impl Take {
         let (path, count) = (spec.path, self.count);
         let queue = spec.open(client)?;
         let mut signals = Signals::install(&[])?;
-        // The recipe would wait for a server for ever.
+        // Fail if no server is reachable; the recipe would wait forever.
         client.exists(path).await?;
         let mut consumer = queue.consume();
         for taken in 0..count {
             let not_taken = |reason: String| {
-                let message = format!("{path}: {reason}; {taken} of {count} items were taken");
+                let message = format!("{path}: {reason}; took {taken} of {count} items");
                 Failure::with_status(EXIT_NOT_ACQUIRED, message)
             };
-            // It may have come while the last item was printed.
+            // A signal may have arrived while the previous item was being printed.
             if let Some(signal) = signals.shutdown_signal() {
-                return Err(not_taken(format!("{signal} came")));
+                return Err(not_taken(format!("interrupted by {signal}")));
             }
             let item = tokio::select! {
                 biased;
-                signal = signals.wait_for_shutdown() => Err(not_taken(format!("{signal} came"))),
+                signal = signals.wait_for_shutdown() => Err(not_taken(format!("interrupted by {signal}"))),
                 item = consumer.next() => Ok(item),
                 () = &mut deadline => Err(if client.state().is_connected() {
-                    not_taken("the time is up".to_owned())
+                    not_taken("timed out".to_owned())
                 } else {
-                    Failure::unreachable(format!("{path}: no server answers in time"))
+                    Failure::unreachable(format!("{path}: timed out waiting for a server"))
                 }),
             };
             let item = match item {
@@ -93,7 +94,8 @@ impl Take {
                 finish_gracefully(&mut signals, print_and_ack(path, item, output)).await;
             delivered.unwrap_or_else(|| {
                 let message = format!(
-                    "{path}: a signal came before {node} was out of the queue; {IN_DOUBT_MESSAGE}"
+                    "{path}: interrupted by a signal before {node} was removed from the queue; \
+                     {IN_DOUBT_MESSAGE}"
                 );
                 Err(Failure::with_status(EXIT_LOST, message))
             })?;
@@ -102,7 +104,8 @@ impl Take {
     }
 }
 
-const IN_DOUBT_MESSAGE: &str = "it may have been printed, and others may get it, too";
+const IN_DOUBT_MESSAGE: &str =
+    "the item may have been printed and may also be delivered to another consumer";
 
 /// Requeues an item whose delete was in flight when the wait ended.
 async fn requeue_in_flight(path: &str, mut consumer: QueueConsumer) -> Result<(), Failure> {
@@ -121,7 +124,7 @@ async fn requeue_in_flight(path: &str, mut consumer: QueueConsumer) -> Result<()
     Err(Failure::with_status(EXIT_LOST, message))
 }
 
-/// Prints an item, and takes it out of the queue.
+/// Prints an item and then removes it from the queue.
 async fn print_and_ack(path: &str, item: Delivery, output: &Output) -> Result<(), Failure> {
     let view = view::Item::taken(path, &item);
     let node = item.node().to_owned();
@@ -130,15 +133,14 @@ async fn print_and_ack(path: &str, item: Delivery, output: &Output) -> Result<()
             ErrorKind::Lost(loss_reason) => loss_reason.to_string(),
             _ => error.to_string(),
         };
-        let message = format!(
-            "{path}: {node} could not be taken out of the queue, because {reason}; {IN_DOUBT_MESSAGE}"
-        );
+        let message =
+            format!("{path}: failed to remove {node} from the queue: {reason}; {IN_DOUBT_MESSAGE}");
         Failure::with_status(EXIT_LOST, message)
     };
     let printed = item.run(output.print_async(&view)).await;
     let printed = printed.map_err(to_failure)?;
     if printed.is_err() && item.watcher().is_none() {
-        // It is out of the queue already.
+        // An at-most-once delivery has already been removed, so put it back.
         item.requeue().await.map_err(to_failure)?;
         return Ok(printed?);
     }

@@ -1,4 +1,4 @@
-//! How two nodes differ, in the form of `diff -ru`, which many programs read.
+//! Differences between nodes, in the widely supported `diff -ru` format.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -13,24 +13,24 @@ use super::node::acl_json;
 use super::{View, colorize, with_bytes};
 use crate::permissions;
 
-/// How long the fewest changes between two texts are looked for. After that there may be more of them.
+/// How long to search for a minimal diff before settling for a larger one.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What differs, at a path below the two that are compared.
+/// A difference between two subtrees at one relative path.
 #[derive(Debug)]
 pub(crate) struct Difference<'a> {
-    /// Empty for the topmost nodes.
+    /// The path relative to the compared roots; empty for the roots themselves.
     pub(crate) path: &'a str,
-    /// Both nodes with their paths, and with their servers where these differ.
+    /// The display names of both nodes: their paths, prefixed with the servers if those differ.
     pub(crate) names: [String; 2],
     pub(crate) kind: DifferenceKind<'a>,
-    /// People want to know only that it does.
+    /// Whether the text reports only that the nodes differ, without details.
     pub(crate) is_brief: bool,
 }
 
 #[derive(Debug)]
 pub(crate) enum DifferenceKind<'a> {
-    /// The node is on one side only: the first or the second.
+    /// The node exists on one side only: 0 for the first, 1 for the second.
     Only(usize),
     Data([&'a Bytes; 2]),
     Acl([&'a [Acl]; 2]),
@@ -43,7 +43,7 @@ impl View for Difference<'_> {
             DifferenceKind::Only(side) => {
                 let name = &self.names[*side];
                 let (parent, name) = name.rsplit_once('/').unwrap_or_default();
-                // Only the root has a slash at its end.
+                // Only the root is printed with a trailing slash.
                 let is_root = !parent.contains('/');
                 let parent = if is_root {
                     format!("{parent}/")
@@ -56,7 +56,7 @@ impl View for Difference<'_> {
                 format!("Data of {first} and {second} differs\n")
             }
             DifferenceKind::Acl(_) if self.is_brief => {
-                format!("Access lists of {first} and {second} differ\n")
+                format!("ACLs of {first} and {second} differ\n")
             }
             DifferenceKind::Data([left, right]) => match (as_text(left), as_text(right)) {
                 (Some(left), Some(right)) => unified_diff(left, right, first, second),
@@ -77,7 +77,7 @@ impl View for Difference<'_> {
     }
 
     fn colored(&self) -> Vec<u8> {
-        let text = String::from_utf8(self.text()).expect("it was put together as text");
+        let text = String::from_utf8(self.text()).expect("the diff text is built from strings");
         let mut colored = String::new();
         for line in text.split_inclusive('\n') {
             let (line, newline) = line.split_at(line.trim_end_matches('\n').len());
@@ -87,7 +87,7 @@ impl View for Difference<'_> {
                 Some(b'@') => Some(AnsiColor::Cyan),
                 _ => None,
             };
-            // Text takes all that is written to it.
+            // Writing to a `String` cannot fail.
             let _ = match color {
                 Some(color) => write!(colored, "{}{newline}", colorize(color, line)),
                 None => write!(colored, "{line}{newline}"),

@@ -1,4 +1,4 @@
-//! What changes, a line for each event.
+//! Views of events, printed one per line.
 
 use serde_json::{Value, json};
 use zk_client::Zxid;
@@ -6,7 +6,7 @@ use zk_recipes::CachedNode;
 
 use super::{View, escape_line, with_bytes, with_optional};
 
-/// An event of a watch, or of what a command does.
+/// A watch event, or a change in a command's state.
 #[derive(Debug)]
 pub(crate) struct Event<'a> {
     pub(crate) event: &'a str,
@@ -25,7 +25,7 @@ impl View for Event<'_> {
     }
 }
 
-/// A change in a copy of nodes.
+/// A change to a cached node.
 #[derive(Debug)]
 pub(crate) struct CacheEvent<'a> {
     pub(crate) event: &'a str,

@@ -1,10 +1,10 @@
-//! A file for another program, which has a form of its own.
+//! The view of a generated file in another program's format.
 
 use serde_json::{Value, json};
 
 use super::View;
 
-/// What stands in it. It is text.
+/// The contents of a text file.
 #[derive(Debug)]
 pub(crate) struct File<'a>(pub(crate) &'a [u8]);
 

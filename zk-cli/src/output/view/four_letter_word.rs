@@ -1,15 +1,15 @@
-//! What a server said to a four-letter word.
+//! The view of a reply to a four-letter word.
 
 use serde_json::{Value, json};
 
 use super::View;
 
-/// The answer of one server.
+/// One server's reply.
 #[derive(Debug)]
 pub(crate) struct FourLetterWordReply<'a> {
     pub(crate) server: &'a str,
     pub(crate) reply: &'a [u8],
-    /// Whether to say which server it was.
+    /// Whether to print the server's address before the reply.
     pub(crate) show_server: bool,
 }
 

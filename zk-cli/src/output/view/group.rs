@@ -1,4 +1,4 @@
-//! Members of groups, and instances of services.
+//! Views of group members and service instances.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use zk_recipes::{Member, ServiceInstance};
 
 use super::{View, escape_line, with_bytes};
 
-/// Who is in a group, a line for each.
+/// The members of a group, one per line.
 #[derive(Debug)]
 pub(crate) struct Members<'a>(pub(crate) &'a [Member]);
 
@@ -22,7 +22,7 @@ impl View for Members<'_> {
     }
 }
 
-/// Somebody who joined a group, left it, or tells something else.
+/// A member that joined a group, left it or changed its data.
 #[derive(Debug)]
 pub(crate) struct MemberEvent<'a> {
     pub(crate) event: &'a str,
@@ -40,7 +40,7 @@ impl View for MemberEvent<'_> {
     }
 }
 
-/// Who offers a service, a line for each.
+/// The instances of a service, one per line.
 #[derive(Debug)]
 pub(crate) struct Instances<'a>(pub(crate) &'a [Arc<ServiceInstance>]);
 
@@ -56,7 +56,7 @@ impl View for Instances<'_> {
     }
 }
 
-/// One who offers it from now on, or does not any more, or tells something else.
+/// A service instance that was added, removed or changed.
 #[derive(Debug)]
 pub(crate) struct InstanceEvent<'a> {
     pub(crate) event: &'a str,
@@ -80,7 +80,9 @@ fn as_event(mut value: Value, event: &str, path: &str) -> Value {
     value
 }
 
-/// Fields with tabs between them: id, data, session. An id is the name of a node, which has neither tabs nor line ends.
+/// Formats the tab-separated ID, data and session of a member.
+///
+/// The ID needs no escaping, because node names cannot contain tabs or newlines.
 fn member_row(member: &Member) -> String {
     let Member {
         id, data, session, ..
@@ -93,7 +95,8 @@ fn member_json(member: &Member) -> Value {
     with_bytes(value, "data", &member.data)
 }
 
-/// Fields with tabs between them: id, address, port, port with TLS, payload.
+/// Formats the tab-separated ID, address, port, TLS port and payload of an instance, followed by
+/// `disabled` if it is not enabled.
 fn instance_row(instance: &ServiceInstance) -> String {
     let text = |text: &str| escape_line(text.as_bytes());
     let port = |port: Option<u16>| port.map(|port| port.to_string());
@@ -113,7 +116,7 @@ fn instance_row(instance: &ServiceInstance) -> String {
     format!("{}\n", fields.join("\t"))
 }
 
-/// With the names that Curator gives the fields.
+/// Serializes an instance with Curator's field names.
 fn instance_json(instance: &ServiceInstance) -> Value {
-    serde_json::to_value(instance).expect("its payload was JSON before")
+    serde_json::to_value(instance).expect("an instance parsed from JSON can be serialized again")
 }

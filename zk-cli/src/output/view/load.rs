@@ -1,4 +1,4 @@
-//! What servers do, as a table for each interval.
+//! The server and connection tables that `zk top` prints for each interval.
 
 use anstyle::AnsiColor;
 use serde_json::{Value, json};
@@ -6,26 +6,26 @@ use serde_json::{Value, json};
 use super::timestamp::Timestamp;
 use super::{View, colorize};
 
-/// All servers at one moment. Rates are those since the moment before; what is not known is not there.
+/// The load on all servers at one point in time.
+///
+/// Rates cover the time since the previous sample. Unknown values are `None`.
 #[derive(Debug)]
 pub(crate) struct Load {
     /// Milliseconds since the Unix epoch.
     pub(crate) time_ms: i64,
     pub(crate) servers: Vec<ServerLoad>,
-    /// The busiest first.
+    /// The busiest connections, in descending order of request rate.
     pub(crate) busiest: Vec<ConnectionLoad>,
 }
 
-/// One server.
+/// A row of the server table.
 #[derive(Debug)]
 pub(crate) struct ServerLoad {
     pub(crate) server: String,
-    /// Why it does not answer.
+    /// The error, if the server could not be queried.
     pub(crate) error: Option<String>,
     pub(crate) role: Option<String>,
-    /// Per second.
     pub(crate) requests_per_second: Option<f64>,
-    /// Milliseconds.
     pub(crate) average_latency_ms: Option<f64>,
     pub(crate) max_latency_ms: Option<u64>,
     pub(crate) outstanding: Option<u64>,
@@ -33,20 +33,18 @@ pub(crate) struct ServerLoad {
     pub(crate) sessions: Option<u64>,
     pub(crate) watches: Option<u64>,
     pub(crate) nodes: Option<u64>,
-    /// The four-letter words that it does not allow.
+    /// The four-letter words that are not on the server's whitelist.
     pub(crate) refused_words: Vec<&'static str>,
 }
 
-/// One connection.
+/// A row of the connection table.
 #[derive(Debug)]
 pub(crate) struct ConnectionLoad {
     pub(crate) client: String,
     pub(crate) server: String,
     pub(crate) session: String,
-    /// Per second.
     pub(crate) requests_per_second: Option<f64>,
     pub(crate) last_operation: String,
-    /// Milliseconds.
     pub(crate) average_latency_ms: u64,
 }
 
@@ -55,7 +53,7 @@ impl ServerLoad {
         let role = match (&self.error, &self.role) {
             (Some(_), _) => "down",
             (None, Some(role)) => role,
-            // It is allowed to answer neither of the words that tell.
+            // The server allows neither `mntr` nor `srvr`.
             (None, None) => "?",
         };
         let latency = self.average_latency_ms.map(|ms| format!("{ms:.1}"));
@@ -79,20 +77,23 @@ impl ServerLoad {
         row
     }
 
-    /// What people have to know to understand the row.
+    /// Returns notes that explain missing values in the row.
     fn notes(&self) -> Vec<String> {
         let server = &self.server;
         if let Some(error) = &self.error {
-            return vec![format!("{server} does not answer: {error}")];
+            return vec![format!("{server} is not responding: {error}")];
         }
         let missing = |word: &&'static str| match *word {
             "mntr" => "sessions and watches",
             "cons" => "connections",
-            _ => "everything else",
+            _ => "all other statistics",
         };
         let notes = self.refused_words.iter().map(|word| {
             let missing = missing(word);
-            format!("{server} does not allow {word}, so {missing} are missing: add it to 4lw.commands.whitelist there")
+            format!(
+                "{server} does not allow {word}, so {missing} are not shown; add {word} to \
+                 4lw.commands.whitelist"
+            )
         });
         notes.collect()
     }
@@ -140,7 +141,7 @@ impl ConnectionLoad {
 }
 
 impl Load {
-    /// Lines, and whether they are something that people should look at.
+    /// Returns the output lines, each with its highlight color, if any.
     fn lines(&self) -> Vec<(String, Option<AnsiColor>)> {
         let headers = [
             "server", "role", "req/s", "avg ms", "max ms", "waiting", "conns", "sessions",
@@ -208,7 +209,7 @@ fn format_rate(requests_per_second: Option<f64>) -> String {
     })
 }
 
-/// The heads and the rows, in columns. Numbers stand at the right.
+/// Formats the headers and rows as aligned columns. Numbers are right-aligned.
 fn format_table(headers: &[&str], mut rows: Vec<Vec<String>>) -> Vec<String> {
     rows.insert(0, headers.iter().map(ToString::to_string).collect());
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
@@ -275,9 +276,9 @@ mod tests {
 server     role     req/s  avg ms  max ms  waiting  conns  sessions  watches  nodes
 zk-1:2181  leader  1234.6     0.2      12        0      3         -        -      7
 b:2181     down         -       -       -        -      -         -        -      -
-zk-1:2181 does not allow mntr, so sessions and watches are missing: add it to 4lw.commands.whitelist there
-zk-1:2181 does not allow cons, so connections are missing: add it to 4lw.commands.whitelist there
-b:2181 does not answer: connection refused
+zk-1:2181 does not allow mntr, so sessions and watches are not shown; add mntr to 4lw.commands.whitelist
+zk-1:2181 does not allow cons, so connections are not shown; add cons to 4lw.commands.whitelist
+b:2181 is not responding: connection refused
 
 client      server     req/s  avg ms  last  session
 10.0.0.7:5  zk-1:2181    5.0       1  GETD  0x1

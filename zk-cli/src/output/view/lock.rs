@@ -1,4 +1,4 @@
-//! Who holds, leads and waits.
+//! Views of lock holders, leaders and waiters.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use zk_recipes::{Contenders, FencingToken, LossReason, Participant};
 
 use super::{View, escape_line, with_bytes};
 
-/// Something that is held from now on.
+/// The announcement that a resource was acquired.
 #[derive(Debug)]
 pub(crate) struct Acquired<'a> {
     pub(crate) path: &'a str,
@@ -24,7 +24,7 @@ impl View for Acquired<'_> {
     }
 }
 
-/// Who leads from now on.
+/// The current leader of an election.
 #[derive(Debug)]
 pub(crate) struct Leader<'a> {
     pub(crate) path: &'a str,
@@ -44,11 +44,11 @@ impl View for Leader<'_> {
     }
 }
 
-/// Something that was held and is not any more.
+/// The announcement that a held resource was lost.
 #[derive(Debug)]
 pub(crate) struct Lost<'a> {
     pub(crate) path: &'a str,
-    /// `None`: no server answered in time.
+    /// The cause of the loss, or `None` if no server responded in time.
     pub(crate) reason: Option<LossReason>,
 }
 
@@ -62,12 +62,12 @@ impl View for Lost<'_> {
     }
 }
 
-/// Somebody who holds what is waited for.
+/// A status line that names the holder `zk` is waiting for.
 #[derive(Debug)]
 pub(crate) struct WaitingForHolder<'a> {
     pub(crate) path: &'a str,
     pub(crate) holder: &'a Participant,
-    /// How many others come first.
+    /// The number of participants ahead in the queue, not counting `holder`.
     pub(crate) others_ahead: usize,
 }
 
@@ -76,10 +76,10 @@ impl View for WaitingForHolder<'_> {
         let (path, id, session) = (self.path, self.holder.id(), self.holder.session);
         let others = match self.others_ahead {
             0 => String::new(),
-            1 => "; 1 other comes first".to_owned(),
-            more => format!("; {more} others come first"),
+            1 => "; 1 other client is ahead".to_owned(),
+            more => format!("; {more} other clients are ahead"),
         };
-        format!("waits for {path}, held by {id:?}, session {session}{others}\n").into_bytes()
+        format!("waiting for {path}, held by {id:?}, session {session}{others}\n").into_bytes()
     }
 
     fn json(&self) -> Value {
@@ -88,7 +88,8 @@ impl View for WaitingForHolder<'_> {
     }
 }
 
-/// So many members of a double barrier are there, this one included.
+/// A status line that shows how many members of a double barrier have arrived, including this
+/// process.
 #[derive(Debug)]
 pub(crate) struct WaitingForMembers<'a> {
     pub(crate) path: &'a str,
@@ -103,7 +104,7 @@ impl View for WaitingForMembers<'_> {
             present,
             members,
         } = self;
-        format!("waits at {path}, where {present} of {members} members are\n").into_bytes()
+        format!("waiting at {path}: {present} of {members} members have arrived\n").into_bytes()
     }
 
     fn json(&self) -> Value {
@@ -111,7 +112,7 @@ impl View for WaitingForMembers<'_> {
     }
 }
 
-/// Who queues, a line for each.
+/// The holders and waiters at a path, one per line.
 #[derive(Debug)]
 pub(crate) struct Participants<'a>(pub(crate) &'a Contenders);
 
@@ -135,11 +136,11 @@ impl View for Participants<'_> {
     }
 }
 
-/// The same, in words.
+/// A human-readable description of the holders and waiters at a path.
 #[derive(Debug)]
 pub(crate) struct Explanation<'a> {
     pub(crate) contenders: &'a Contenders,
-    /// There is no node at the path.
+    /// Whether the node at the path does not exist.
     pub(crate) is_missing: bool,
 }
 
@@ -151,7 +152,7 @@ impl View for Explanation<'_> {
         let hint = if has_only_foreign_nodes {
             let path = &contenders.path;
             format!(
-                "  if this is a group or a double barrier, group {path} members lists who is there\n"
+                "  if this is a group or a double barrier, use `group {path} members` to list its members\n"
             )
         } else if self.is_missing {
             "  the node does not exist\n".to_owned()
@@ -172,7 +173,7 @@ impl View for Explanation<'_> {
     }
 }
 
-/// One word, for scripts.
+/// Returns the stable, single-word reason that scripts can match on.
 fn reason_label(reason: Option<LossReason>) -> &'static str {
     match reason {
         None => "no-answer",
@@ -183,7 +184,7 @@ fn reason_label(reason: Option<LossReason>) -> &'static str {
     }
 }
 
-/// Fields with tabs between them: state, node, data, session, age.
+/// Formats the tab-separated state, node name, data, session and age of a participant.
 fn participant_row(participant: &Participant) -> String {
     let state = if participant.is_holder() {
         "holds"

@@ -1,4 +1,4 @@
-//! What commands tell, a file for each subject, and what their forms have in common.
+//! The views that commands print, with one file per topic, and shared formatting helpers.
 
 use anstyle::AnsiColor;
 use base64::Engine;
@@ -45,7 +45,7 @@ pub(crate) use transfer::CopySummary;
 pub(crate) use version::Version;
 pub(crate) use work_queue::{Item, Put};
 
-/// Adds a field if it has a value.
+/// Sets the JSON field `name` if `field` is `Some`.
 fn with_optional(mut value: Value, name: &str, field: Option<Value>) -> Value {
     if let Some(field) = field {
         value[name] = field;
@@ -53,7 +53,6 @@ fn with_optional(mut value: Value, name: &str, field: Option<Value>) -> Value {
     value
 }
 
-/// Text in a colour.
 fn colorize(color: AnsiColor, text: &str) -> String {
     let style = color.on_default();
     format!("{style}{text}{style:#}")
@@ -66,7 +65,7 @@ fn join_lines(names: &[String]) -> Vec<u8> {
         .collect()
 }
 
-/// Adds a field, whose name says whether it is text.
+/// Sets the JSON field `name` to `bytes`, or `{name}_base64` if they are not valid UTF-8.
 pub(crate) fn with_bytes(mut value: Value, name: &str, bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => value[name] = text.into(),
@@ -75,16 +74,18 @@ pub(crate) fn with_bytes(mut value: Value, name: &str, bytes: &[u8]) -> Value {
     value
 }
 
-/// What others wrote, without line ends and tabs, but with their quotes. Nothing is lost: bytes that are no text are written as `\xff`.
+/// Losslessly escapes arbitrary bytes for use in a line of tab-separated fields.
+///
+/// Newlines and tabs are escaped, but quotes are not. Invalid UTF-8 is written as `\xff`.
 fn escape_line(bytes: &[u8]) -> String {
-    let ch = |ch: char| match ch {
+    let escape_char = |ch: char| match ch {
         '"' | '\'' => ch.to_string(),
         _ => ch.escape_debug().to_string(),
     };
     let chunks = bytes.utf8_chunks();
     let escaped = chunks.flat_map(|chunk| {
         [
-            chunk.valid().chars().map(ch).collect(),
+            chunk.valid().chars().map(escape_char).collect(),
             chunk.invalid().escape_ascii().to_string(),
         ]
     });

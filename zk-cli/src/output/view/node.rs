@@ -1,4 +1,4 @@
-//! Nodes: their data, names, metadata and access lists.
+//! Views of nodes: their data, paths, stats and ACLs.
 
 use std::fmt::Write;
 
@@ -12,7 +12,7 @@ use super::timestamp::Timestamp;
 use super::{View, join_lines, with_bytes, with_optional};
 use crate::permissions;
 
-/// A node's data, with its metadata where that was asked for.
+/// A node's data, with its stat if requested.
 #[derive(Debug)]
 pub(crate) struct Data<'a> {
     pub(crate) path: &'a str,
@@ -21,13 +21,13 @@ pub(crate) struct Data<'a> {
     pub(crate) stat: Option<Stat>,
 }
 
-/// How data are written.
+/// The encoding in which node data is printed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Encoding {
-    /// As they are.
+    /// The unmodified bytes.
     Raw,
     Base64,
-    /// Lines of 16 bytes, in hexadecimal numbers and letters.
+    /// Hexadecimal and ASCII, 16 bytes per line.
     HexDump,
 }
 
@@ -57,7 +57,7 @@ fn hex(bytes: &[u8], separator: &str) -> String {
     numbers.join(separator)
 }
 
-/// As `hexdump -C` writes it: where the line begins, the numbers, and the letters that they stand for.
+/// Formats `data` like `hexdump -C`: offset, hexadecimal bytes and ASCII.
 fn hex_dump(data: &[u8]) -> String {
     let printable = |byte: &u8| match byte {
         b' '..=b'~' => char::from(*byte),
@@ -89,12 +89,12 @@ impl View for Children<'_> {
     }
 }
 
-/// The paths of a node and of others that belong to it.
+/// A list of paths related to a node, such as its descendants.
 #[derive(Debug)]
 pub(crate) struct Paths<'a> {
     pub(crate) path: &'a str,
     pub(crate) paths: &'a [String],
-    /// That of the node itself, where it was asked for.
+    /// The stat of the node at `path`, if requested.
     pub(crate) stat: Option<Stat>,
 }
 
@@ -109,16 +109,16 @@ impl View for Paths<'_> {
     }
 }
 
-/// A node with all below it.
+/// A node and its descendants.
 #[derive(Debug)]
 pub(crate) struct Tree {
-    /// For the topmost one its path.
+    /// The node's name, or its full path for the root of the tree.
     pub(crate) name: String,
     pub(crate) children: Vec<Self>,
 }
 
 impl Tree {
-    /// Everything below a node, each behind the lines that lead to it.
+    /// Appends one line per descendant to `text`, each prefixed with its branch lines.
     fn write_branches(&self, prefix: &str, text: &mut String) {
         for (index, child) in self.children.iter().enumerate() {
             let (branch, indent) = if index + 1 == self.children.len() {
@@ -145,7 +145,7 @@ impl View for Tree {
     }
 }
 
-/// A node's metadata.
+/// A node's stat.
 #[derive(Debug)]
 pub(crate) struct NodeStat<'a> {
     pub(crate) path: &'a str,
@@ -162,7 +162,7 @@ impl View for NodeStat<'_> {
     }
 }
 
-/// A write. People need no word about it unless they ask for the node's metadata.
+/// The result of a write. The text output is empty unless the stat was requested.
 #[derive(Debug)]
 pub(crate) struct Written<'a> {
     pub(crate) path: &'a str,
@@ -183,7 +183,7 @@ impl View for Written<'_> {
     }
 }
 
-/// A node that was created, or found. People want its path alone.
+/// A node that was created or found. The text output is only its path.
 #[derive(Debug)]
 pub(crate) struct NodePath<'a> {
     pub(crate) path: &'a str,
@@ -200,7 +200,7 @@ impl View for NodePath<'_> {
     }
 }
 
-/// What came of a text that somebody has edited.
+/// The result of `zk edit`.
 #[derive(Debug)]
 pub(crate) struct Edited<'a> {
     pub(crate) path: &'a str,
@@ -223,7 +223,7 @@ impl View for Edited<'_> {
     }
 }
 
-/// Who may do what with a node.
+/// A node's ACL, with its stat if requested.
 #[derive(Debug)]
 pub(crate) struct NodeAcl<'a> {
     pub(crate) path: &'a str,
@@ -243,7 +243,7 @@ impl View for NodeAcl<'_> {
     }
 }
 
-/// As whom a server knows the session.
+/// The identities that the session is authenticated as.
 #[derive(Debug)]
 pub(crate) struct Identities<'a>(pub(crate) &'a [Identity]);
 
@@ -268,7 +268,7 @@ pub(crate) fn acl_json(acl: &[Acl]) -> Value {
     entries.collect()
 }
 
-/// Behind what was said before, on a line of its own.
+/// Appends `stat`, if any, to `text`, starting on a new line.
 fn with_stat(mut text: Vec<u8>, stat: Option<&Stat>) -> Vec<u8> {
     if let Some(stat) = stat {
         if text.last().is_some_and(|last| *last != b'\n') {
@@ -279,11 +279,11 @@ fn with_stat(mut text: Vec<u8>, stat: Option<&Stat>) -> Vec<u8> {
     text
 }
 
-/// With the names that zkCli.sh gives the fields.
+/// Formats a stat with the field names that `zkCli.sh` uses.
 fn stat_text(stat: &Stat) -> String {
     let mut text = String::new();
     for (name, value) in stat_fields(stat) {
-        // Text takes all that is written to it.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(
             text,
             "{name} = {}",
@@ -304,7 +304,7 @@ fn stat_json(stat: &Stat) -> Value {
     )
 }
 
-/// Numbers of 64 bits are text, because many readers of JSON round them.
+/// Returns the fields of a stat. 64-bit values are strings, because many JSON parsers round them.
 fn stat_fields(stat: &Stat) -> [(&'static str, Value); 11] {
     [
         ("cZxid", stat.czxid.to_string().into()),

@@ -1,10 +1,10 @@
-//! A number that many clients set, or add to, or that counts nodes.
+//! The view of a number, such as a shared counter or a node count.
 
 use serde_json::{Value, json};
 
 use super::View;
 
-/// It is text in JSON, because many readers of JSON round numbers of 64 bits.
+/// A 64-bit number. It is a string in JSON, because many JSON parsers would round it.
 #[derive(Debug)]
 pub(crate) struct Number<'a> {
     pub(crate) path: &'a str,

@@ -1,11 +1,11 @@
-//! The quota of a node.
+//! The view of a node's quota.
 
 use serde_json::{Value, json};
 use zk_proto::quota::StatsTrack;
 
 use super::View;
 
-/// How much there is at and below a node, and how much there may be.
+/// The usage and limits of a subtree.
 #[derive(Debug)]
 pub(crate) struct Quota<'a> {
     pub(crate) path: &'a str,
@@ -14,7 +14,7 @@ pub(crate) struct Quota<'a> {
 }
 
 impl Quota<'_> {
-    /// What is counted, how much of it there is, the quota, and the enforced one. A number below 0 is none.
+    /// Returns the usage, soft quota and hard quota of each resource. A negative value means unset.
     fn rows(&self) -> [(&'static str, [i64; 3]); 2] {
         let Self { limits, used, .. } = self;
         [
@@ -25,7 +25,7 @@ impl Quota<'_> {
 }
 
 impl View for Quota<'_> {
-    /// Fields with tabs between them, and `-` for no number.
+    /// Renders tab-separated fields, with `-` for unset values.
     fn text(&self) -> Vec<u8> {
         let number = |number: i64| match number {
             0.. => number.to_string(),
@@ -38,7 +38,7 @@ impl View for Quota<'_> {
         rows.concat().into_bytes()
     }
 
-    /// Numbers of 64 bits are text, because many readers of JSON round them.
+    /// Renders the numbers as strings, because many JSON parsers round 64-bit values.
     fn json(&self) -> Value {
         let mut value = json!({ "path": self.path });
         for (resource, numbers) in self.rows() {

@@ -1,4 +1,4 @@
-//! What was found in many nodes: lines of their data, and how large subtrees are.
+//! Views of `grep` matches and `du` subtree sizes.
 
 use anstyle::AnsiColor;
 use regex::bytes::Regex;
@@ -6,24 +6,24 @@ use serde_json::{Value, json};
 
 use super::{View, colorize, with_bytes};
 
-/// The longest line in which people see what was looked for.
+/// Matches in longer lines are not highlighted.
 const MAX_HIGHLIGHTED_LINE_BYTES: usize = 4_096;
 
-/// Data that has what was looked for.
+/// A `grep` match.
 #[derive(Debug)]
 pub(crate) enum Match<'a> {
-    /// Only the node is asked for.
+    /// A matching node, when only paths were requested.
     Node { path: &'a str },
-    /// The data is no text, so it has no lines.
+    /// A match in binary data, which has no lines.
     Binary { path: &'a str },
     Line {
         path: &'a str,
-        /// From 1 up.
+        /// The line number, starting at 1.
         number: usize,
-        /// Whether people want to see the number.
+        /// Whether the text output includes the line number.
         show_number: bool,
         line: &'a [u8],
-        /// What is to be seen in it.
+        /// The pattern to highlight, if any.
         pattern: Option<&'a Regex>,
     },
 }
@@ -66,7 +66,7 @@ impl View for Match<'_> {
         }
         let (mut text, mut written) = (text.into_bytes(), 0);
         let style = AnsiColor::Red.on_default().bold();
-        // Some patterns take the square of the time for all of their places that they take for the first one.
+        // For some patterns, finding all matches takes time quadratic in the line length.
         let pattern = pattern.filter(|_| line.len() <= MAX_HIGHLIGHTED_LINE_BYTES);
         for hit in pattern.iter().flat_map(|pattern| pattern.find_iter(line)) {
             let hit = hit.range();
@@ -92,11 +92,11 @@ impl View for Match<'_> {
     }
 }
 
-/// A node with all below it.
+/// The total size of a node and its descendants.
 #[derive(Debug)]
 pub(crate) struct Subtree {
     pub(crate) path: String,
-    /// Of data.
+    /// The total size of the node data.
     pub(crate) bytes: u64,
     pub(crate) nodes: u64,
 }

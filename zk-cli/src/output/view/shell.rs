@@ -1,11 +1,11 @@
-//! What a shell says of itself.
+//! Views that are specific to `zk shell`.
 
 use serde_json::{Value, json};
 use zk_client::SessionState;
 
 use super::{View, with_optional};
 
-/// How the session of a shell stands from now on.
+/// A change in the state of the shell's session.
 #[derive(Debug)]
 pub(crate) struct SessionEvent(pub(crate) SessionState);
 
@@ -46,10 +46,10 @@ impl View for SessionEvent {
     }
 }
 
-/// The lines that were typed, with their numbers.
+/// Numbered lines from the shell's history.
 #[derive(Debug)]
 pub(crate) struct History<'a> {
-    /// The number of the first one.
+    /// The history number of the first line.
     pub(crate) first: usize,
     pub(crate) lines: &'a [String],
 }
@@ -75,7 +75,7 @@ impl View for History<'_> {
     }
 }
 
-/// A line for people.
+/// A one-line informational message.
 #[derive(Debug)]
 pub(crate) struct Note<'a>(pub(crate) &'a str);
 

@@ -1,4 +1,4 @@
-//! A moment as ISO 8601 in UTC, from the milliseconds that servers keep.
+//! Formatting of ZooKeeper's millisecond timestamps as ISO 8601 in UTC.
 
 use std::fmt;
 
@@ -19,14 +19,14 @@ impl fmt::Display for Timestamp {
     }
 }
 
-/// Year, month and day of a day since 1970-01-01.
+/// Converts days since 1970-01-01 to a year, month and day.
 fn civil_from_days(day: i64) -> (i64, i64, i64) {
-    // Counted from a 1 March: leap days then come last. 400 years have 146,097 days.
+    // Start years on March 1, so that the leap day comes last. A 400-year era has 146,097 days.
     let day = day + 719_468;
     let (era, day) = (day.div_euclid(146_097), day.rem_euclid(146_097));
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
-    // From March on, five months have 153 days.
+    // Starting in March, every five months span 153 days.
     let month = (5 * day + 2) / 153;
     let day = day - (153 * month + 2) / 5 + 1;
     let (year, month) = if month < 10 {

@@ -1,24 +1,23 @@
-//! What became of nodes that were copied.
+//! The summary that `import` and `cp` print.
 
 use serde_json::{Value, json};
 
 use super::View;
 
-/// So many of them. Each node counts once.
+/// Node counts by outcome. Each node is counted once.
 #[derive(Debug, Default)]
 pub(crate) struct CopySummary {
     pub(crate) path: String,
     pub(crate) created: usize,
     pub(crate) unchanged: usize,
     pub(crate) overwritten: usize,
-    /// Left out: such a node belongs to the session that creates it.
+    /// Ephemeral nodes, which are skipped because they belong to the session that created them.
     pub(crate) ephemeral: usize,
-    /// Others may have been written: a connection was lost, or a node was written in part.
+    /// Whether uncounted nodes may have been written, due to connection loss or a partial write.
     pub(crate) may_have_written_more: bool,
 }
 
 impl CopySummary {
-    /// None yet.
     pub(crate) fn new(path: &str) -> Self {
         Self {
             path: path.to_owned(),
@@ -26,18 +25,18 @@ impl CopySummary {
         }
     }
 
-    /// For a copy that ends too early.
+    /// Describes how much was written, for the error message of a failed transfer.
     pub(crate) fn progress_note(&self) -> String {
         let written = match self.created + self.overwritten {
             0 if self.may_have_written_more => {
-                return "it is not known whether anything was written".to_owned();
+                return "some nodes may have been written".to_owned();
             }
             0 => return "nothing was written".to_owned(),
             1 => "1 node was written".to_owned(),
             written => format!("{written} nodes were written"),
         };
         match self.may_have_written_more {
-            true => format!("{written}, and perhaps more"),
+            true => format!("{written}, possibly more"),
             false => written,
         }
     }
@@ -49,7 +48,7 @@ impl View for CopySummary {
             (self.created, "created"),
             (self.unchanged, "unchanged"),
             (self.overwritten, "overwritten"),
-            (self.ephemeral, "ephemeral and left out"),
+            (self.ephemeral, "ephemeral skipped"),
         ];
         let is_empty = counts.iter().all(|(count, _)| *count == 0);
         let counts = counts.iter().enumerate();

@@ -1,10 +1,10 @@
-//! The version of `zk`.
+//! The view of `zk`'s version.
 
 use serde_json::{Value, json};
 
 use super::View;
 
-/// Its numbers.
+/// A version number.
 #[derive(Debug)]
 pub(crate) struct Version(pub(crate) &'static str);
 

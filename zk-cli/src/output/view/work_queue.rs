@@ -1,4 +1,4 @@
-//! Items of queues of work.
+//! Views of work queue items.
 
 use std::time::SystemTime;
 
@@ -9,7 +9,7 @@ use zk_recipes::{Delivery, QueuedItem};
 use super::timestamp::Timestamp;
 use super::{View, with_bytes};
 
-/// An item, with what queues of its kind say of it.
+/// A queue item, with the metadata specific to its queue kind.
 #[derive(Debug)]
 pub(crate) struct Item<'a> {
     path: &'a str,
@@ -21,7 +21,7 @@ pub(crate) struct Item<'a> {
 }
 
 impl<'a> Item<'a> {
-    /// One that is taken out of the queue at `path`.
+    /// Creates the view of an item taken from the queue at `path`.
     pub(crate) fn taken(path: &'a str, item: &'a Delivery) -> Self {
         Self {
             path,
@@ -33,7 +33,7 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// One that stays there.
+    /// Creates the view of an item that remains in the queue at `path`.
     pub(crate) fn peeked(path: &'a str, item: &'a QueuedItem) -> Self {
         Self {
             path,
@@ -70,7 +70,7 @@ impl View for Item<'_> {
     }
 }
 
-/// So many items were put into a queue. People need no word about it.
+/// The number of items added to a queue. The text output is empty.
 #[derive(Debug)]
 pub(crate) struct Put<'a> {
     pub(crate) path: &'a str,
