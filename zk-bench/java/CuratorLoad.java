@@ -1,7 +1,7 @@
-// The load of `recipes.rs`, `elections.rs`, `queues.rs` and `caches.rs`, with Apache Curator: contenders that acquire, let go, and queue again. Each has a session
-// and a thread of its own.
+// Apache Curator versions of the workloads in `recipes.rs`, `elections.rs`, `queues.rs` and
+// `caches.rs`. Each contender has a dedicated session and thread.
 //
-// It takes lines on the standard input, and answers each with a line of JSON when the contenders have ended:
+// Reads one command per line from stdin, and prints one line of JSON when the run completes:
 //
 //   <host:port> <path> mutex <contenders> <warm ms> <measured ms>
 //   <host:port> <path> semaphore:<leases> <contenders> <warm ms> <measured ms>
@@ -11,7 +11,7 @@
 //   <host:port> <path> take:<items> <consumers> 0 0
 //   <host:port> <path> cache <nodes> 0 0
 //
-// A contender that fails, or that holds together with too many others, ends the program.
+// The program exits if a contender fails or the number of concurrent holders exceeds the limit.
 
 import com.sun.management.OperatingSystemMXBean;
 import java.io.BufferedReader;
@@ -50,10 +50,10 @@ import org.apache.zookeeper.ZooKeeper;
 public final class CuratorLoad {
     private static final int SESSION_TIMEOUT_MS = 30_000;
     private static final int CONNECTION_TIMEOUT_MS = 15_000;
-    /** How long a leader leads once all others queue. */
+    /** How long a leader keeps leadership after all other participants have queued. */
     private static final int TERM_MS = 20;
 
-    /** Takes what the recipe has, and returns what gives it back. */
+    /** Acquires a lock or lease and returns the action that releases it. */
     private interface Recipe {
         Release acquire() throws Exception;
     }
@@ -67,9 +67,9 @@ public final class CuratorLoad {
     private final long until;
     private int holders;
     private int grants;
-    /** When the last holder began to let go; 0 before the first. */
+    /** The nanoTime at which the latest release started, or 0 before the first release. */
     private long released;
-    private long[] handOvers = new long[1 << 16];
+    private long[] handovers = new long[1 << 16];
     private int recorded;
 
     private CuratorLoad(int limit, long warmMs, long measuredMs) {
@@ -81,17 +81,17 @@ public final class CuratorLoad {
     private synchronized void granted(long now) {
         holders++;
         if (holders > limit) {
-            throw new IllegalStateException(holders + " hold what " + limit + " may hold");
+            throw new IllegalStateException(holders + " concurrent holders exceed the limit of " + limit);
         }
         if (now - from < 0 || now - until >= 0) {
             return;
         }
         grants++;
         if (limit == 1 && released != 0) {
-            if (recorded == handOvers.length) {
-                handOvers = Arrays.copyOf(handOvers, 2 * recorded);
+            if (recorded == handovers.length) {
+                handovers = Arrays.copyOf(handovers, 2 * recorded);
             }
-            handOvers[recorded++] = now - released;
+            handovers[recorded++] = now - released;
         }
     }
 
@@ -116,7 +116,7 @@ public final class CuratorLoad {
         }
     }
 
-    private boolean isOver() {
+    private boolean isFinished() {
         return System.nanoTime() - until >= 0;
     }
 
@@ -128,13 +128,13 @@ public final class CuratorLoad {
                 latch.start();
                 latch.await();
                 granted(System.nanoTime());
-                while (!isOver() && latch.getParticipants().size() < participants) {
+                while (!isFinished() && latch.getParticipants().size() < participants) {
                     Thread.sleep(1);
                 }
-                if (!isOver()) {
+                if (!isFinished()) {
                     Thread.sleep(TERM_MS);
                 }
-                last = isOver();
+                last = isFinished();
                 if (last || !dies) {
                     releasing();
                     latch.close();
@@ -142,7 +142,7 @@ public final class CuratorLoad {
                     CuratorFramework dead = client;
                     client = connect(server);
                     kill(server, dead.getZookeeperClient().getZooKeeper());
-                    // It waits for a connection, which is not the next leader's time.
+                    // Closing blocks on a reconnect; keep that out of the handover measurement.
                     new Thread(() -> close(latch, dead)).start();
                 }
             } while (!last);
@@ -163,31 +163,33 @@ public final class CuratorLoad {
         client.close();
     }
 
-    /** Ends a client's session from another connection. The hand-over begins when the server is told. */
+    /** Closes a session from another connection. The handover is timed from the first send. */
     private void kill(String server, ZooKeeper client) throws IOException {
         String[] address = server.split(":");
         byte[] password = client.getSessionPasswd();
-        // A connect request with the session, and behind it the request to close it.
+        // A connect request for the session, pipelined with a closeSession request.
         ByteBuffer requests = ByteBuffer.allocate(45 + password.length);
         requests.putInt(29 + password.length).putInt(0).putLong(0).putInt(10_000).putLong(client.getSessionId());
         requests.putInt(password.length).put(password).put((byte) 0);
         requests.putInt(8).putInt(1).putInt(-11);
-        boolean lives = true;
-        for (boolean first = true; lives; first = false) {
+        boolean alive = true;
+        for (boolean first = true; alive; first = false) {
             try (Socket connection = new Socket(address[0], Integer.parseInt(address[1]))) {
                 if (first) {
                     releasing();
                 }
                 connection.getOutputStream().write(requests.array());
-                DataInputStream answers = new DataInputStream(connection.getInputStream());
-                answers.readInt();
-                answers.readInt();
-                // The timeout, which is 0 for a session that is over. Otherwise its client may have been quicker, and have taken it back.
-                lives = answers.readInt() > 0;
-                while (answers.read() >= 0) {}
+                DataInputStream replies = new DataInputStream(connection.getInputStream());
+                replies.readInt();
+                replies.readInt();
+                // The negotiated timeout is 0 once the session is closed. Otherwise, retry: the
+                // client may have reclaimed the session before the close was processed.
+                alive = replies.readInt() > 0;
+                while (replies.read() >= 0) {}
             } catch (SocketException e) {
-                // A server that has refused the session resets the connection for the second request.
-                lives = first;
+                // After rejecting the session, the server resets the connection because the second
+                // request is unread.
+                alive = first;
             }
         }
     }
@@ -197,7 +199,7 @@ public final class CuratorLoad {
                 server, SESSION_TIMEOUT_MS, CONNECTION_TIMEOUT_MS, new RetryOneTime(100));
         client.start();
         if (!client.blockUntilConnected(CONNECTION_TIMEOUT_MS, TimeUnit.MILLISECONDS)) {
-            throw new IllegalStateException("no connection to " + server);
+            throw new IllegalStateException("failed to connect to " + server);
         }
         return client;
     }
@@ -229,7 +231,7 @@ public final class CuratorLoad {
         }
     };
 
-    /** With a consumer that counts down, or without any. */
+    /** Starts a queue whose consumer counts down {@code items}, or a producer if that is null. */
     private static DistributedQueue<byte[]> queue(
             CuratorFramework client, String path, CountDownLatch items, boolean putInBackground) throws Exception {
         QueueConsumer<byte[]> consumer = items == null ? null : new QueueConsumer<byte[]>() {
@@ -249,24 +251,24 @@ public final class CuratorLoad {
         return queue;
     }
 
-    /** As `queues.rs`. */
-    private static String runQueue(String[] words) throws Exception {
-        boolean takes = words[2].startsWith("take:");
-        int items = Integer.parseInt(words[2].substring(words[2].indexOf(':') + 1));
-        int contenders = Integer.parseInt(words[3]);
+    /** Runs the workload from `queues.rs`. */
+    private static String runQueue(String[] fields) throws Exception {
+        boolean takes = fields[2].startsWith("take:");
+        int items = Integer.parseInt(fields[2].substring(fields[2].indexOf(':') + 1));
+        int contenders = Integer.parseInt(fields[3]);
         byte[] item = new byte[100];
         List<CuratorFramework> clients = new ArrayList<>();
         for (int i = 0; i < contenders; i++) {
-            clients.add(connect(words[0]));
+            clients.add(connect(fields[0]));
         }
         if (takes) {
-            CuratorFramework producer = connect(words[0]);
-            DistributedQueue<byte[]> queue = queue(producer, words[1], null, true);
+            CuratorFramework producer = connect(fields[0]);
+            DistributedQueue<byte[]> queue = queue(producer, fields[1], null, true);
             for (int i = 0; i < items; i++) {
                 queue.put(item);
             }
             if (!queue.flushPuts(1, TimeUnit.MINUTES)) {
-                throw new IllegalStateException("the items are not put within a minute");
+                throw new IllegalStateException("timed out flushing queue puts after 1 minute");
             }
             queue.close();
             producer.close();
@@ -278,15 +280,15 @@ public final class CuratorLoad {
         if (takes) {
             CountDownLatch left = new CountDownLatch(items);
             for (CuratorFramework client : clients) {
-                queues.add(queue(client, words[1], left, true));
+                queues.add(queue(client, fields[1], left, true));
             }
             if (!left.await(2, TimeUnit.MINUTES)) {
-                throw new IllegalStateException(left.getCount() + " items are not taken within two minutes");
+                throw new IllegalStateException(left.getCount() + " items still queued after 2 minutes");
             }
         } else {
             List<Thread> producers = new ArrayList<>();
             for (CuratorFramework client : clients) {
-                DistributedQueue<byte[]> queue = queue(client, words[1], null, false);
+                DistributedQueue<byte[]> queue = queue(client, fields[1], null, false);
                 queues.add(queue);
                 Thread producer = new Thread(() -> {
                     try {
@@ -316,48 +318,48 @@ public final class CuratorLoad {
                 Locale.ROOT, "{\"rate\":%f,\"p50_us\":null,\"p99_us\":null,\"cores\":%f}", all / seconds, cores);
     }
 
-    /** As `caches.rs`. */
-    private static String runCache(String[] words) throws Exception {
-        CuratorFramework client = connect(words[0]);
-        int nodes = Integer.parseInt(words[3]);
+    /** Runs the workload from `caches.rs`. */
+    private static String runCache(String[] fields) throws Exception {
+        CuratorFramework client = connect(fields[0]);
+        int nodes = Integer.parseInt(fields[3]);
         long before = heap();
         OperatingSystemMXBean system = ManagementFactory.getPlatformMXBean(OperatingSystemMXBean.class);
         long cpu = system.getProcessCpuTime();
-        // Curator 5.4 reads no more than 65,535 nodes into one cache (CURATOR-690), so each part has its own.
-        List<String> parts = client.getChildren().forPath(words[1]);
+        // Curator 5.4 loads at most 65,535 nodes per cache (CURATOR-690), so use one per subtree.
+        List<String> parts = client.getChildren().forPath(fields[1]);
         CountDownLatch live = new CountDownLatch(parts.size());
         List<CuratorCache> caches = new ArrayList<>();
         long start = System.nanoTime();
         for (String part : parts) {
-            CuratorCache cache = CuratorCache.build(client, words[1] + "/" + part);
+            CuratorCache cache = CuratorCache.build(client, fields[1] + "/" + part);
             cache.listenable().addListener(CuratorCacheListener.builder().forInitialized(live::countDown).build());
             cache.start();
             caches.add(cache);
         }
         if (!live.await(2, TimeUnit.MINUTES)) {
-            throw new IllegalStateException("the cache is not live within two minutes");
+            throw new IllegalStateException("cache not initialized after 2 minutes");
         }
-        double took = (System.nanoTime() - start) / 1e6;
-        double used = (system.getProcessCpuTime() - cpu) / 1e6;
+        double elapsedMs = (System.nanoTime() - start) / 1e6;
+        double cpuMs = (system.getProcessCpuTime() - cpu) / 1e6;
         long resident = resident();
-        // Without the node above the parts.
+        // The caches do not include the subtrees' common parent.
         int found = caches.stream().mapToInt(CuratorCache::size).sum();
         if (found != nodes - 1) {
-            throw new IllegalStateException(found + " nodes of " + (nodes - 1));
+            throw new IllegalStateException("cached " + found + " nodes, expected " + (nodes - 1));
         }
-        long kept = heap() - before;
+        long retainedBytes = heap() - before;
         caches.forEach(CuratorCache::close);
         client.close();
         return String.format(
                 Locale.ROOT,
                 "{\"live_ms\":%f,\"resident\":%d,\"kept\":%d,\"cpu_ms\":%f}",
-                took,
+                elapsedMs,
                 resident,
-                kept,
-                used);
+                retainedBytes,
+                cpuMs);
     }
 
-    /** What is left on the heap after a collection. */
+    /** Returns the heap usage in bytes after garbage collection. */
     private static long heap() {
         System.gc();
         System.gc();
@@ -370,15 +372,15 @@ public final class CuratorLoad {
                 return 1024 * Long.parseLong(line.replaceAll("\\D", ""));
             }
         }
-        throw new IOException("no VmRSS");
+        throw new IOException("VmRSS not found in /proc/self/status");
     }
 
-    private static void sleepUntil(long moment) throws InterruptedException {
-        TimeUnit.NANOSECONDS.sleep(moment - System.nanoTime());
+    private static void sleepUntil(long deadlineNanos) throws InterruptedException {
+        TimeUnit.NANOSECONDS.sleep(deadlineNanos - System.nanoTime());
     }
 
-    private synchronized String figures(long cpuNanos) {
-        long[] sorted = Arrays.copyOf(handOvers, recorded);
+    private synchronized String resultsJson(long cpuNanos) {
+        long[] sorted = Arrays.copyOf(handovers, recorded);
         Arrays.sort(sorted);
         double seconds = (until - from) / 1e9;
         return String.format(
@@ -398,22 +400,22 @@ public final class CuratorLoad {
         return Double.toString(sorted[at] / 1e3);
     }
 
-    private static String run(String[] words) throws Exception {
-        boolean elects = words[2].startsWith("latch");
-        int leases = words[2].startsWith("semaphore:") ? Integer.parseInt(words[2].substring("semaphore:".length())) : 0;
+    private static String run(String[] fields) throws Exception {
+        boolean elects = fields[2].startsWith("latch");
+        int leases = fields[2].startsWith("semaphore:") ? Integer.parseInt(fields[2].substring("semaphore:".length())) : 0;
         List<CuratorFramework> clients = new ArrayList<>();
-        for (int i = Integer.parseInt(words[3]); i > 0; i--) {
-            clients.add(connect(words[0]));
+        for (int i = Integer.parseInt(fields[3]); i > 0; i--) {
+            clients.add(connect(fields[0]));
         }
-        CuratorLoad load = new CuratorLoad(Math.max(1, leases), Long.parseLong(words[4]), Long.parseLong(words[5]));
+        CuratorLoad load = new CuratorLoad(Math.max(1, leases), Long.parseLong(fields[4]), Long.parseLong(fields[5]));
         List<Thread> contenders = new ArrayList<>();
         for (CuratorFramework client : clients) {
             Thread contender;
             if (elects) {
-                boolean dies = words[2].equals("latch:dies");
-                contender = new Thread(() -> load.elect(client, words[0], words[1], clients.size(), dies));
+                boolean dies = fields[2].equals("latch:dies");
+                contender = new Thread(() -> load.elect(client, fields[0], fields[1], clients.size(), dies));
             } else {
-                Recipe recipe = recipe(client, words[1], leases);
+                Recipe recipe = recipe(client, fields[1], leases);
                 contender = new Thread(() -> load.contend(recipe));
             }
             contender.start();
@@ -428,19 +430,19 @@ public final class CuratorLoad {
             contender.join();
         }
         clients.forEach(CuratorFramework::close);
-        return load.figures(cpu);
+        return load.resultsJson(cpu);
     }
 
     public static void main(String[] args) throws Exception {
         BufferedReader commands = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String line = commands.readLine(); line != null; line = commands.readLine()) {
-            String[] words = line.split(" ");
-            if (words[2].equals("cache")) {
-                System.out.println(runCache(words));
+            String[] fields = line.split(" ");
+            if (fields[2].equals("cache")) {
+                System.out.println(runCache(fields));
                 continue;
             }
-            boolean isQueue = words[2].startsWith("put:") || words[2].startsWith("take:");
-            System.out.println(isQueue ? runQueue(words) : run(words));
+            boolean isQueue = fields[2].startsWith("put:") || fields[2].startsWith("take:");
+            System.out.println(isQueue ? runQueue(fields) : run(fields));
         }
     }
 }

@@ -1,22 +1,25 @@
-//! Keeps the cores from sleeping while something is measured.
+//! Keeps CPU cores out of idle states during a measurement.
 //!
-//! A request on the loopback takes four times as long when the core that answers it has to wake up first, and on a quiet
-//! machine that changes from second to second. With an idle loop on each core (`SCHED_IDLE`: it runs only when nothing
-//! else does) no core sleeps, and the figures are those of a machine that has work to do.
+//! A loopback request takes four times as long when the core that serves it has to wake up first,
+//! and on a quiet machine this varies from second to second. A `SCHED_IDLE` busy loop on each core
+//! runs only when nothing else is runnable, so it keeps the core awake and the results match those
+//! of a busy machine.
 
 use std::process::{Child, Command, Stdio};
 use std::thread::available_parallelism;
 
 use crate::error::{BenchResult, Context};
 
-/// One idle loop per core, each in a process of its own, until dropped.
+/// One idle-priority busy loop per core, each in a child process that is killed on drop.
 pub(crate) struct IdleLoops(Vec<Child>);
 
 impl IdleLoops {
-    /// Starts the loops. `chrt` comes with util-linux.
+    /// Starts the loops. Requires `chrt` from util-linux.
     pub(crate) fn start() -> BenchResult<Self> {
-        let program = std::env::current_exe().with_context(|| "find this program".into())?;
-        let cores = available_parallelism().with_context(|| "count the cores".into())?;
+        let program =
+            std::env::current_exe().with_context(|| "locate the current executable".into())?;
+        let cores =
+            available_parallelism().with_context(|| "determine the number of CPU cores".into())?;
         let mut loops = Self(Vec::new());
         for _ in 0..cores.get() {
             let mut command = Command::new("chrt");
@@ -31,14 +34,14 @@ impl IdleLoops {
 impl Drop for IdleLoops {
     fn drop(&mut self) {
         for child in &mut self.0 {
-            // One that has ended by itself needs no end.
+            // The child may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// The loop: ends with the process that started it, however that one ends.
+/// Spins until the parent process exits, even if the parent is killed.
 pub(crate) fn spin() {
     let parent = std::os::unix::process::parent_id();
     while std::os::unix::process::parent_id() == parent {

@@ -1,8 +1,8 @@
-//! `cache`: how long a cache of many nodes takes until it is live, and how much memory it takes, with `zk-recipes` and with Apache
-//! Curator 5.4, in turn, on one server.
+//! The `cache` subcommand: initial load time and memory use of a large cache.
 //!
-//! Each library runs in a separate process, which opens the cache repeatedly until its speed is
-//! stable. The measurement is in [`measure_cache`] and in `zk-bench/java/CuratorLoad.java`.
+//! Compares `zk-recipes` with Apache Curator 5.4, alternating between them on the same server. Each
+//! library runs in a separate process and warms up by reopening the cache until its load time is
+//! stable. The measurements are taken in [`measure_cache`] and in `zk-bench/java/CuratorLoad.java`.
 
 use std::path::Path;
 use std::process::Command;
@@ -24,48 +24,48 @@ use crate::table::{self, Table};
 use crate::warm_up;
 use crate::workload::Span;
 
-/// What each node holds.
 const NODE_DATA: [u8; 100] = [b'x'; 100];
-/// How many children a node has. They are created in one transaction.
+/// The children of a parent node are created in one `multi`.
 const CHILDREN_PER_PARENT: usize = 1000;
-/// How many such nodes there are in a part: the caches of Curator 5.4 end at 65,535 nodes (CURATOR-690), and it has one for each part.
+/// Curator 5.4 caches are limited to 65,535 nodes (CURATOR-690), so the tree is split into shards
+/// and Curator opens one cache per shard.
 const PARENTS_PER_SHARD: usize = 50;
 const PATH: &str = "/zk-bench-cache";
 
 const CLIENTS: [&str; 2] = ["zk-recipes", "Curator 5.4"];
 
-/// Name, field, unit in the figures, and what ours may be at most as a part of Curator's.
+/// Each entry is a label, a JSON field, a divisor for display, and the maximum allowed ratio to
+/// Curator.
 const METRICS: [(&str, &str, f64, Option<f64>); 4] = [
-    ("until live, ms", "live_ms", 1.0, Some(0.5)),
-    ("process, MiB", "resident", 1_048_576.0, None),
+    ("initial load, ms", "live_ms", 1.0, Some(0.5)),
+    ("process RSS, MiB", "resident", 1_048_576.0, None),
     // The JVM's resident size reflects its heap settings, not the cache.
-    ("kept for it, MiB", "kept", 1_048_576.0, Some(0.5)),
+    ("cache memory, MiB", "kept", 1_048_576.0, Some(0.5)),
     ("client CPU, ms", "cpu_ms", 1.0, None),
 ];
 
-/// What to measure.
 pub(crate) struct Plan {
     pub(crate) nodes: usize,
     pub(crate) rounds: usize,
     pub(crate) kinds: Vec<ServerKind>,
 }
 
-/// The figures of both libraries on one server, by round.
+/// Per-round results of both libraries on one server.
 pub(crate) struct Row {
     kind: ServerKind,
     results: [Vec<Value>; 2],
 }
 
-/// Follows the nodes with `zk-recipes`, and says what that took.
+/// Loads the tree into a `zk-recipes` cache and returns the time, memory and CPU used.
 pub(crate) fn measure_cache(load: &Load) -> BenchResult<Value> {
-    /// Before this process had any cache.
+    /// The RSS of this process before it opened its first cache.
     static BASELINE_RSS: OnceLock<u64> = OnceLock::new();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     let runtime = runtime.with_context(|| "build a runtime".into())?;
     let failed =
-        |error: &dyn std::fmt::Display| BenchError::Validation(format!("a cache failed: {error}"));
+        |error: &dyn std::fmt::Display| BenchError::Validation(format!("cache error: {error}"));
     runtime.block_on(async {
         let client = connect(&load.server)
             .await
@@ -83,7 +83,7 @@ pub(crate) fn measure_cache(load: &Load) -> BenchResult<Value> {
         let resident = procfs::resident_bytes(process)?;
         if cache.snapshot().len() != load.contenders {
             return Err(failed(&format!(
-                "{} nodes of {}",
+                "loaded {} nodes, expected {}",
                 cache.snapshot().len(),
                 load.contenders
             )));
@@ -99,7 +99,7 @@ pub(crate) fn measure_cache(load: &Load) -> BenchResult<Value> {
     })
 }
 
-/// Creates the nodes, and opens caches of them in turn, on each server.
+/// Creates the tree on each server and measures both libraries in alternating order.
 pub(crate) fn run(
     plan: &Plan,
     programs: &Programs,
@@ -113,8 +113,10 @@ pub(crate) fn run(
     bar.set_length((plan.kinds.len() * (plan.rounds + 1)) as u64);
     let mut rows = Vec::new();
     for (index, kind) in plan.kinds.iter().enumerate() {
-        // New processes for each server: what one has kept is not the other's.
-        let exe = std::env::current_exe().with_context(|| "find this program".into())?;
+        // Use fresh client processes so that memory retained from one server's run does not count
+        // toward the next.
+        let exe =
+            std::env::current_exe().with_context(|| "locate the current executable".into())?;
         let mut clients = [
             LoadProcess::start(Command::new(exe).arg("recipes"))?,
             start_curator(&jars, scratch.path())?,
@@ -141,7 +143,7 @@ pub(crate) fn run(
         for ((client, name), minimum) in clients.iter_mut().zip(CLIENTS).zip(minimums) {
             warm_up::until_stable(format!("{name} on {kind}"), minimum, || {
                 let live_ms = client.run(&load)?["live_ms"].as_f64();
-                let missing = || BenchError::Setup(format!("{name} reported no time"));
+                let missing = || BenchError::Setup(format!("{name} did not report a load time"));
                 Ok(1e6 / live_ms.ok_or_else(missing)?)
             })?;
         }
@@ -163,7 +165,8 @@ pub(crate) fn run(
     Ok(rows)
 }
 
-/// Creates so many nodes, or up to a thousand more; returns how many there are in all.
+/// Creates `nodes` leaves, rounded up to a multiple of 1,000. Returns the total node count,
+/// including inner nodes.
 fn create_nodes(server: &str, nodes: usize) -> BenchResult<usize> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -189,8 +192,9 @@ fn create_nodes(server: &str, nodes: usize) -> BenchResult<usize> {
         client.close().await?;
         Ok(1 + parents.div_ceil(PARENTS_PER_SHARD) + parents * (1 + CHILDREN_PER_PARENT))
     });
-    created
-        .map_err(|error: zk_client::Error| BenchError::Validation(format!("create nodes: {error}")))
+    created.map_err(|error: zk_client::Error| {
+        BenchError::Validation(format!("could not create the nodes to cache: {error}"))
+    })
 }
 
 impl Row {
@@ -202,11 +206,11 @@ impl Row {
     }
 }
 
-/// The figures, and the goals.
+/// Formats the results and verdicts as a table.
 pub(crate) fn text(plan: &Plan, rows: &[Row]) -> String {
     let mut output = Table::new(&[
         "server",
-        "what",
+        "metric",
         CLIENTS[0],
         CLIENTS[1],
         "ours / Curator's",
@@ -244,7 +248,7 @@ pub(crate) fn text(plan: &Plan, rows: &[Row]) -> String {
     )
 }
 
-/// Everything, each round by itself.
+/// Returns the per-round results as JSON.
 pub(crate) fn json(plan: &Plan, rows: &[Row]) -> Value {
     let rows = rows.iter().map(|row| {
         let [ours, curator] = &row.results;
@@ -285,7 +289,7 @@ mod tests {
                 .to_owned()
         };
         assert_eq!(
-            ["until live", "process", "kept"].map(verdict),
+            ["initial load", "process RSS", "cache memory"].map(verdict),
             ["must", "-", "SHORT"]
         );
     }

@@ -1,4 +1,4 @@
-//! The command line: what can be measured, and where the result is written.
+//! Command-line parsing, dispatch and output.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
@@ -18,7 +18,8 @@ use crate::table::{self, Table};
 use crate::workload::{self, Span, Target, Workload};
 use crate::{caches, client, curator, ensemble, members, mutex, null, procfs, recipes, shells};
 
-/// Loads a ZooKeeper-protocol server and checks every reply; compares zk-server with Apache ZooKeeper 3.8.0.
+/// Benchmark a ZooKeeper server, validating every reply, or compare zk-server with Apache ZooKeeper
+/// 3.8.0.
 #[derive(Parser)]
 #[command(name = "zk-bench", version)]
 struct Cli {
@@ -30,17 +31,18 @@ struct Cli {
 
 #[derive(Args)]
 struct CommonArgs {
-    /// Write the figures to this file as JSON too.
+    /// Also write the results to this file as JSON.
     #[arg(long, global = true, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Scratch data goes below this directory; take one on a real disk. Default: beside this program.
+    /// Directory for scratch data; should be on a real disk [default: next to this executable]
     #[arg(long, global = true, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// The zk-server to measure. Default: the one beside this program.
+    /// Path to the zk-server binary [default: next to this executable]
     #[arg(long, global = true, value_name = "PATH")]
     server: Option<PathBuf>,
-    /// Keep the cores from sleeping, with idle loops that give way to everything else. Without it, closed loops on a quiet
-    /// machine measure how long a core takes to wake.
+    /// Keep CPU cores awake with idle-priority busy loops.
+    ///
+    /// Without this, closed-loop workloads on a quiet machine measure the cores' wake-up latency.
     #[arg(long, global = true)]
     awake: bool,
 }
@@ -49,36 +51,42 @@ struct CommonArgs {
 enum Command {
     /// List the workloads.
     List,
-    /// Load one running server. It works below nodes of its own and deletes them afterwards.
+    /// Run workloads against a running server.
+    ///
+    /// Each workload uses a dedicated subtree, which is deleted afterward.
     Run {
-        /// The server, as host:port.
+        /// Address of the server.
         #[arg(long, value_name = "HOST:PORT")]
         connect: String,
-        /// Workloads by name (see list); all by default.
+        /// Workloads to run (see `list`) [default: all]
         #[arg(long, value_name = "NAME", value_delimiter = ',')]
         workload: Vec<String>,
-        /// The process id of a local server, for its CPU time.
+        /// Process ID of a local server, used to measure its CPU time.
         #[arg(long)]
         pid: Option<u32>,
         #[command(flatten)]
         span: SpanArgs,
     },
-    /// Run the workloads on zk-server and Apache ZooKeeper, alternating, and judge the goals.
+    /// Compare zk-server with Apache ZooKeeper and check the performance goals.
     Compare {
-        /// Alternations.
+        /// Number of rounds; the order of the servers alternates.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
-        /// Workloads by name (see list); all by default.
+        /// Workloads to run (see `list`) [default: all]
         #[arg(long, value_name = "NAME", value_delimiter = ',')]
         workload: Vec<String>,
-        /// An earlier build of zk-server that takes part, to show what a change costs.
+        /// Also measure this earlier zk-server build, to show the effect of a change.
         #[arg(long, value_name = "PATH", conflicts_with = "without_ours")]
         baseline: Option<PathBuf>,
-        /// Compare ensembles of so many members instead: their start, creates, the time without writes when the leader is killed, and how a new
-        /// member joins.
+        /// Compare ensembles of N members instead of standalone servers.
+        ///
+        /// Measures startup time, create throughput, write downtime after the leader is killed, and
+        /// the time a new member takes to join.
         #[arg(long, value_name = "N", conflicts_with = "workload", value_parser = clap::value_parser!(u8).range(3..=9))]
         members: Option<u8>,
-        /// How many nodes the ensemble has that a new member joins; 0 leaves that out. With a million Apache ZooKeeper takes about a minute a round.
+        /// Number of nodes in the ensemble when a new member joins; 0 skips the join.
+        ///
+        /// With a million nodes, Apache ZooKeeper takes about a minute per round.
         #[arg(
             long,
             value_name = "N",
@@ -91,83 +99,93 @@ enum Command {
         #[command(flatten)]
         span: SpanArgs,
     },
-    /// What loopback, disk and memory give right now.
+    /// Measure this machine's current loopback, disk and memory performance.
     Limits,
-    /// Start of the process to the first answered read.
+    /// Measure the time from process start to the first successful read.
     Start {
+        /// Number of rounds.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
         #[command(flatten)]
         peers: PeerArgs,
     },
-    /// Resident memory: idle, per idle session, per node.
+    /// Measure resident memory when idle, per idle session and per node.
     Memory {
+        /// Number of rounds.
         #[arg(long, default_value_t = 1)]
         rounds: usize,
+        /// Number of nodes to create.
         #[arg(long, default_value_t = 1_000_000)]
         nodes: usize,
-        /// Idle sessions; the limit on open files must allow them.
+        /// Number of idle sessions; must fit within the open file limit.
         #[arg(long, default_value_t = 10_000)]
         sessions: usize,
         #[command(flatten)]
         peers: PeerArgs,
     },
-    /// SIGKILL with many nodes, restart, first read.
+    /// Measure the time to recover a large data tree after SIGKILL.
     Recovery {
+        /// Number of rounds.
         #[arg(long, default_value_t = 1)]
         rounds: usize,
+        /// Number of nodes to create.
         #[arg(long, default_value_t = 1_000_000)]
         nodes: usize,
-        /// Kills after each filling.
+        /// Number of times to kill the server in each round.
         #[arg(long, default_value_t = 3)]
         kills: usize,
         #[command(flatten)]
         peers: PeerArgs,
     },
-    /// How long a command and a script take with `zk`, and with ZooKeeper's own shell.
+    /// Compare `zk` with `zkCli.sh` on a single command and on a script.
     Shell {
+        /// Number of rounds.
         #[arg(long, default_value_t = 10)]
         rounds: usize,
-        /// The lines of the script.
+        /// Number of lines in the script.
         #[arg(long, default_value_t = 1_000)]
         lines: usize,
         #[command(flatten)]
         peers: PeerArgs,
     },
-    /// Three servers of ours as one service: their start, the time without writes when the leader is killed, and creates beside a server alone.
+    /// Benchmark a three-member embedded ensemble.
+    ///
+    /// Measures startup time, write downtime after the leader is killed, and create throughput
+    /// compared with a standalone server.
     Ensemble {
-        /// Starts.
+        /// Number of times to start the ensemble.
         #[arg(long, default_value_t = 20)]
         starts: usize,
-        /// How many times the leader is killed.
+        /// Number of times to kill the leader.
         #[arg(long, default_value_t = 50)]
         kills: usize,
-        /// Alternations of the creates.
+        /// Number of rounds of the create workload.
         #[arg(long, default_value_t = 3)]
         rounds: usize,
         #[command(flatten)]
         span: SpanArgs,
     },
-    /// Our client and peer clients on the null server.
+    /// Compare zk-client with other client libraries on the null server.
     Client {
-        /// Alternations.
+        /// Number of rounds.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
-        /// Seconds measured per client and window.
+        /// Measurement time in seconds for each client and window size.
         #[arg(long, default_value_t = 2.0)]
         seconds: f64,
-        /// The program of the package zk-bench/peers. Default: where its build leaves it.
+        /// Path to the binary built from zk-bench/peers [default: its build output]
         #[arg(long, value_name = "PATH", conflicts_with = "without_peers")]
         peers: Option<PathBuf>,
-        /// Measure zk-client alone.
+        /// Measure only zk-client.
         #[arg(long)]
         without_peers: bool,
     },
-    /// The SDK's mutex beside the same pattern by raw operations.
+    /// Compare the zk-recipes mutex with the same algorithm written with raw operations.
     Mutex {
-        /// Alternations.
+        /// Number of rounds.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
+        /// Number of sessions that contend for the mutex.
         #[arg(long, default_value_t = 8)]
         contenders: usize,
         #[command(flatten)]
@@ -175,9 +193,11 @@ enum Command {
         #[command(flatten)]
         span: SpanArgs,
     },
-    /// The locks of zk-recipes beside those of Apache Curator, on zk-server and Apache ZooKeeper.
+    /// Compare the locks of zk-recipes and Apache Curator.
+    ///
+    /// Runs against both zk-server and Apache ZooKeeper.
     Locks {
-        /// Alternations.
+        /// Number of rounds.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
         #[command(flatten)]
@@ -185,11 +205,13 @@ enum Command {
         #[command(flatten)]
         span: SpanArgs,
     },
-    /// The leader election of zk-recipes beside that of Apache Curator, on zk-server and Apache ZooKeeper: how long it takes until the next
-    /// one leads when a leader closes its latch, and when its session is closed from another connection. Raw operations show what the server
-    /// takes of that.
+    /// Compare leader election in zk-recipes and Apache Curator.
+    ///
+    /// Measures the time until the next leader takes over, both when the leader closes its latch
+    /// and when its session is closed from another connection. A run with raw operations shows the
+    /// server's share of that time. Runs against both zk-server and Apache ZooKeeper.
     Leader {
-        /// Alternations.
+        /// Number of rounds.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
         #[command(flatten)]
@@ -197,42 +219,49 @@ enum Command {
         #[command(flatten)]
         span: SpanArgs,
     },
-    /// The queue of zk-recipes beside that of Apache Curator, on zk-server and Apache ZooKeeper: how many items are put, and taken and
-    /// acknowledged, in a second.
+    /// Compare the work queues of zk-recipes and Apache Curator.
+    ///
+    /// Measures items put per second, and items taken and acknowledged per second. Runs against
+    /// both zk-server and Apache ZooKeeper.
     Queue {
-        /// Alternations.
+        /// Number of rounds.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
         #[command(flatten)]
         peers: PeerArgs,
     },
-    /// The cache of zk-recipes beside that of Apache Curator, on zk-server and Apache ZooKeeper: how long it takes until it has all nodes, and
-    /// how much memory it takes then.
+    /// Compare the caches of zk-recipes and Apache Curator.
+    ///
+    /// Measures the time to load all nodes and the memory used afterward. Runs against both
+    /// zk-server and Apache ZooKeeper.
     Cache {
-        /// Alternations.
+        /// Number of rounds.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
+        /// Number of nodes to cache.
         #[arg(long, default_value_t = 100_000)]
         nodes: usize,
         #[command(flatten)]
         peers: PeerArgs,
     },
-    /// Run so many servers in this process, for `ensemble`.
+    /// Run the given number of servers in this process (used by `ensemble`).
     #[command(hide = true)]
     Serve {
         members: usize,
-        /// Where they keep their data. Default: in memory.
+        /// Data directory [default: keep data in memory]
         dir: Option<PathBuf>,
     },
-    /// Contend with zk-recipes as the standard input says, for `locks`, `leader`, `queue` and `cache`.
+    /// Run zk-recipes workloads read from stdin (used by `locks`, `leader`, `queue` and `cache`).
     #[command(hide = true)]
     Recipes,
-    /// An idle loop, for --awake.
+    /// Run a busy loop (used by --awake).
     #[command(hide = true)]
     Spin,
-    /// Serve canned replies, as a ceiling for servers and a partner for clients.
+    /// Run the null server, which sends canned replies.
+    ///
+    /// It provides an upper bound for server benchmarks and a backend for client benchmarks.
     Null {
-        /// Where to listen; port 0 takes a free one.
+        /// Address to listen on; port 0 picks a free port.
         #[arg(long, default_value = "127.0.0.1:0")]
         listen: SocketAddr,
     },
@@ -240,10 +269,10 @@ enum Command {
 
 #[derive(Args)]
 struct SpanArgs {
-    /// Seconds measured per workload.
+    /// Measurement time in seconds for each workload.
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
-    /// Seconds run before that.
+    /// Warm-up time in seconds before each measurement.
     #[arg(long, default_value_t = 0.3)]
     warm: f64,
 }
@@ -259,10 +288,10 @@ impl SpanArgs {
 
 #[derive(Args)]
 struct PeerArgs {
-    /// Measure zk-server alone, for machines without Java.
+    /// Measure only zk-server, for machines without Java.
     #[arg(long, conflicts_with = "without_ours")]
     without_apache: bool,
-    /// Measure Apache ZooKeeper alone.
+    /// Measure only Apache ZooKeeper.
     #[arg(long)]
     without_ours: bool,
 }
@@ -280,7 +309,7 @@ impl PeerArgs {
     }
 }
 
-/// Does what the command line says.
+/// Parses the command line and runs the subcommand.
 pub(crate) fn run() -> BenchResult<()> {
     let cli = Cli::parse();
     let common = &cli.common;
@@ -294,7 +323,7 @@ pub(crate) fn run() -> BenchResult<()> {
         Command::Serve { members, dir } => ensemble::serve(*members, dir.clone()),
         Command::Null { listen } => null::serve(*listen, |addr| println!("{addr}")),
         Command::List => {
-            let mut rows = Table::new(&["workload", "what"]);
+            let mut rows = Table::new(&["workload", "description"]);
             for (name, _, description) in workload::ALL {
                 rows.add_row(vec![name.to_owned(), description.to_owned()]);
             }
@@ -311,8 +340,9 @@ pub(crate) fn run() -> BenchResult<()> {
                 .to_socket_addrs()
                 .with_context(|| format!("resolve {connect}"))?
                 .next();
-            let addr =
-                addr.ok_or_else(|| BenchError::Setup(format!("{connect} has no address")))?;
+            let addr = addr.ok_or_else(|| {
+                BenchError::Setup(format!("{connect} did not resolve to any address"))
+            })?;
             let target = Target {
                 addr,
                 pid: *pid,
@@ -429,7 +459,7 @@ pub(crate) fn run() -> BenchResult<()> {
             span,
         } => common.compare_with_curator(curator::ELECTIONS, *rounds, peers, span),
         Command::Queue { rounds, peers } => {
-            // A run ends with its items.
+            // Queue workloads run for a fixed number of items, not a fixed time.
             let span = SpanArgs {
                 seconds: 0.0,
                 warm: 0.0,
@@ -509,7 +539,8 @@ impl CommonArgs {
         Programs::find(self.server.clone())
     }
 
-    /// The servers that take part, an earlier build of ours included.
+    /// Returns the binaries and server kinds to measure, including the baseline build if one was
+    /// given.
     fn with_baseline(
         &self,
         baseline: Option<&Path>,
@@ -523,13 +554,15 @@ impl CommonArgs {
         Ok((programs, kinds))
     }
 
-    /// Beside the program lies the build's own directory, which is on a disk even where the system's one for temporary
-    /// files is memory.
+    /// Creates the scratch directory and returns its absolute path.
+    ///
+    /// The default is inside the build directory, which is on disk even when the system's temporary
+    /// directory is a tmpfs.
     fn scratch_dir(&self) -> BenchResult<PathBuf> {
         let dir = match &self.dir {
             Some(dir) => dir.clone(),
             None => std::env::current_exe()
-                .with_context(|| "find this program".into())?
+                .with_context(|| "locate the current executable".into())?
                 .with_file_name("zk-bench-scratch"),
         };
         std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
@@ -595,8 +628,9 @@ impl CommonArgs {
 }
 
 fn duration(seconds: f64) -> BenchResult<Duration> {
-    Duration::try_from_secs_f64(seconds)
-        .map_err(|error| BenchError::Setup(format!("{seconds} seconds: {error}")))
+    Duration::try_from_secs_f64(seconds).map_err(|error| {
+        BenchError::Setup(format!("invalid duration of {seconds} seconds: {error}"))
+    })
 }
 
 fn select_workloads(names: &[String]) -> BenchResult<Vec<Workload>> {
@@ -607,8 +641,9 @@ fn select_workloads(names: &[String]) -> BenchResult<Vec<Workload>> {
             .collect());
     }
     let find = |name: &String| {
-        workload::by_name(name)
-            .ok_or_else(|| BenchError::Setup(format!("no workload {name}: see `zk-bench list`")))
+        workload::by_name(name).ok_or_else(|| {
+            BenchError::Setup(format!("unknown workload {name}; see `zk-bench list`"))
+        })
     };
     names.iter().map(find).collect()
 }
@@ -657,7 +692,7 @@ fn run_workloads(
     ))
 }
 
-/// Shown on a terminal only.
+/// Returns a progress bar, which is drawn only on a terminal.
 fn progress_bar() -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {elapsed} {msg}")
         .expect("the template is valid");

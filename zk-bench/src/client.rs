@@ -1,8 +1,9 @@
-//! `client`: measures client libraries against the null server, in turn, each in a process of its own.
+//! The `client` subcommand: benchmarks client libraries against the null server.
 //!
-//! `zk-client` runs in `zk-client-probe`. The other clients are in the package `zk-bench/peers`, so that their
-//! dependencies stay out of the workspace. The load is the same for all; see `client_load.rs`. The generator without a
-//! library shows what the server and the socket allow.
+//! Each library runs in a separate process, one at a time. `zk-client` runs in `zk-client-probe`.
+//! The other libraries are in the `zk-bench/peers` package, which keeps their dependencies out of
+//! the workspace. All use the workload in `client_load.rs`. The raw load generator, which uses no
+//! library, shows the limit set by the server and the socket.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,18 +23,17 @@ use crate::workload::{Span, Workload};
 const OURS: &str = "zk-client";
 const RAW: &str = "raw protocol";
 const PEERS: [&str; 3] = ["zookeeper-client", "tokio-zookeeper", "zookeeper-async"];
-/// Requests in flight: a closed loop, and the two of the goals.
+/// Numbers of requests in flight: a closed loop, and the two window sizes that have goals.
 const WINDOWS: [usize; 3] = [1, 64, 512];
 
-/// What to measure.
 pub(crate) struct Plan {
     pub(crate) rounds: usize,
     pub(crate) duration: Duration,
-    /// The peers' program; `None` leaves them out.
+    /// Path to `zk-bench-peers`, or `None` to skip the third-party clients.
     pub(crate) peers: Option<PathBuf>,
 }
 
-/// One client at one window, one figure per round.
+/// Per-round results of one client at one window size.
 pub(crate) struct Row {
     client: &'static str,
     window: usize,
@@ -46,36 +46,38 @@ impl Row {
     }
 }
 
-/// Our client's program, which is built with this one.
+/// Locates `zk-client-probe`, which is built alongside this executable.
 fn find_probe() -> BenchResult<PathBuf> {
     let sibling = std::env::current_exe()
-        .with_context(|| "find this program".into())?
+        .with_context(|| "locate the current executable".into())?
         .with_file_name("zk-client-probe");
     if sibling.is_file() {
         return Ok(sibling);
     }
     Err(BenchError::Setup(format!(
-        "{} is missing: build it with `cargo build -p zk-bench` in the same profile",
+        "{} not found; build it with `cargo build -p zk-bench` using the same profile",
         sibling.display()
     )))
 }
 
-/// Where `cargo build --release --manifest-path zk-bench/peers/Cargo.toml` leaves the peers' program, seen from here.
+/// Locates `zk-bench-peers` next to this executable or in its package's release directory.
 pub(crate) fn find_peers() -> BenchResult<PathBuf> {
     let sibling = std::env::current_exe()
-        .with_context(|| "find this program".into())?
+        .with_context(|| "locate the current executable".into())?
         .with_file_name("zk-bench-peers");
     let built = Path::new("zk-bench/peers/target/release/zk-bench-peers");
-    [sibling.as_path(), built].into_iter().find(|path| path.is_file()).map(Path::to_path_buf).ok_or_else(|| {
+    let candidates = [sibling.as_path(), built];
+    let found = candidates.into_iter().find(|path| path.is_file());
+    found.map(Path::to_path_buf).ok_or_else(|| {
         BenchError::Setup(
-            "the peers' program is missing: run `cargo build --release --manifest-path zk-bench/peers/Cargo.toml`, name it with \
-             --peers, or leave the peers out with --without-peers"
+            "zk-bench-peers not found; build it with `cargo build --release --manifest-path \
+             zk-bench/peers/Cargo.toml`, pass its path with --peers, or use --without-peers"
                 .into(),
         )
     })
 }
 
-/// Runs the plan against a null server of its own.
+/// Starts a null server and measures every client against it.
 pub(crate) fn run(
     plan: &Plan,
     programs: &Programs,
@@ -117,7 +119,7 @@ pub(crate) fn run(
                     let program = plan
                         .peers
                         .as_deref()
-                        .expect("peers are in the list only with their program");
+                        .expect("peer rows exist only when the peers binary is set");
                     run_client_process(program, Some(peer), &addr, row.window, plan.duration)?
                 }
             };
@@ -150,7 +152,7 @@ fn run_client_process(
         .filter(|_| output.status.success());
     parsed.ok_or_else(|| {
         BenchError::Validation(format!(
-            "{command:?} ended with {}: {}",
+            "{command:?} produced no valid results ({}): {}",
             output.status,
             String::from_utf8_lossy(&output.stderr)
         ))
@@ -176,7 +178,7 @@ fn run_raw_protocol(server: &Server, window: usize, duration: Duration) -> Bench
     }))
 }
 
-/// The table and the goals.
+/// Formats the results and goals as tables.
 pub(crate) fn text(rows: &[Row]) -> String {
     let mut out = format!("{}, load {}\n\n", procfs::machine(), procfs::load_average());
     let mut output = Table::new(&[
@@ -240,7 +242,8 @@ fn goals_table(rows: &[Row]) -> Table {
             2.0,
             None,
         );
-        // The aim is an absolute rate: it stands for a quiet machine of the reference's kind.
+        // The aim is an absolute rate, so it applies only to an otherwise idle machine comparable
+        // to the reference machine.
         add_goal(
             format!("{window} in flight: rate"),
             ours,
@@ -277,7 +280,7 @@ fn goals_table(rows: &[Row]) -> Table {
     output
 }
 
-/// Everything, each round by itself.
+/// Returns the per-round results as JSON.
 pub(crate) fn json(rows: &[Row]) -> Value {
     let rows = rows
         .iter()

@@ -1,11 +1,12 @@
-//! `compare`: runs the same workloads on `zk-server` and on Apache ZooKeeper, in turn.
+//! The `compare` subcommand: runs the same workloads on `zk-server` and Apache ZooKeeper.
 //!
-//! All servers start once with fsync and once without. Each workload first warms each of them up,
-//! and then runs in rounds, in alternating order. The null server and the limits of the machine are
-//! measured too. The report has medians with their range, and shows which goals are met.
+//! Every server is started once with fsync and once without. For each workload, the servers are
+//! warmed up and then measured over several rounds in alternating order. The null server and the
+//! machine's limits are measured as well. The report lists medians with their ranges and shows
+//! which goals are met.
 //!
-//! An earlier build of `zk-server` can take part, to show what a change costs: its ratios are those of each round, since a
-//! machine is not equally fast in all rounds.
+//! An earlier build of `zk-server` can be included to show the effect of a change. Ratios to that
+//! baseline are computed per round, because the machine's speed varies between rounds.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,7 +25,6 @@ use crate::table::{self, Table};
 use crate::warm_up;
 use crate::workload::{Span, Workload};
 
-/// What to compare.
 pub(crate) struct Plan {
     pub(crate) rounds: usize,
     pub(crate) workloads: Vec<Workload>,
@@ -32,7 +32,7 @@ pub(crate) struct Plan {
     pub(crate) span: Span,
 }
 
-/// Figures by workload, forcing and server, one per round.
+/// Per-round samples, keyed by workload index, fsync mode and server.
 #[derive(Default)]
 pub(crate) struct Results {
     samples: BTreeMap<(usize, Fsync, ServerKind), Vec<Sample>>,
@@ -40,13 +40,14 @@ pub(crate) struct Results {
     limits: Vec<Limits>,
 }
 
-/// The servers and forcing modes in which a workload runs.
+/// Returns whether `workload` is measured on this server in this fsync mode.
 fn should_run(kind: ServerKind, fsync: Fsync, workload: Workload) -> bool {
     match (kind, fsync) {
         (ServerKind::Null, Fsync::On) => false,
         (ServerKind::Null, Fsync::Off) => workload.supports_null_server(),
         (_, Fsync::On) => true,
-        // Without forcing the disk is out of the game: only the workloads with a goal of their own.
+        // Without fsync, run only pipelined creates and the workloads that have a goal for this
+        // mode.
         (_, Fsync::Off) => {
             GOALS
                 .iter()
@@ -56,7 +57,7 @@ fn should_run(kind: ServerKind, fsync: Fsync, workload: Workload) -> bool {
     }
 }
 
-/// Runs the plan; scratch data goes below `dir`.
+/// Runs the comparison, keeping scratch data under `dir`.
 pub(crate) fn run(
     plan: &Plan,
     programs: &Programs,
@@ -89,7 +90,7 @@ pub(crate) fn run(
             let mut order: Vec<_> = servers.iter().filter(is_included).collect();
             let measure = |server: &Server, span| -> BenchResult<Sample> {
                 let run = workload.run(server.target(), span)?;
-                // Otherwise the faster server would go on with the larger tree.
+                // Otherwise the faster server would continue with a larger tree.
                 run.clean_up()?;
                 Ok(run.sample)
             };
@@ -147,7 +148,7 @@ impl Results {
         )
     }
 
-    /// The value that a goal is about, from medians; `None` when something it needs was not measured.
+    /// Computes a goal's metric from the medians. Returns `None` if an input was not measured.
     fn goal_value(&self, plan: &Plan, goal: &Goal) -> Option<f64> {
         let index = plan
             .workloads
@@ -190,7 +191,7 @@ impl Results {
         }
     }
 
-    /// The report for a terminal.
+    /// Formats the report as text tables.
     pub(crate) fn text(&self, plan: &Plan) -> String {
         let mut out = format!(
             "{}, load {}, {} rounds\n\n",
@@ -256,7 +257,7 @@ impl Results {
         }
         out.push_str(&rows.text());
         out.push('\n');
-        let mut starts = Table::new(&["start to first answered read, ms", ""]);
+        let mut starts = Table::new(&["startup to first read, ms", ""]);
         for (kind, millis) in &self.startup_ms {
             starts.add_row(vec![
                 kind.to_string(),
@@ -273,7 +274,7 @@ impl Results {
         out
     }
 
-    /// What our server takes and gives, divided by what its earlier build does in the same round.
+    /// Returns the spread of the per-round ratios of `zk-server` to the baseline build.
     fn baseline_ratio(
         &self,
         index: usize,
@@ -307,7 +308,7 @@ impl Results {
     }
 
     fn goals_table(&self, plan: &Plan) -> Table {
-        let mut rows = Table::new(&["goal", "measure", "value", "must", "aim", "verdict"]);
+        let mut rows = Table::new(&["goal", "metric", "value", "must", "aim", "verdict"]);
         for goal in GOALS {
             let Some(value) = self.goal_value(plan, &goal) else {
                 continue;
@@ -326,7 +327,7 @@ impl Results {
         rows
     }
 
-    /// Everything, each round by itself.
+    /// Returns the results as JSON, including every round.
     pub(crate) fn json(&self, plan: &Plan) -> Value {
         let entries = self.samples.iter().map(|((index, fsync, kind), samples)| {
             json!({
@@ -368,10 +369,10 @@ impl Results {
     }
 }
 
-/// The limits of all rounds as a table.
+/// Summarizes the machine limits across all rounds as a table.
 pub(crate) fn limits_table(limits: &[Limits]) -> Table {
     let cell = |field: fn(&Limits) -> f64| table::spread(Spread::of(limits.iter().map(field)));
-    let mut rows = Table::new(&["limit of the moment", ""]);
+    let mut rows = Table::new(&["machine limits during this run", ""]);
     rows.add_row(vec![
         "loopback round trip of 100 B, p50 us".into(),
         cell(|limits| limits.round_trip_us),

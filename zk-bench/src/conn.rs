@@ -1,6 +1,7 @@
-//! One nonblocking connection of the load generator. It reads once and writes once for each readiness event.
+//! Blocking and nonblocking connections for the load generator.
 //!
-//! It knows frames and the handshake, and no operation. Buffers are reused; a received frame is a slice of the receive
+//! A nonblocking connection reads once and writes once per readiness event. It handles only framing
+//! and the session handshake. Buffers are reused, and received frames are slices of the read
 //! buffer.
 
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -13,24 +14,25 @@ use mio::{Events, Interest, Poll, Token};
 use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::wire;
 
-/// One read takes at most this much: 4 connections x 64 outstanding x 1 KiB fits.
+/// Large enough for 4 connections x 64 requests in flight x 1 KiB.
 const LARGE_BUFFER_BYTES: usize = 256 * 1024;
 
-/// Ports of one source address before the next is used: sessions that come and go would run out of them otherwise.
+/// Connections per source address. Rotating the address keeps session churn from exhausting the
+/// ephemeral ports.
 const CONNS_PER_SOURCE_ADDR: u32 = 10_000;
 
-/// Connections opened before their answers are awaited: Apache ZooKeeper's listener holds 50 that are not accepted yet.
+/// Maximum number of concurrent handshakes. Apache ZooKeeper's listen backlog is 50.
 const CONNECT_BATCH_SIZE: usize = 32;
 
-/// A connection with its two buffers.
+/// A nonblocking connection with its read and write buffers.
 pub(crate) struct Conn {
     stream: TcpStream,
     read_buf: Vec<u8>,
-    /// Frames before this offset were handed out.
+    /// Offset of the first unconsumed byte in `read_buf`.
     start: usize,
-    /// Bytes before this offset are from the peer.
+    /// End of the received data in `read_buf`.
     end: usize,
-    /// Requests to send; whole frames.
+    /// Complete request frames waiting to be sent.
     pub(crate) out: Vec<u8>,
     sent: usize,
     closed: bool,
@@ -55,9 +57,11 @@ impl Conn {
         })
     }
 
-    /// Reads what is there. After it, [`Self::next_frame`] until `None`.
+    /// Reads all available data. The caller must then call [`Self::next_frame`] until it returns
+    /// `None`.
     ///
-    /// A read that did not fill the buffer emptied the socket; the poll reports what arrives later.
+    /// A short read means that the socket is drained; the poller reports any data that arrives
+    /// later.
     fn fill(&mut self) -> BenchResult<()> {
         if self.start > 0 {
             self.read_buf.copy_within(self.start..self.end, 0);
@@ -88,7 +92,7 @@ impl Conn {
                 }
                 Err(error) => {
                     return Err(BenchError::Io(
-                        "could not read from the server".into(),
+                        "failed to read from the server".into(),
                         error,
                     ));
                 }
@@ -96,7 +100,8 @@ impl Conn {
         }
     }
 
-    /// The bounds of the next whole frame in `read_buf`, without its length prefix.
+    /// Consumes the next complete frame and returns its bounds in `read_buf`, excluding the length
+    /// prefix.
     fn next_frame(&mut self) -> BenchResult<Option<(usize, usize)>> {
         let buffered = &self.read_buf[self.start..self.end];
         let Some(prefix) = buffered.first_chunk::<4>() else {
@@ -104,7 +109,7 @@ impl Conn {
         };
         let len = i32::from_be_bytes(*prefix);
         let len = usize::try_from(len)
-            .map_err(|_| BenchError::Validation(format!("a frame has the length {len}")))?;
+            .map_err(|_| BenchError::Validation(format!("invalid frame length {len}")))?;
         if buffered.len() < 4 + len {
             return Ok(None);
         }
@@ -113,7 +118,7 @@ impl Conn {
         Ok(Some(bounds))
     }
 
-    /// Sends what is queued as far as the socket takes it.
+    /// Writes queued requests until all are sent or the socket would block.
     pub(crate) fn flush(&mut self) -> BenchResult<()> {
         while self.sent < self.out.len() {
             match self.stream.write(&self.out[self.sent..]) {
@@ -122,7 +127,7 @@ impl Conn {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {
                     return Err(BenchError::Io(
-                        "could not write to the server".into(),
+                        "failed to write to the server".into(),
                         error,
                     ));
                 }
@@ -134,15 +139,15 @@ impl Conn {
     }
 }
 
-/// What a [`ConnPool`] found on one of its connections.
+/// An event on one of a [`ConnPool`]'s connections.
 pub(crate) enum ConnEvent<'a> {
-    /// A whole frame.
+    /// A complete frame arrived.
     Frame(&'a [u8]),
-    /// The server closed the connection; every frame before was handed out.
+    /// The server closed the connection. All earlier frames have been delivered.
     Closed,
 }
 
-/// All connections of one workload with the poll that watches them, on the caller's thread.
+/// The connections of one workload, polled on the caller's thread.
 pub(crate) struct ConnPool {
     poll: Poll,
     events: Events,
@@ -153,14 +158,15 @@ pub(crate) struct ConnPool {
 impl ConnPool {
     pub(crate) fn new() -> BenchResult<Self> {
         Ok(Self {
-            poll: Poll::new().with_context(|| "create a poll".into())?,
+            poll: Poll::new().with_context(|| "create a poller".into())?,
             events: Events::with_capacity(1024),
             conns: Vec::new(),
             opened: 0,
         })
     }
 
-    /// Opens `count` sessions, [`CONNECT_BATCH_SIZE`] at a time, and returns when all were confirmed.
+    /// Opens `count` sessions in batches of [`CONNECT_BATCH_SIZE`] and returns their IDs once all
+    /// are established.
     pub(crate) fn open_sessions(
         &mut self,
         addr: SocketAddr,
@@ -177,11 +183,12 @@ impl ConnPool {
             }
             let mut remaining = batch;
             self.poll_until(
-                "sessions to be confirmed",
+                "sessions to be established",
                 |remaining: &mut usize, conn, event, _| {
                     let ConnEvent::Frame(frame) = event else {
                         return Err(BenchError::Validation(
-                            "a new connection was closed without an answer".into(),
+                            "the server closed a new connection before replying to the handshake"
+                                .into(),
                         ));
                     };
                     sessions[conn - first] = wire::parse_connect_response(frame)?.0;
@@ -195,7 +202,8 @@ impl ConnPool {
         Ok(sessions)
     }
 
-    /// Starts one connection with a connect request under way; its slot number.
+    /// Opens a connection, sends its connect request and returns its slot, without waiting for the
+    /// reply.
     pub(crate) fn connect(&mut self, addr: SocketAddr, buffer: BufferSize) -> BenchResult<usize> {
         let slot = self.conns.len();
         self.conns.push(None);
@@ -203,7 +211,7 @@ impl ConnPool {
         Ok(slot)
     }
 
-    /// Like [`Self::connect`], in a slot whose connection was closed.
+    /// Like [`Self::connect`], but reuses the slot of a closed connection.
     pub(crate) fn reconnect(
         &mut self,
         slot: usize,
@@ -222,34 +230,36 @@ impl ConnPool {
                 Token(slot),
                 Interest::READABLE | Interest::WRITABLE,
             )
-            .with_context(|| "watch a socket".into())?;
+            .with_context(|| "register a socket with the poller".into())?;
         conn.flush()?;
         self.conns[slot] = Some(conn);
         Ok(())
     }
 
-    /// Queues for one connection; [`Self::flush`] sends.
+    /// Returns a connection's write buffer. Call [`Self::flush`] to send its contents.
     pub(crate) fn out(&mut self, conn: usize) -> &mut Vec<u8> {
         &mut self.conns[conn]
             .as_mut()
-            .expect("callers use open slots")
+            .expect("the slot holds an open connection")
             .out
     }
 
     pub(crate) fn flush(&mut self, conn: usize) -> BenchResult<()> {
         self.conns[conn]
             .as_mut()
-            .expect("callers use open slots")
+            .expect("the slot holds an open connection")
             .flush()
     }
 
-    /// Drops the connection in a slot.
+    /// Closes the connection in the given slot.
     pub(crate) fn close(&mut self, conn: usize) {
         self.conns[conn] = None;
     }
 
-    /// Waits for one readiness round and hands everything found to `on_event`, which may append requests to the buffer of the
-    /// same connection; they are sent once per connection and round. Returns whether anything happened.
+    /// Polls once and passes each event to `on_event`. Returns whether any connection was ready.
+    ///
+    /// The callback may append requests to the connection's write buffer, which is flushed once per
+    /// poll.
     pub(crate) fn poll_once(
         &mut self,
         timeout: Duration,
@@ -286,7 +296,7 @@ impl ConnPool {
         Ok(had_events)
     }
 
-    /// Rounds until `on_event` says `true`, with the [`REPLY_TIMEOUT`] of a server that hangs.
+    /// Polls until `on_event` returns `true`, or fails after [`REPLY_TIMEOUT`].
     pub(crate) fn poll_until<S>(
         &mut self,
         what: &str,
@@ -310,10 +320,10 @@ impl ConnPool {
     }
 }
 
-/// How much a connection reads at once.
+/// The initial size of a connection's read buffer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum BufferSize {
-    /// For few connections with much traffic.
+    /// For a few connections with heavy traffic.
     Large,
     /// For thousands of connections.
     Small,
@@ -328,14 +338,16 @@ impl BufferSize {
     }
 }
 
-/// What every session asks for.
+/// The timeout that every session requests.
 pub(crate) const SESSION_TIMEOUT_MS: i32 = 40_000;
 
-/// How long a reply may take before the run fails.
+/// How long to wait for a reply before failing the run.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A connected socket. On loopback the source address moves on with `source`, since one has only some 28,000 ports and
-/// each closed connection holds its own for a minute.
+/// Connects to `addr`.
+///
+/// On loopback, `source` selects the source address. Each address has only about 28,000 ephemeral
+/// ports, and a closed connection keeps its port in `TIME_WAIT` for a minute.
 fn connect_socket(addr: SocketAddr, source: u32) -> BenchResult<StdStream> {
     use socket2::{Domain, Socket, Type};
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)
@@ -348,7 +360,7 @@ fn connect_socket(addr: SocketAddr, source: u32) -> BenchResult<StdStream> {
         let from = SocketAddr::from((Ipv4Addr::new(127, 1, third, fourth), 0));
         socket
             .bind(&from.into())
-            .with_context(|| format!("use the source address {from}"))?;
+            .with_context(|| format!("bind to source address {from}"))?;
     }
     socket
         .connect(&addr.into())
@@ -356,24 +368,25 @@ fn connect_socket(addr: SocketAddr, source: u32) -> BenchResult<StdStream> {
     Ok(socket.into())
 }
 
-/// A blocking connection for preparing, probing and checking: one request, one reply.
+/// A blocking connection for setup, probing and verification.
 pub(crate) struct BlockingConn {
     stream: StdStream,
-    /// The session's id and password.
+    /// The session ID and password.
     pub(crate) session: (i64, [u8; 16]),
     xid: i32,
-    /// Leaves that [`Self::remove_tree`] found and deletes next.
+    /// Leaves that [`Self::remove_tree`] has listed but not yet deleted.
     pending_deletes: Vec<String>,
 }
 
 impl BlockingConn {
-    /// A new session.
+    /// Opens a new session.
     pub(crate) fn open(addr: SocketAddr) -> BenchResult<Self> {
         Self::try_open(addr, REPLY_TIMEOUT)
-            .map_err(|error| BenchError::Io(format!("could not open a session at {addr}"), error))
+            .map_err(|error| BenchError::Io(format!("failed to open a session on {addr}"), error))
     }
 
-    /// A new session, or the reason why the server does not serve yet.
+    /// Opens a new session with the given timeout, for probing a server that may not be serving
+    /// yet.
     pub(crate) fn try_open(addr: SocketAddr, timeout: Duration) -> std::io::Result<Self> {
         let stream = StdStream::connect_timeout(&addr, timeout)?;
         stream.set_nodelay(true)?;
@@ -396,7 +409,7 @@ impl BlockingConn {
         self.stream.read_exact(&mut prefix)?;
         let len = u64::from(u32::from_be_bytes(prefix));
         let mut frame = Vec::new();
-        // Grows by what arrives, not by what was announced.
+        // Grow the buffer as data arrives instead of trusting the length prefix.
         (&mut self.stream).take(len).read_to_end(&mut frame)?;
         if frame.len() as u64 != len {
             return Err(ErrorKind::UnexpectedEof.into());
@@ -404,13 +417,13 @@ impl BlockingConn {
         Ok(frame)
     }
 
-    /// Sends one request and returns error code and body of its reply.
+    /// Sends a request and returns the error code and body of its reply.
     pub(crate) fn call(&mut self, request: Vec<u8>) -> BenchResult<(i32, Vec<u8>)> {
         let xid = self.send(request)?;
         self.recv_reply(xid)
     }
 
-    /// Sends one request; its xid, for the [reply](Self::recv_reply).
+    /// Sends a request and returns the xid to pass to [`Self::recv_reply`].
     pub(crate) fn send(&mut self, mut request: Vec<u8>) -> BenchResult<i32> {
         self.xid += 1;
         wire::set_xid(&mut request, self.xid);
@@ -420,7 +433,8 @@ impl BlockingConn {
         Ok(self.xid)
     }
 
-    /// Waits for a notification: its type and path. Nothing else may be due.
+    /// Waits for a watch notification and returns its event type and path. Fails if a reply arrives
+    /// first.
     pub(crate) fn recv_notification(&mut self) -> BenchResult<(i32, String)> {
         let frame = self
             .recv_frame()
@@ -429,13 +443,13 @@ impl BlockingConn {
         let xid = cursor.header()?.xid;
         ensure!(
             xid == wire::XID_NOTIFICATION,
-            "a reply to {xid} where a notification is due"
+            "expected a watch notification, got a reply with xid {xid}"
         );
         let (kind, path) = wire::parse_watch_event(&mut cursor)?;
         Ok((kind, String::from_utf8_lossy(path).into_owned()))
     }
 
-    /// Error code and body of the reply that is due.
+    /// Receives the next reply, which must match `xid`, and returns its error code and body.
     pub(crate) fn recv_reply(&mut self, xid: i32) -> BenchResult<(i32, Vec<u8>)> {
         let frame = self
             .recv_frame()
@@ -443,13 +457,13 @@ impl BlockingConn {
         let header = wire::Cursor::new(&frame).header()?;
         ensure!(
             header.xid == xid,
-            "a reply has the xid {} where {xid} is due",
+            "expected a reply with xid {xid}, got xid {}",
             header.xid
         );
         Ok((header.err, frame[16..].to_vec()))
     }
 
-    /// Sends all requests at once and demands that each succeeds.
+    /// Pipelines the requests and fails unless all of them succeed.
     pub(crate) fn call_all(
         &mut self,
         requests: impl IntoIterator<Item = Vec<u8>>,
@@ -467,16 +481,19 @@ impl BlockingConn {
                 .with_context(|| "send requests".into())?;
             for xid in first..=self.xid {
                 let (err, _) = self.recv_reply(xid)?;
-                ensure!(err == 0, "a request that should succeed failed with {err}");
+                ensure!(
+                    err == 0,
+                    "request failed unexpectedly with error code {err}"
+                );
             }
         }
         Ok(())
     }
 
-    /// The names of a node's children, in the server's order.
+    /// Returns the names of a node's children in the order the server sent them.
     pub(crate) fn children(&mut self, path: &str) -> BenchResult<Vec<String>> {
         let (err, body) = self.call(wire::get_children(path))?;
-        ensure!(err == 0, "getChildren({path}) failed with {err}");
+        ensure!(err == 0, "getChildren({path}) failed with error code {err}");
         let mut cursor = wire::Cursor::new(&body);
         let count = cursor.int()?;
         let mut names = Vec::new();
@@ -487,8 +504,10 @@ impl BlockingConn {
         Ok(names)
     }
 
-    /// Deletes a node with everything below it, where nothing is deeper than `levels` below. Leaves are not asked for
-    /// children, so that a million of them cost no round trip each.
+    /// Deletes a subtree that is at most `levels` deep.
+    ///
+    /// Nodes at the deepest level are assumed to be leaves, which saves a `getChildren` round trip
+    /// for each of up to a million nodes.
     pub(crate) fn remove_tree(&mut self, path: &str, levels: usize) -> BenchResult<()> {
         if levels > 0 {
             for name in self.children(path)? {
@@ -508,10 +527,10 @@ impl BlockingConn {
         )
     }
 
-    /// Ends the session.
+    /// Closes the session.
     pub(crate) fn close(mut self) -> BenchResult<()> {
         let (err, _) = self.call(wire::close_session())?;
-        ensure!(err == 0, "closeSession failed with {err}");
+        ensure!(err == 0, "closeSession failed with error code {err}");
         Ok(())
     }
 }

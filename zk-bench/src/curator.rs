@@ -1,8 +1,11 @@
-//! `locks`, `leader` and `queue`: measure recipes of `zk-recipes` and of Apache Curator 5.4, in turn, on one server.
+//! The `locks`, `leader` and `queue` subcommands: `zk-recipes` versus Apache Curator 5.4.
 //!
-//! Each client library runs in a process of its own, which stays for the whole measurement, so that Java compiles once. The load
-//! is the same for both: [`recipes`](crate::recipes) and `zk-bench/java/CuratorLoad.java`. `leader` also measures [raw
-//! operations](crate::raw_election): what they miss of a goal is the server's own time, and no client library can reach it.
+//! The two libraries take turns on the same server. Each runs in a separate process that lives for
+//! the whole benchmark, so the JIT warm-up is paid only once. Both run the same workload,
+//! implemented in [`recipes`](crate::recipes) and `zk-bench/java/CuratorLoad.java`.
+//!
+//! `leader` also measures [raw operations](crate::raw_election). If they miss a goal, the server is
+//! the bottleneck and no client library can meet it.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
@@ -29,18 +32,18 @@ const OURS: &str = "zk-recipes";
 const CURATOR: &str = "Curator 5.4";
 const RAW: &str = "raw operations";
 
-/// A name, a recipe, and the number of those who want to have it.
+/// A label, a recipe and the number of contenders.
 pub(crate) type Scenario = (&'static str, Recipe, usize);
 
-/// What `locks` measures.
+/// Scenarios of the `locks` subcommand.
 pub(crate) const LOCKS: &[Scenario] = &[
-    ("mutex, alone", Recipe::Mutex, 1),
+    ("mutex, uncontended", Recipe::Mutex, 1),
     ("mutex, 8 contenders", Recipe::Mutex, 8),
     ("mutex, 32 contenders", Recipe::Mutex, 32),
-    ("semaphore, 3 leases for 8", Recipe::Semaphore(3), 8),
+    ("semaphore, 3 leases, 8 contenders", Recipe::Semaphore(3), 8),
 ];
 
-/// What `leader` measures.
+/// Scenarios of the `leader` subcommand.
 pub(crate) const ELECTIONS: &[Scenario] = &[
     (
         "leader closes, 2 latches",
@@ -64,7 +67,7 @@ pub(crate) const ELECTIONS: &[Scenario] = &[
     ),
 ];
 
-/// What `queue` measures.
+/// Scenarios of the `queue` subcommand.
 pub(crate) const QUEUES: &[Scenario] = &[
     ("put, 1 producer", Recipe::Put(1000), 1),
     ("put, 8 producers", Recipe::Put(250), 8),
@@ -72,7 +75,6 @@ pub(crate) const QUEUES: &[Scenario] = &[
     ("take 500 items, 8 consumers", Recipe::Take(500), 8),
 ];
 
-/// What to measure.
 pub(crate) struct Plan {
     pub(crate) scenarios: &'static [Scenario],
     pub(crate) rounds: usize,
@@ -80,7 +82,8 @@ pub(crate) struct Plan {
     pub(crate) span: Span,
 }
 
-/// Both libraries at one work on one server, and raw operations if it is an election; their figures by round.
+/// Per-round results of one scenario on one server, for both libraries and, in elections, raw
+/// operations.
 pub(crate) struct Row {
     kind: ServerKind,
     fsync: Fsync,
@@ -90,7 +93,7 @@ pub(crate) struct Row {
     raw: Vec<Value>,
 }
 
-/// Runs each work with both libraries on each server, forcing on and off.
+/// Runs every scenario with both libraries on each server, with fsync on and off.
 pub(crate) fn run(
     plan: &Plan,
     programs: &Programs,
@@ -103,8 +106,10 @@ pub(crate) fn run(
     let scratch = scratch.with_context(|| format!("create a directory in {}", dir.display()))?;
     let mut curator = start_curator(&jars, scratch.path())?;
     let mut ours = LoadProcess::start(
-        Command::new(std::env::current_exe().with_context(|| "find this program".into())?)
-            .arg("recipes"),
+        Command::new(
+            std::env::current_exe().with_context(|| "locate the current executable".into())?,
+        )
+        .arg("recipes"),
     )?;
     let modes = [Fsync::On, Fsync::Off];
     let steps = plan.kinds.len() * modes.len() * plan.scenarios.len() * (plan.rounds + 1);
@@ -132,10 +137,10 @@ pub(crate) fn run(
             warm_up::until_stable(label, minimum, || {
                 let result = process.run(&load(scenario, warm_up::STEP))?;
                 let rate = result["rate"].as_f64();
-                rate.ok_or_else(|| BenchError::Setup(format!("{name} reported no rate")))
+                rate.ok_or_else(|| BenchError::Setup(format!("{name} did not report a rate")))
             })
         };
-        // Elections alone are too few for Java to compile the client and the server.
+        // Elections run too few operations to warm up the JIT in the Java client and server.
         let mutex = ("mutex", Recipe::Mutex, 8);
         warm_client(&mut curator, "Curator", mutex, warm_up::JVM_MIN_DURATION)?;
         for &scenario in plan.scenarios {
@@ -180,7 +185,7 @@ pub(crate) fn run(
     Ok(rows)
 }
 
-/// A process that runs loads.
+/// A child process that reads workloads from stdin and writes their results to stdout.
 pub(crate) struct LoadProcess {
     child: Child,
     stdin: ChildStdin,
@@ -195,7 +200,7 @@ impl LoadProcess {
             .spawn()
             .with_context(|| format!("start {command:?}"))?;
         let pipes = child.stdin.take().zip(child.stdout.take());
-        let (stdin, stdout) = pipes.expect("both are pipes");
+        let (stdin, stdout) = pipes.expect("stdin and stdout are piped");
         Ok(Self {
             child,
             stdin,
@@ -207,27 +212,30 @@ impl LoadProcess {
         let mut line = String::new();
         writeln!(self.stdin, "{load}")
             .and_then(|()| self.stdout.read_line(&mut line))
-            .with_context(|| format!("have a process run `{load}`"))?;
-        // It has said on standard error why it ended.
-        serde_json::from_str(&line)
-            .map_err(|_| BenchError::Validation(format!("no figures for `{load}`")))
+            .with_context(|| format!("run workload `{load}` in the client process"))?;
+        // If the child failed, it has already printed the cause to stderr.
+        serde_json::from_str(&line).map_err(|_| {
+            BenchError::Validation(format!(
+                "the client process returned no results for `{load}`"
+            ))
+        })
     }
 }
 
 impl Drop for LoadProcess {
     fn drop(&mut self) {
-        // One that has ended by itself needs no end.
+        // The child may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// What Curator takes to run, or what to install.
+/// Returns the jars needed to run Curator, or an error that names the package to install.
 pub(crate) fn curator_jars() -> BenchResult<Vec<PathBuf>> {
     let jars = ["curator-recipes.jar", "slf4j-nop.jar"];
     java::compiler()
         .and_then(|_| java::debian_jars(&jars, "libcurator-recipes-java"))
-        .map_err(|reason| BenchError::Setup(format!("Apache Curator cannot run: {reason}")))
+        .map_err(|reason| BenchError::Setup(format!("cannot run Apache Curator: {reason}")))
 }
 
 pub(crate) fn start_curator(jars: &[PathBuf], dir: &Path) -> BenchResult<LoadProcess> {
@@ -241,49 +249,52 @@ pub(crate) fn start_curator(jars: &[PathBuf], dir: &Path) -> BenchResult<LoadPro
     LoadProcess::start(command.args(["-cp", &java::class_path(&class_path), "CuratorLoad"]))
 }
 
-/// CPU of the process for each grant, in microseconds.
+/// Returns the client's CPU time per grant or item, in microseconds.
 fn cpu_us(result: &Value) -> Option<f64> {
     let rate = result["rate"].as_f64().filter(|rate| *rate > 0.0)?;
     Some(result["cores"].as_f64()? * 1e6 / rate)
 }
 
 impl Row {
-    /// Ours, Curator's, and that of raw operations.
+    /// Returns the spread of `metric` for `zk-recipes`, Curator and raw operations, in that order.
     fn spreads(&self, metric: impl Fn(&Value) -> Option<f64>) -> [Option<Spread>; 3] {
         let clients = [&self.ours, &self.curator, &self.raw];
         clients.map(|rounds| Spread::of(rounds.iter().filter_map(&metric)))
     }
 
-    /// Ours as a multiple of Curator's.
+    /// Returns the `zk-recipes` median divided by Curator's.
     fn ratio(&self, metric: impl Fn(&Value) -> Option<f64>) -> Option<f64> {
         let [ours, curator, _] = self.spreads(metric);
         Some(ours?.median / curator?.median)
     }
 
-    /// The hand-over of raw operations as a multiple of Curator's: nobody can have less on this server.
+    /// Returns the handoff latency of raw operations divided by Curator's, a lower bound for any
+    /// client on this server.
     fn raw_ratio(&self) -> Option<f64> {
         let [_, curator, raw] = self.spreads(|result| result["p50_us"].as_f64());
         Some(raw?.median / curator?.median)
     }
 
-    /// Leaders are given time, so only how long an election takes says something.
+    /// Elections pause during each term, so only their handoff latency is meaningful, not their
+    /// rate or CPU time.
     fn is_election(&self) -> bool {
         matches!(self.scenario.1, Recipe::Latch(_))
     }
 
-    /// What is aimed at: name, value, whether it must be greater, and the bound, if there is one.
+    /// Returns each goal's label, measured value, direction (`true` if higher is better) and
+    /// optional bound.
     fn goals(&self) -> Vec<(&'static str, Option<f64>, bool, Option<f64>)> {
         let mut goals = Vec::new();
         match (self.scenario.1, self.scenario.2) {
             (Recipe::Latch(step_down), _) => {
                 let p50 = self.ratio(|result| result["p50_us"].as_f64());
                 let must = (step_down == StepDown::CloseLatch).then_some(0.3);
-                return vec![("hand-over p50 / Curator's", p50, false, must)];
+                return vec![("handoff p50 / Curator's", p50, false, must)];
             }
             (Recipe::Mutex, 1) => {}
             (Recipe::Mutex, _) => {
                 let p50 = self.ratio(|result| result["p50_us"].as_f64());
-                goals.push(("hand-over p50 / Curator's", p50, false, Some(0.7)));
+                goals.push(("handoff p50 / Curator's", p50, false, Some(0.7)));
             }
             (Recipe::Semaphore(_) | Recipe::Take(_), _) => {
                 let rate = self.ratio(|result| result["rate"].as_f64());
@@ -300,20 +311,20 @@ impl Row {
     }
 }
 
-/// The figures, and the goals.
+/// Formats the results and goals as tables.
 pub(crate) fn text(rows: &[Row]) -> String {
     let mut output = Table::new(&[
         "server",
-        "work",
+        "scenario",
         "client",
         "grants or items/s",
-        "hand-over p50 us",
+        "handoff p50 us",
         "p99 us",
-        "client CPU us each",
+        "client CPU us/op",
     ]);
-    let mut heading = vec!["server", "work", "goal", "value", "must", "verdict"];
+    let mut heading = vec!["server", "scenario", "goal", "value", "must", "verdict"];
     if rows.iter().any(Row::is_election) {
-        heading.extend([RAW, "their verdict"]);
+        heading.extend([RAW, "raw verdict"]);
     }
     let mut goals = Table::new(&heading);
     for row in rows {
@@ -369,7 +380,7 @@ pub(crate) fn text(rows: &[Row]) -> String {
     )
 }
 
-/// Everything, each round by itself.
+/// Returns the per-round results as JSON.
 pub(crate) fn json(rows: &[Row]) -> Value {
     let rows = rows.iter().map(|row| {
         let mut entry = json!({
@@ -391,7 +402,7 @@ pub(crate) fn json(rows: &[Row]) -> Value {
 mod tests {
     use super::*;
 
-    /// With 40 us for raw operations.
+    /// Builds an election row in which raw operations have a median of 40 us.
     fn election_row(step_down: StepDown, ours: [f64; 3], curator: [f64; 3]) -> Row {
         let rounds = |p50s: [f64; 3]| {
             let result =
@@ -408,10 +419,10 @@ mod tests {
         }
     }
 
-    /// The cells of the only goal: value, must and verdict, then value and verdict of raw operations.
+    /// Returns the cells of the row's only goal: value, bound, verdict, raw value and raw verdict.
     fn goal_cells(row: Row) -> Vec<String> {
         let text = text(&[row]);
-        let line = text.lines().find(|line| line.contains("hand-over p50 / "));
+        let line = text.lines().find(|line| line.contains("handoff p50 / "));
         let cells = line.unwrap().trim_matches('|').split('|');
         cells.skip(3).map(|cell| cell.trim().to_owned()).collect()
     }

@@ -1,7 +1,9 @@
-//! The load on `LeaderLatch`: every participant leads for a moment, ends its term, and takes part again.
+//! The `LeaderLatch` workload: each participant leads briefly, steps down and rejoins.
 //!
-//! A leader ends its term only when all others queue and have had the time to settle, so that the time until the next one leads is that
-//! of the election alone. `zk-bench/java/CuratorLoad.java` does the same with Apache Curator, and [`ends`](crate::raw_election) without a client library.
+//! A leader steps down only after all other participants have queued and had time to settle, so the
+//! measured handoff covers only the election. `zk-bench/java/CuratorLoad.java` runs the same
+//! workload with Apache Curator, and [`raw_election`](crate::raw_election) runs it without a client
+//! library.
 
 use std::error::Error;
 use std::io::{Read as _, Write as _};
@@ -16,19 +18,19 @@ use zk_recipes::LeaderLatch;
 use crate::recipes::{self, GrantTracker, Load};
 use crate::wire;
 
-/// How long a leader leads once all others queue.
+/// How long a leader keeps leadership after all other participants have queued.
 pub(crate) const TERM_DURATION: Duration = Duration::from_millis(20);
 
-/// How a leader ends its term.
+/// How a leader gives up leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StepDown {
-    /// It closes its latch.
+    /// The leader closes its latch.
     CloseLatch,
-    /// Its session is ended by somebody else, as the server does when the timeout is over.
+    /// The leader's session is closed from another connection, simulating session expiry.
     KillSession,
 }
 
-/// Takes part until the load's time is up.
+/// Takes part in elections until the measurement ends.
 pub(crate) async fn run_participant(
     mut client: Client,
     load: Load,
@@ -51,7 +53,8 @@ pub(crate) async fn run_participant(
             tracker.on_release();
             latch.close().await?;
         } else {
-            // Ready before, so that the next term finds all participants soon.
+            // Connect the replacement first, so that the next leader does not wait long for it to
+            // rejoin.
             let next_client = recipes::connect(&load.server).await?;
             let kill_task = {
                 let (tracker, server) = (Arc::clone(&tracker), load.server.parse()?);
@@ -67,7 +70,8 @@ pub(crate) async fn run_participant(
     }
 }
 
-/// Ends a client's session from another connection. The hand-over begins when the server is told.
+/// Closes the client's session from another connection. The handoff timer starts just before the
+/// request is sent.
 fn kill_leader_session(
     server: SocketAddr,
     client: &Client,
@@ -75,12 +79,13 @@ fn kill_leader_session(
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (session, password) = client
         .session_credentials()
-        .ok_or("a leader has no session")?;
+        .ok_or("the leader has no session")?;
     let requests = wire::kill_session(session.0, password.as_bytes());
     let mut connection = TcpStream::connect(server)?;
     tracker.on_release();
     connection.write_all(&requests)?;
     connection.read_to_end(&mut Vec::new())?;
-    // Its client may have been quicker, and have taken the session back.
+    // The client may have won the race and reattached to the session, so make sure that it is
+    // closed.
     Ok(kill_session(server, session, password.as_bytes())?)
 }

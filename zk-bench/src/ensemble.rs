@@ -1,8 +1,8 @@
-//! `ensemble`: three servers that are one service. How long they take to start, how long no write is possible when the leader is killed,
-//! and how many nodes they create in a second, beside a server that stands alone.
+//! The `ensemble` subcommand: startup, failover and create throughput of a three-member ensemble.
 //!
-//! Starts and kills are measured where tests have them: the ensemble runs in this process. For the creates it runs in a process of its own,
-//! so that its CPU time can be told from the generator's; see [`serve`].
+//! Startup time and write downtime after a leader kill are measured in process, the way tests use
+//! an ensemble. For create throughput, which is compared with a standalone server, the servers run
+//! in a child process so that their CPU time is separate from the load generator's; see [`serve`].
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::SocketAddr;
@@ -26,41 +26,37 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const MEMBERS: usize = 3;
 
-/// What to measure.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) starts: usize,
     pub(crate) kills: usize,
-    /// Alternations of the creates.
+    /// Number of rounds of the create workload.
     pub(crate) rounds: usize,
     pub(crate) workload: Workload,
     pub(crate) span: Span,
 }
 
-/// What was measured.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
-    /// In milliseconds.
     startup_ms: Vec<f64>,
-    /// In milliseconds.
     failover_ms: Vec<f64>,
     creates: Vec<(Setup, Vec<Sample>)>,
 }
 
-/// Who creates the nodes.
+/// The server configuration for one run of the create workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Setup {
     topology: Topology,
-    /// Whether the logs are in files, and forced, or in memory.
+    /// Whether the logs are fsynced to disk rather than kept in memory.
     durable: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Topology {
     Standalone,
-    /// An ensemble whose leader has the clients.
+    /// An ensemble with clients connected to the leader.
     Leader,
-    /// An ensemble with the clients at another member, which sends their writes to the leader.
+    /// An ensemble with clients connected to a follower, which forwards their writes to the leader.
     Follower,
 }
 
@@ -69,21 +65,20 @@ impl Topology {
 
     fn text(self) -> &'static str {
         match self {
-            Self::Standalone => "one server alone",
+            Self::Standalone => "standalone server",
             Self::Leader => "three members, through the leader",
             Self::Follower => "three members, through a follower",
         }
     }
 }
 
-/// Measures all of it.
 pub(crate) fn run(plan: &Plan, dir: &Path, bar: &ProgressBar) -> BenchResult<Results> {
     let setup_count = Topology::ALL.len() * 2;
     bar.set_length((plan.starts + plan.kills + plan.rounds * setup_count) as u64);
-    let runtime = tokio::runtime::Runtime::new().with_context(|| "make a runtime".into())?;
+    let runtime = tokio::runtime::Runtime::new().with_context(|| "build a runtime".into())?;
     let mut results = Results::default();
     let result = runtime.block_on(results.measure_startup_and_failover(plan, bar));
-    result.map_err(|error| BenchError::Setup(format!("the ensemble failed: {error}")))?;
+    result.map_err(|error| BenchError::Setup(format!("ensemble failed: {error}")))?;
     for _ in 0..plan.rounds {
         for durable in [false, true] {
             for topology in Topology::ALL {
@@ -122,14 +117,14 @@ impl Results {
         bar.set_message("kill");
         let mut ensemble = ZkEnsemble::start(MEMBERS).await?;
         let client = Client::connect(ensemble.connect_string()).await?;
-        // Its own pauses are not what is measured.
+        // Retry almost immediately so that client backoff does not inflate the result.
         let client = client.with_retry(RetryForever::new(Duration::from_millis(1)));
         client.create("/pulse", "").await?;
         for _ in 0..plan.kills {
             let leader = ensemble.wait_for_leader().await;
             let killed_at = Instant::now();
             ensemble.kill(leader).await;
-            // Sent when the old leader is gone for certain, so nobody else can have answered it.
+            // The old leader has stopped by now, so only a new leader can commit this write.
             client.set_data("/pulse", "").idempotent().await?;
             self.failover_ms
                 .push(killed_at.elapsed().as_secs_f64() * 1e3);
@@ -141,13 +136,10 @@ impl Results {
     }
 
     pub(crate) fn text(&self, plan: &Plan) -> String {
-        let mut times = Table::new(&["what", "rounds", "median [min-max] ms"]);
+        let mut times = Table::new(&["metric", "rounds", "median [min-max] ms"]);
         for (label, values) in [
-            ("start of three members until all serve", &self.startup_ms),
-            (
-                "leader killed until the next acknowledged write",
-                &self.failover_ms,
-            ),
+            ("startup until all three members serve", &self.startup_ms),
+            ("leader kill to next acknowledged write", &self.failover_ms),
         ] {
             let spread = Spread::of(values.iter().copied());
             times.add_row(vec![
@@ -170,7 +162,7 @@ impl Results {
             };
             creates.add_row(vec![
                 topology.text().to_owned(),
-                if *durable { "forced" } else { "in memory" }.to_owned(),
+                if *durable { "fsync" } else { "in memory" }.to_owned(),
                 cell(&|sample| Some(sample.rate)),
                 cell(&|sample| Some(sample.latency?.p50)),
                 cell(&|sample| Some(sample.latency?.p99)),
@@ -229,7 +221,7 @@ impl Setup {
     }
 }
 
-/// A process that [serves](serve), killed when it is dropped.
+/// A child process that runs [`serve`]. Killed on drop.
 struct ServerProcess {
     child: Child,
     leader: SocketAddr,
@@ -238,25 +230,26 @@ struct ServerProcess {
 
 impl ServerProcess {
     fn start(members: usize, dir: Option<&Path>) -> BenchResult<Self> {
-        let exe = std::env::current_exe().with_context(|| "find this program".into())?;
+        let exe =
+            std::env::current_exe().with_context(|| "locate the current executable".into())?;
         let mut command = Command::new(exe);
         command.args(["serve", &members.to_string()]).args(dir);
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .with_context(|| "start the process of the servers".into())?;
+            .with_context(|| "start the server process".into())?;
         let mut line = String::new();
         if let Some(stdout) = child.stdout.take() {
             let read = BufReader::new(stdout).read_line(&mut line);
-            read.with_context(|| "read where the servers listen".into())?;
+            read.with_context(|| "read the server addresses".into())?;
         }
         let mut addresses = line.split_whitespace().map(str::parse);
         let (Some(Ok(leader)), Some(Ok(follower))) = (addresses.next(), addresses.next()) else {
             let status = child.kill().and_then(|()| child.wait());
-            let status = status.with_context(|| "end the process of the servers".into())?;
+            let status = status.with_context(|| "kill the server process".into())?;
             return Err(BenchError::Setup(format!(
-                "the servers did not start: {status}"
+                "servers failed to start: {status}"
             )));
         };
         Ok(Self {
@@ -269,21 +262,23 @@ impl ServerProcess {
 
 impl Drop for ServerProcess {
     fn drop(&mut self) {
-        // If it has ended by itself, its user has seen that as a lost connection.
+        // If the child has already exited, the workload saw that as a connection loss.
         let _status = self.child.kill().and_then(|()| self.child.wait());
     }
 }
 
-/// Runs an ensemble of so many members, or a server alone, until the standard input ends. Prints the address of the leader, and that of
-/// another member.
+/// Runs an ensemble, or a standalone server if `members` is 1, until stdin is closed.
+///
+/// Prints the addresses of the leader and of one follower. A standalone server prints its address
+/// twice.
 pub(crate) fn serve(members: usize, dir: Option<PathBuf>) -> BenchResult<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .with_context(|| "make a runtime".into())?;
-    let failed = |error| BenchError::Setup(format!("the servers did not start: {error}"));
+        .with_context(|| "build a runtime".into())?;
+    let failed = |error| BenchError::Setup(format!("servers failed to start: {error}"));
     let wait = || {
-        // Nothing is ever written: this returns when the other end is closed.
+        // The parent never writes to stdin, so this blocks until EOF.
         let _ = std::io::stdin().read(&mut [0]);
     };
     if members == 1 {

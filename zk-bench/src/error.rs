@@ -1,18 +1,19 @@
-//! The error type of the whole program: the reason why a run ended without figures.
+//! The benchmark's error type.
 
 use std::fmt;
 use std::io;
 
-/// What went wrong. A measurement that meets one of these is worth nothing and prints no figure.
+/// An error that invalidates a run. No results are printed for a failed run.
 #[derive(Debug)]
 pub(crate) enum BenchError {
-    /// The operating system refused something; the text says what was tried.
+    /// An I/O operation failed. The string names the operation.
     Io(String, io::Error),
-    /// The server said something that ZooKeeper would not say, or in another order.
+    /// A correctness check failed, typically because the server's replies or their order differ
+    /// from ZooKeeper's.
     Validation(String),
-    /// A program or a file that the run needs is not there.
+    /// The run could not be set up, for example because a required program or file is missing.
     Setup(String),
-    /// Something did not happen in time.
+    /// An operation timed out.
     TimedOut(String),
 }
 
@@ -20,7 +21,7 @@ impl fmt::Display for BenchError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Io(what, error) => write!(f, "{what}: {error}"),
-            Self::Validation(what) => write!(f, "the server deviates from the protocol: {what}"),
+            Self::Validation(what) => write!(f, "validation failed: {what}"),
             Self::Setup(what) => write!(f, "{what}"),
             Self::TimedOut(what) => write!(f, "timed out: {what}"),
         }
@@ -31,23 +32,23 @@ impl std::error::Error for BenchError {}
 
 pub(crate) type BenchResult<T> = Result<T, BenchError>;
 
-/// Names what was tried when an I/O call fails.
+/// Extension trait that adds the attempted operation to an I/O error.
 pub(crate) trait Context<T> {
-    /// The failure carries `what`, in words that complete "could not".
+    /// Prefixes the error with "failed to" and the verb phrase that `action` returns.
     fn with_context(self, action: impl FnOnce() -> String) -> BenchResult<T>;
 }
 
 impl<T> Context<T> for io::Result<T> {
     fn with_context(self, action: impl FnOnce() -> String) -> BenchResult<T> {
-        self.map_err(|error| BenchError::Io(format!("could not {}", action()), error))
+        self.map_err(|error| BenchError::Io(format!("failed to {}", action()), error))
     }
 }
 
-/// Fails the run with [`BenchError::Validation`] unless the condition holds.
+/// Returns early with [`BenchError::Validation`] if the condition is false.
 macro_rules! ensure {
-    ($condition:expr, $($text:tt)+) => {
+    ($condition:expr, $($message:tt)+) => {
         if !$condition {
-            return Err($crate::error::BenchError::Validation(format!($($text)+)));
+            return Err($crate::error::BenchError::Validation(format!($($message)+)));
         }
     };
 }

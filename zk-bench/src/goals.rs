@@ -1,29 +1,31 @@
-//! The goals, as data. Each names a measured value and two bounds: "must" is the least that justifies the claim to be
-//! better than Apache ZooKeeper, and "aim" is what the project wants to reach.
+//! The project's performance goals.
+//!
+//! Each goal sets up to two bounds on a metric. "Must" is the minimum that justifies claiming to
+//! outperform Apache ZooKeeper, and "aim" is the project's target.
 
 use crate::server::Fsync;
 
-/// What a bound is set for.
+/// The quantity that a goal constrains.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Metric {
-    /// Our rate divided by Apache ZooKeeper's.
+    /// The `zk-server` throughput divided by Apache ZooKeeper's.
     RateToApache,
-    /// Apache ZooKeeper's median latency divided by ours.
+    /// The Apache ZooKeeper median latency divided by the `zk-server` median.
     ApacheLatencyToOurs,
-    /// Our rate divided by the null server's.
+    /// The `zk-server` throughput divided by the null server's.
     RateToNull,
-    /// Our median latency divided by the null server's.
+    /// The `zk-server` median latency divided by the null server's.
     LatencyToNull,
-    /// Our median latency less the null server's and less one forced write to a zero-filled region, microseconds.
+    /// The `zk-server` median latency minus the null server's, minus one fsynced write to a
+    /// zero-filled region, in microseconds.
     AboveFloorUs,
-    /// CPU of our server per operation, microseconds.
+    /// The `zk-server` CPU time per operation, in microseconds.
     CpuUs,
-    /// Our 99.9 % latency divided by the median.
+    /// The `zk-server` p99.9 latency divided by its median.
     TailRatio,
 }
 
 impl Metric {
-    /// Whether more is better.
     pub(crate) fn higher_is_better(self) -> bool {
         matches!(
             self,
@@ -44,10 +46,10 @@ impl Metric {
     }
 }
 
-/// One line of the goals.
+/// Bounds on one metric for one workload.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Goal {
-    /// A workload's name.
+    /// The workload's name, as printed by `zk-bench list`.
     pub(crate) workload: &'static str,
     pub(crate) fsync: Fsync,
     pub(crate) metric: Metric,
@@ -71,7 +73,7 @@ const fn goal(
     }
 }
 
-/// The goals for a standalone server under the workloads of `compare`.
+/// The goals that `compare` checks for a standalone server.
 pub(crate) const GOALS: [Goal; 20] = [
     goal(
         "get-1x1",
@@ -185,7 +187,7 @@ pub(crate) const GOALS: [Goal; 20] = [
     ),
 ];
 
-/// How a figure stands to its goal.
+/// How a measured value compares with its goal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     MeetsAim,
@@ -194,7 +196,8 @@ pub(crate) enum Verdict {
 }
 
 impl Verdict {
-    /// Judges a value by two bounds, either of which may be absent: with no "must", whatever misses the aim still passes.
+    /// Compares `value` with both bounds. Without a `must` bound, a value that misses the aim still
+    /// passes.
     pub(crate) fn evaluate(
         value: f64,
         higher_is_better: bool,

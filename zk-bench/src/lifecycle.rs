@@ -1,6 +1,8 @@
-//! `start`, `memory` and `recovery`: how long a server takes to start and to recover, and how much memory it needs.
+//! The `start`, `memory` and `recovery` subcommands: startup time, memory use and crash recovery
+//! time.
 //!
-//! Like `compare`, they measure the servers in turn, and report medians with their range and the goals that are met.
+//! Like `compare`, they alternate between the servers, report medians with their ranges, and show
+//! which goals are met.
 
 use std::path::Path;
 use std::process::Command;
@@ -19,7 +21,7 @@ use crate::table::{self, Table};
 use crate::wire;
 use crate::workload;
 
-/// A figure of several rounds, with its bounds for our server.
+/// The per-round values of one metric on one server, with the bounds for `zk-server`.
 pub(crate) struct Series {
     label: &'static str,
     kind: ServerKind,
@@ -27,17 +29,17 @@ pub(crate) struct Series {
     bounds: Bounds,
 }
 
-/// What our server must and should reach.
+/// The "must" and "aim" bounds for `zk-server`, in that order.
 #[derive(Clone, Copy)]
 enum Bounds {
-    /// At most.
+    /// Two upper bounds.
     AtMost(f64, f64),
-    /// Apache ZooKeeper's figure divided by ours is at least; and ours at most.
+    /// A lower bound on the ratio of Apache ZooKeeper to `zk-server`, and an absolute upper bound.
     SpeedupOverApache(f64, f64),
     None,
 }
 
-/// Figures in the order in which they were first seen.
+/// All series, in insertion order.
 #[derive(Default)]
 pub(crate) struct Results {
     series: Vec<Series>,
@@ -87,7 +89,7 @@ impl Results {
             }
             Bounds::SpeedupOverApache(must, aim) => {
                 match self.median(series.label, ServerKind::Apache) {
-                    None => "no peer".to_owned(),
+                    None => "Apache not measured".to_owned(),
                     Some(apache) => {
                         let ratio = apache / ours;
                         let verdict = if ours <= aim {
@@ -108,7 +110,7 @@ impl Results {
     }
 
     pub(crate) fn text(&self) -> String {
-        let mut rows = Table::new(&["what", "server", "median [min-max]", "verdict"]);
+        let mut rows = Table::new(&["metric", "server", "median [min-max]", "verdict"]);
         let mut sorted: Vec<&Series> = self.series.iter().collect();
         sorted.sort_by_key(|series| {
             (
@@ -143,7 +145,7 @@ impl Results {
     }
 }
 
-/// What the three commands share.
+/// The settings shared by the three subcommands.
 pub(crate) struct Harness<'a> {
     pub(crate) programs: &'a Programs,
     pub(crate) dir: &'a Path,
@@ -153,7 +155,8 @@ pub(crate) struct Harness<'a> {
 }
 
 impl Harness<'_> {
-    /// Calls `measure` for each server in each round, with a fresh directory; who is first alternates.
+    /// Calls `measure` with a fresh directory for each server in each round, alternating the server
+    /// order.
     fn run_rounds(
         &self,
         mut measure: impl FnMut(ServerKind, &Path, &mut Results) -> BenchResult<()>,
@@ -183,18 +186,18 @@ impl Harness<'_> {
 
 #[expect(
     clippy::cast_precision_loss,
-    reason = "bytes of memory are far below 2^52"
+    reason = "memory sizes are far below 2^52 bytes"
 )]
 fn ratio(numerator: u64, denominator: usize) -> f64 {
     numerator as f64 / denominator as f64
 }
 
-/// Start of the process to the first answered read, on an empty directory.
+/// Measures the time from process start to the first successful read, with an empty data directory.
 pub(crate) fn start(harness: &Harness<'_>) -> BenchResult<Results> {
     harness.run_rounds(|kind, dir, results| {
         let (server, time) = Server::start(kind, harness.programs, dir, Fsync::On)?;
         results.add(
-            "start to first answered read, ms",
+            "startup to first read, ms",
             kind,
             time.as_secs_f64() * 1e3,
             Bounds::AtMost(50.0, 10.0),
@@ -204,7 +207,7 @@ pub(crate) fn start(harness: &Harness<'_>) -> BenchResult<Results> {
     })
 }
 
-/// Resident memory idle, per idle session, and per node of 100 bytes.
+/// Measures resident memory when idle, per idle session and per 100-byte node.
 pub(crate) fn memory(harness: &Harness<'_>, nodes: usize, sessions: usize) -> BenchResult<Results> {
     harness.run_rounds(|kind, dir, results| {
         let (server, _) = Server::start(kind, harness.programs, dir, Fsync::On)?;
@@ -257,7 +260,7 @@ pub(crate) fn memory(harness: &Harness<'_>, nodes: usize, sessions: usize) -> Be
             && let Some(live) = live_heap(server.pid())
         {
             results.add(
-                "live heap per node of 100 B, all in, B",
+                "total live heap per node of 100 B, B",
                 kind,
                 ratio(live, filled.nodes),
                 Bounds::None,
@@ -268,7 +271,7 @@ pub(crate) fn memory(harness: &Harness<'_>, nodes: usize, sessions: usize) -> Be
     })
 }
 
-/// What a full collection leaves, by the Java tools; `None` where they are not installed.
+/// Returns the JVM's live heap size in bytes after a full GC, or `None` if `jcmd` is unavailable.
 fn live_heap(pid: u32) -> Option<u64> {
     let output = Command::new("jcmd")
         .args([&pid.to_string(), "GC.class_histogram"])
@@ -279,7 +282,8 @@ fn live_heap(pid: u32) -> Option<u64> {
     total.split_whitespace().nth(2)?.parse().ok()
 }
 
-/// SIGKILL of a server with many nodes, restart, first answered read of the last node.
+/// Kills a server holding a large data tree with SIGKILL, and measures the time from restart to the
+/// first read of the last node.
 pub(crate) fn recovery(harness: &Harness<'_>, nodes: usize, kills: usize) -> BenchResult<Results> {
     harness.run_rounds(|kind, dir, results| {
         let (mut server, _) = Server::start(kind, harness.programs, dir, Fsync::On)?;
@@ -299,7 +303,7 @@ pub(crate) fn recovery(harness: &Harness<'_>, nodes: usize, kills: usize) -> Ben
             let found = count_descendants(&server, &filled.root)?;
             ensure!(
                 found == filled.nodes + 4,
-                "{found} nodes after recovery where {} were acknowledged",
+                "found {found} nodes after recovery, but {} were acknowledged",
                 filled.nodes + 4
             );
             results.add(
@@ -314,12 +318,19 @@ pub(crate) fn recovery(harness: &Harness<'_>, nodes: usize, kills: usize) -> Ben
     })
 }
 
-/// Nodes below `path`, by the server's own count.
+/// Returns the number of descendants of `path`, as reported by the server.
 fn count_descendants(server: &Server, path: &str) -> BenchResult<usize> {
     let mut conn = BlockingConn::open(server.target().addr)?;
     let (err, body) = conn.call(wire::get_all_children_number(path))?;
-    ensure!(err == 0, "getAllChildrenNumber failed with {err}");
+    ensure!(
+        err == 0,
+        "getAllChildrenNumber failed with error code {err}"
+    );
     let count = wire::Cursor::new(&body).int()?;
     conn.close()?;
-    usize::try_from(count).map_err(|_| BenchError::Validation(format!("{count} children")))
+    usize::try_from(count).map_err(|_| {
+        BenchError::Validation(format!(
+            "getAllChildrenNumber returned a negative count: {count}"
+        ))
+    })
 }

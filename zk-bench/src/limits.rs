@@ -1,6 +1,7 @@
-//! The limits of the machine: how fast loopback, disk and memory are at this moment, without any server.
+//! Measures the machine's raw loopback, disk and memory performance, without a server.
 //!
-//! Every comparison shows them beside its figures, because they change with what else the machine does.
+//! Every comparison reports these limits with its results, because they vary with other load on the
+//! machine.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -17,31 +18,29 @@ use serde_json::{Value, json};
 use crate::error::{BenchResult, Context};
 use crate::sample::{latency_histogram, nanos_to_micros};
 
-/// Bytes of one forced write and of one copied block.
 const SYNC_WRITE_BYTES: usize = 4096;
 const MEMCPY_BLOCK_BYTES: usize = 64 << 20;
-/// Bytes of a ping.
 const PING_BYTES: usize = 100;
-/// Bytes of a log's entry for a small write.
+/// The size of the transaction log entry for a small write.
 const LOG_ENTRY_BYTES: usize = 200;
-/// Bytes that are filled with zeros before they are written and forced.
+/// The size of the region that is zero-filled before fsync is timed.
 const PREALLOC_BYTES: u64 = 16 << 20;
 
 /// One measurement of all limits.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
-    /// Loopback round trip of 100 bytes between two threads, median, microseconds.
+    /// Median loopback round-trip time for 100 bytes between two threads, in microseconds.
     pub(crate) round_trip_us: f64,
-    /// 4 KiB written and forced in a region that was zero-filled before, median, microseconds.
+    /// Median time to write and fsync 4 KiB in a zero-filled region, in microseconds.
     pub(crate) sync_zeroed_us: f64,
-    /// The same at the end of a growing file.
+    /// Median time to append and fsync 4 KiB in a growing file, in microseconds.
     pub(crate) sync_growing_us: f64,
-    /// Copying 64 MiB blocks, GiB/s.
+    /// Memory copy throughput for 64 MiB blocks, in GiB/s.
     pub(crate) memcpy_gib: f64,
 }
 
 impl Limits {
-    /// Measures each for about `duration`; files go to `dir`.
+    /// Measures each limit for about `duration`, using `dir` for temporary files.
     pub(crate) fn measure(dir: &Path, duration: Duration) -> BenchResult<Self> {
         fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
         Ok(Self {
@@ -67,19 +66,22 @@ fn record(histogram: &mut Histogram<u64>, since: Instant) {
 }
 
 fn round_trip_us(duration: Duration) -> BenchResult<f64> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).with_context(|| "listen".into())?;
+    let listener =
+        TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).with_context(|| "listen on loopback".into())?;
     let addr = listener
         .local_addr()
-        .with_context(|| "name the own address".into())?;
-    let mut client = TcpStream::connect(addr).with_context(|| "connect".into())?;
-    let (mut server, _) = listener.accept().with_context(|| "accept".into())?;
+        .with_context(|| "get the listener's address".into())?;
+    let mut client = TcpStream::connect(addr).with_context(|| "connect over loopback".into())?;
+    let (mut server, _) = listener
+        .accept()
+        .with_context(|| "accept a loopback connection".into())?;
     client
         .set_nodelay(true)
         .and_then(|()| server.set_nodelay(true))
         .with_context(|| "set TCP_NODELAY".into())?;
     let echo = std::thread::spawn(move || {
         let mut bytes = [0; PING_BYTES];
-        // Ends when the near side closes.
+        // Runs until the client closes the connection.
         while server.read_exact(&mut bytes).is_ok() && server.write_all(&bytes).is_ok() {}
     });
     let mut histogram = latency_histogram();
@@ -98,11 +100,11 @@ fn round_trip_us(duration: Duration) -> BenchResult<f64> {
     Ok(nanos_to_micros(histogram.value_at_quantile(0.5)))
 }
 
-/// A file, filled with zeros or empty.
+/// Creates a file, zero-filling its first [`PREALLOC_BYTES`] if `zeroed` is set.
 fn create_file(path: &Path, zeroed: bool) -> BenchResult<File> {
     let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
     if zeroed {
-        let action = || format!("write and force {}", path.display());
+        let action = || format!("write and fsync {}", path.display());
         let zeroes = vec![0; 1 << 20];
         for offset in (0..PREALLOC_BYTES).step_by(zeroes.len()) {
             file.write_all_at(&zeroes, offset).with_context(action)?;
@@ -112,8 +114,10 @@ fn create_file(path: &Path, zeroed: bool) -> BenchResult<File> {
     Ok(file)
 }
 
-/// The least that a write to an ensemble on one disk can take: until a small append to each of so many files is forced, all at the same time.
-/// Median in microseconds.
+/// Returns the median time, in microseconds, to append a small entry to `files` files and fsync
+/// them in parallel.
+///
+/// This is a lower bound on the write latency of an ensemble whose members share one disk.
 pub(crate) fn parallel_fsync_us(dir: &Path, files: usize, duration: Duration) -> BenchResult<f64> {
     let paths: Vec<_> = (0..files)
         .map(|index| dir.join(format!("log-{index}")))
@@ -131,7 +135,7 @@ pub(crate) fn parallel_fsync_us(dir: &Path, files: usize, duration: Duration) ->
             if stop.load(Ordering::Relaxed) {
                 return result;
             }
-            // After a failure it still keeps step with the others, which wait for it.
+            // Keep joining the barriers after an error, or the other threads would deadlock.
             if result.is_ok() {
                 let written = file.write_all_at(&[b'x'; LOG_ENTRY_BYTES], offset);
                 result = written.and_then(|()| file.sync_data());
@@ -156,8 +160,8 @@ pub(crate) fn parallel_fsync_us(dir: &Path, files: usize, duration: Duration) ->
         joined.collect::<Vec<_>>()
     });
     for result in results {
-        let result = result.expect("these threads cannot panic");
-        result.with_context(|| format!("write and force files in {}", dir.display()))?;
+        let result = result.expect("the fsync threads cannot panic");
+        result.with_context(|| format!("write and fsync files in {}", dir.display()))?;
     }
     for path in paths {
         fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
@@ -167,7 +171,7 @@ pub(crate) fn parallel_fsync_us(dir: &Path, files: usize, duration: Duration) ->
 
 fn fsync_us(path: &Path, zeroed: bool, duration: Duration) -> BenchResult<f64> {
     let file = create_file(path, zeroed)?;
-    let action = || format!("write and force {}", path.display());
+    let action = || format!("write and fsync {}", path.display());
     let mut histogram = latency_histogram();
     let mut offset = 0;
     let start = Instant::now();
@@ -179,7 +183,7 @@ fn fsync_us(path: &Path, zeroed: bool, duration: Duration) -> BenchResult<f64> {
         record(&mut histogram, op_start);
         offset += SYNC_WRITE_BYTES as u64;
         if zeroed && offset >= PREALLOC_BYTES {
-            // Written before, so its blocks are in place all the same.
+            // Wrap around; the blocks at the start are still allocated.
             offset = 0;
         }
     }
@@ -190,7 +194,7 @@ fn fsync_us(path: &Path, zeroed: bool, duration: Duration) -> BenchResult<f64> {
 
 #[expect(
     clippy::cast_precision_loss,
-    reason = "bytes of a second are far below 2^52"
+    reason = "the bytes copied in a measurement are far below 2^52"
 )]
 fn memcpy_gib_per_sec(duration: Duration) -> f64 {
     let from = vec![1_u8; MEMCPY_BLOCK_BYTES];
@@ -224,7 +228,7 @@ mod tests {
         assert_eq!(
             fs::read_dir(dir.path()).unwrap().count(),
             0,
-            "files are removed"
+            "temporary files must be removed"
         );
     }
 }

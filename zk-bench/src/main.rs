@@ -1,21 +1,24 @@
-//! `zk-bench` puts load on a server that speaks ZooKeeper's protocol, and compares `zk-server` with Apache ZooKeeper.
+//! Load generator for ZooKeeper servers that also compares `zk-server` with Apache ZooKeeper.
 //!
-//! ```text
-//! cli        the command line            compare   both servers in turn, and the goals
-//! workload   the requests to send        lifetime  start, memory, recovery
-//! conn       one connection              client    client libraries on the null server
-//! wire       ZooKeeper's frames          mutex     `InterProcessMutex` and raw operations
-//! server     the processes to measure    null      a server that sends prepared replies
-//! recipes    the load on `zk-recipes`    curator   `zk-recipes` and Apache Curator
-//! goals      what the project aims at    limits    loopback, disk and memory
-//! elections  the load on `LeaderLatch`   ends      the same with raw operations
-//! ensemble   three servers as one         members   three processes as one
-//! joins      a new member among them      awake     keeps the cores from sleeping
-//! shells     `zk` and `zkCli.sh`          warm_up   waits for a stable rate
-//! ```
+//! The load generator is single-threaded and uses no ZooKeeper client library. It validates every
+//! reply and watch event, and prints no results if one is wrong. Comparative goals are ratios
+//! within a single run, because absolute numbers depend on the machine.
 //!
-//! The generator has one thread and uses no ZooKeeper library. It checks every reply and every event, and prints no
-//! figures if one is wrong. All goals are ratios within one run, because absolute figures change with the machine.
+//! # Modules
+//!
+//! * `cli`, `goals`: the command line and the performance goals.
+//! * `workload`, `conn`, `wire`: the load generator's requests, connections and wire format.
+//! * `server`, `null`: the server processes under test, and a server that sends canned replies.
+//! * `compare`, `lifecycle`: standalone throughput, latency, startup, memory and recovery.
+//! * `ensemble`, `members`, `member_join`: in-process and multi-process ensembles, and joining a
+//!   new member.
+//! * `client`: client libraries against the null server.
+//! * `recipes`, `elections`, `curator`: workloads for `zk-recipes`, and the comparison with Apache
+//!   Curator.
+//! * `mutex`, `raw_election`: `InterProcessMutex` and `LeaderLatch` compared with raw operations.
+//! * `shells`: `zk` compared with `zkCli.sh`.
+//! * `limits`: the machine's loopback, disk and memory performance.
+//! * `awake`, `warm_up`: keeping cores out of idle states, and waiting for stable throughput.
 
 mod awake;
 mod caches;

@@ -1,6 +1,8 @@
-//! A member without data joins an ensemble that has many nodes: how long that takes, and how much memory all members need then.
+//! Measures how long an empty member takes to join an ensemble with a large data tree, and the
+//! ensemble's memory use afterward.
 //!
-//! The nodes are written once, by `zk-server` alone. Members of both kinds start with copies of its files.
+//! A standalone `zk-server` writes the nodes once. Both `zk-server` and Apache ZooKeeper members
+//! start from copies of its files.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -12,25 +14,25 @@ use crate::procfs;
 use crate::server::{Fsync, Programs, Server, ServerKind, VERSION_DIR, prepare_ensemble};
 use crate::workload;
 
-/// Files with many nodes.
+/// The snapshots and transaction logs of a large data tree.
 #[derive(Debug)]
 pub(crate) struct Dataset {
     data_dir: PathBuf,
-    /// The node that was created last.
+    /// The path of the last node created.
     last_path: String,
 }
 
-/// What a member took.
+/// The measurements from one join.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct JoinResult {
-    /// From the start of its process until it has answered a read of the last node, in milliseconds.
+    /// Milliseconds from the new member's process start until it serves a read of the last node.
     pub(crate) elapsed_ms: f64,
-    /// Resident memory of all members in MiB, at rest.
+    /// The total resident memory of all members when idle, in MiB.
     pub(crate) resident_mib: f64,
 }
 
 impl Dataset {
-    /// Creates so many nodes of 100 bytes.
+    /// Creates `nodes` nodes with 100 bytes of data each.
     pub(crate) fn create(programs: &Programs, dir: &Path, nodes: usize) -> BenchResult<Self> {
         programs.require(&[ServerKind::Ours])?;
         let (server, _) = Server::start(ServerKind::Ours, programs, dir, Fsync::On)?;
@@ -50,7 +52,7 @@ impl Dataset {
             let name_str = name.to_string_lossy();
             if name_str.starts_with("log.") || name_str.starts_with("snapshot.") {
                 fs::copy(self.data_dir.join(&name), to.join(&name)).with_context(action)?;
-                // Otherwise the disk is still busy with it when it matters.
+                // Flush now so that writeback does not compete with the measurement.
                 let copy = File::open(to.join(&name));
                 copy.and_then(|copy| copy.sync_all()).with_context(action)?;
             }
@@ -58,7 +60,8 @@ impl Dataset {
         Ok(())
     }
 
-    /// Starts an ensemble with these nodes, and then the first member, which has none.
+    /// Starts all members but the first from this dataset, then measures the first member joining
+    /// with no data.
     pub(crate) fn measure_join(
         &self,
         kind: ServerKind,
@@ -96,19 +99,19 @@ impl Dataset {
     }
 }
 
-/// Has a Java process give back what it does not need.
+/// Forces a full garbage collection so that the JVM releases unused memory.
 fn collect_garbage(pid: u32) -> BenchResult<()> {
     let mut command = Command::new("jcmd");
     command.args([&pid.to_string(), "GC.run"]);
     let status = command.stdout(Stdio::null()).stderr(Stdio::null()).status();
-    let status = status.with_context(|| "run jcmd, which comes with a JDK".into())?;
-    ensure!(status.success(), "jcmd GC.run ended with {status}");
+    let status = status.with_context(|| "run jcmd (requires a JDK)".into())?;
+    ensure!(status.success(), "jcmd GC.run failed with {status}");
     Ok(())
 }
 
 #[expect(
     clippy::cast_precision_loss,
-    reason = "bytes of memory are far below 2^52"
+    reason = "memory sizes are far below 2^52 bytes"
 )]
 fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)

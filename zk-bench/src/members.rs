@@ -1,5 +1,8 @@
-//! `compare --members 3`: ensembles of processes, of `zk-server` and of Apache ZooKeeper in turn: how long they take to start, how many nodes they
-//! create in a second, how long one write takes, how long none is possible when the leader is killed, and how a member [joins](crate::member_join).
+//! The `compare --members N` benchmark: multi-process ensembles of `zk-server` and Apache
+//! ZooKeeper.
+//!
+//! Measures startup time, create throughput, single-write latency, failover time after the leader
+//! is killed, and the cost of a new member [joining](crate::member_join).
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -23,47 +26,47 @@ use crate::table::{self, Table};
 use crate::warm_up;
 use crate::workload::{PIPELINED_CREATES, Run, SINGLE_CREATES, Span, Target};
 
-/// What to measure.
+/// Benchmark parameters.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) rounds: usize,
     pub(crate) members: usize,
     pub(crate) kinds: Vec<ServerKind>,
     pub(crate) span: Span,
-    /// Nodes of the ensemble that a member joins; none joins if there are none.
+    /// Number of nodes in the ensemble when a new member joins. Zero skips the join.
     pub(crate) nodes: usize,
 }
 
-/// What one ensemble did.
+/// The measurements from one ensemble.
 #[derive(Debug)]
 struct Round {
-    /// From the start of the processes until all have answered a read, in milliseconds.
+    /// Time from spawning the processes until every member has served a read.
     start_ms: f64,
-    /// Creates per second, with clients on all members.
+    /// Total throughput, with clients connected to every member.
     creates_per_sec: f64,
-    /// CPU time of all members for each create, in microseconds.
+    /// CPU time per create, summed over all members.
     cpu_us: f64,
-    /// Until one create is acknowledged, while nobody else writes, median in microseconds.
+    /// Median create latency with no concurrent writes.
     write_us: f64,
-    /// [The least that this can take](parallel_fsync_us), measured just before.
+    /// The disk's [lower bound](parallel_fsync_us) on `write_us`, measured immediately before it.
     parallel_fsync_us: f64,
-    /// From the kill of the leader to the next acknowledged write, in milliseconds.
+    /// Time from killing the leader until the next write is acknowledged.
     failover_ms: f64,
     joined: Option<JoinResult>,
 }
 
-/// A line of the report.
+/// A row of the report.
 struct Metric {
     label: &'static str,
     value: fn(&Round) -> Option<f64>,
     goal: Goal,
 }
 
-/// What is wanted of our servers.
+/// The goal that `zk-server` should meet for a metric.
 #[derive(Clone, Copy)]
 enum Goal {
     AtMost(f64),
-    /// As a part of what Apache ZooKeeper has.
+    /// A bound on the ratio of our value to Apache ZooKeeper's.
     RatioAtMost(f64),
     RatioAtLeast(f64),
     None,
@@ -71,52 +74,52 @@ enum Goal {
 
 const METRICS: [Metric; 8] = [
     Metric {
-        label: "start until all have answered a read, ms",
+        label: "startup until all members serve reads, ms",
         value: |round| Some(round.start_ms),
         goal: Goal::AtMost(300.0),
     },
     Metric {
-        label: "pipelined creates/s, on all members",
+        label: "pipelined creates/s, all members",
         value: |round| Some(round.creates_per_sec),
         goal: Goal::RatioAtLeast(6.0),
     },
     Metric {
-        label: "CPU of all members for each, us",
+        label: "CPU per create, all members, us",
         value: |round| Some(round.cpu_us),
         goal: Goal::AtMost(20.0),
     },
     Metric {
-        label: "one create at a time, p50 us",
+        label: "single create, p50 us",
         value: |round| Some(round.write_us),
         goal: Goal::None,
     },
     Metric {
-        label: "the same / a force of each log at the same time",
+        label: "single create / parallel fsync of all logs",
         value: |round| Some(round.write_us / round.parallel_fsync_us),
         goal: Goal::None,
     },
     Metric {
-        label: "leader killed until the next write, ms",
+        label: "failover (leader kill to next write), ms",
         value: |round| Some(round.failover_ms),
         goal: Goal::AtMost(100.0),
     },
     Metric {
-        label: "empty member joins, until it has all nodes, ms",
+        label: "empty member joins and syncs, ms",
         value: |round| Some(round.joined?.elapsed_ms),
         goal: Goal::RatioAtMost(0.4),
     },
     Metric {
-        label: "resident memory of all members then, MiB",
+        label: "total resident memory after the join, MiB",
         value: |round| Some(round.joined?.resident_mib),
         goal: Goal::RatioAtMost(0.35),
     },
 ];
 
-/// Rounds by server.
+/// The measured rounds, grouped by server kind.
 #[derive(Debug, Default)]
 pub(crate) struct Results(Vec<(ServerKind, Vec<Round>)>);
 
-/// Measures all of it.
+/// Runs every round against each server kind in the plan.
 pub(crate) fn run(
     plan: &Plan,
     programs: &Programs,
@@ -125,7 +128,7 @@ pub(crate) fn run(
 ) -> BenchResult<Results> {
     programs.require(&plan.kinds)?;
     bar.set_length((plan.rounds * plan.kinds.len()) as u64);
-    bar.set_message("nodes");
+    bar.set_message("creating nodes");
     let scratch = create_scratch_dir(dir)?;
     let dataset = match plan.nodes {
         0 => None,
@@ -133,7 +136,7 @@ pub(crate) fn run(
     };
     let mut results = Results(plan.kinds.iter().map(|kind| (*kind, Vec::new())).collect());
     for round in 0..plan.rounds {
-        // The one that comes first changes.
+        // Rotate the order so that no server kind always runs first.
         for step in 0..plan.kinds.len() {
             let index = (round + step) % plan.kinds.len();
             let (kind, rounds) = &mut results.0[index];
@@ -181,7 +184,7 @@ fn measure_round(
     let label = format!("{kind}, {} members", plan.members);
     let step = || Ok(create_on_all(&members, warm_up::STEP)?.0);
     warm_up::until_stable(label, warm_up::min_duration(kind), step)?;
-    // Without a lead-in, so that the CPU time and the rate cover the same creates.
+    // Skip the warm-up period so that the CPU time and the rate cover the same creates.
     let span = Span {
         warm_up: Duration::ZERO,
         ..plan.span
@@ -196,12 +199,13 @@ fn measure_round(
     };
     let parallel_fsync_us = parallel_fsync_us(scratch.path(), plan.members, plan.span.measure / 2)?;
     let single = SINGLE_CREATES.run(target, plan.span)?.sample.latency;
-    let single = single.ok_or_else(|| BenchError::Setup("no create was answered".into()))?;
+    let single = single
+        .ok_or_else(|| BenchError::Setup("no create completed during the measurement".into()))?;
 
-    let runtime = tokio::runtime::Runtime::new().with_context(|| "make a runtime".into())?;
+    let runtime = tokio::runtime::Runtime::new().with_context(|| "build a Tokio runtime".into())?;
     let failover = runtime.block_on(measure_failover(members, leader));
-    let failover_ms =
-        failover.map_err(|error| BenchError::Setup(format!("the ensemble failed: {error}")))?;
+    let failover_ms = failover
+        .map_err(|error| BenchError::Setup(format!("failover measurement failed: {error}")))?;
     Ok(Round {
         start_ms,
         creates_per_sec,
@@ -213,8 +217,9 @@ fn measure_round(
     })
 }
 
-/// Creates nodes through all members at once, and deletes them again. Returns the total rate, and
-/// the CPU time that the members spent on the creates.
+/// Creates nodes through all members concurrently, then deletes them.
+///
+/// Returns the total create rate and the CPU time that the members spent on the creates.
 fn create_on_all(members: &[Server], span: Span) -> BenchResult<(f64, Duration)> {
     let cpu = || -> BenchResult<Duration> {
         let times = members
@@ -236,7 +241,7 @@ fn create_on_all(members: &[Server], span: Span) -> BenchResult<(f64, Duration)>
     Ok((runs.iter().map(|run| run.sample.rate).sum(), cpu_used))
 }
 
-/// Returns the index of the member that leads.
+/// Returns the index of the leader in `members`.
 fn find_leader(members: &[Server]) -> BenchResult<usize> {
     for (index, member) in members.iter().enumerate() {
         let addr = member.target().addr;
@@ -261,13 +266,13 @@ async fn measure_failover(mut members: Vec<Server>, leader: usize) -> Result<f64
         .map(|member| member.target().addr.to_string())
         .collect();
     let client = Client::connect(hosts.join(",")).await?;
-    // Its own pauses are not what is measured.
+    // Retry almost immediately so that client backoff does not inflate the measurement.
     let client = client.with_retry(RetryForever::new(Duration::from_millis(1)));
     client.create("/pulse", "").await?;
     let leader = members.remove(leader);
     let killed = Instant::now();
     leader.kill();
-    // Sent when the old leader is gone for certain, so nobody else can have answered it.
+    // The old leader is dead by now, so only a new leader can commit this write.
     client.set_data("/pulse", "").idempotent().await?;
     let failover_ms = killed.elapsed().as_secs_f64() * 1e3;
     client.close().await?;
@@ -280,13 +285,13 @@ impl Results {
         Spread::of(rounds.iter().filter_map(metric.value))
     }
 
-    /// What our servers have for each that Apache ZooKeeper has.
+    /// Returns our median divided by Apache ZooKeeper's.
     fn ratio(&self, metric: &Metric) -> Option<f64> {
         let ours = self.spread(ServerKind::Ours, metric)?;
         Some(ours.median / self.spread(ServerKind::Apache, metric)?.median)
     }
 
-    /// What is wanted, and whether it is so.
+    /// Formats the metric's goal and whether it was met.
     fn verdict(&self, metric: &Metric) -> String {
         let ours = self
             .spread(ServerKind::Ours, metric)
@@ -310,7 +315,7 @@ impl Results {
 
     pub(crate) fn text(&self, plan: &Plan) -> String {
         let kinds: Vec<_> = plan.kinds.iter().map(ToString::to_string).collect();
-        let mut heading = vec!["what"];
+        let mut heading = vec!["metric"];
         heading.extend(kinds.iter().map(String::as_str));
         heading.extend(["ours / Apache's", "goal"]);
         let mut report = Table::new(&heading);
@@ -328,7 +333,7 @@ impl Results {
             report.add_row(row);
         }
         format!(
-            "{}, load {}; {} members, {} rounds, forced logs, {}, {} nodes before a member joins\n\n{}",
+            "{}, load {}; {} members, {} rounds, fsync on, {}, {} nodes before a member joins\n\n{}",
             procfs::machine(),
             procfs::load_average(),
             plan.members,

@@ -1,7 +1,9 @@
-//! `mutex`: measures `InterProcessMutex` and the same pattern written with raw operations, in turn, on one server.
+//! The `mutex` benchmark: `InterProcessMutex` versus the same algorithm written with raw
+//! operations.
 //!
-//! In both, every holder releases at once and queues again, each contender has a session of its own, and everything runs
-//! on one thread. The hand-over is the time from the call of `release` until the next contender returns from `acquire`.
+//! The two alternate on the same server. In both, each contender has its own session, a holder
+//! releases immediately and contends again, and all contenders share one thread. Handoff latency is
+//! the time from a call to `release` until the next contender returns from `acquire`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,7 +24,7 @@ use crate::workload::{Span, Workload};
 const RAW: &str = "raw operations";
 const RECIPE: &str = "InterProcessMutex";
 
-/// Contends through the SDK.
+/// Runs the contention load with `InterProcessMutex`.
 fn run_recipe(addr: SocketAddr, contenders: usize, span: Span) -> BenchResult<Sample> {
     let result = recipes::run(&Load {
         server: addr.to_string(),
@@ -39,7 +41,7 @@ fn run_recipe(addr: SocketAddr, contenders: usize, span: Span) -> BenchResult<Sa
     })
 }
 
-/// Figures by way and forcing, one per round.
+/// The samples, one per round, for a combination of implementation, server and fsync mode.
 pub(crate) struct Row {
     implementation: &'static str,
     kind: ServerKind,
@@ -57,7 +59,7 @@ impl Row {
     }
 }
 
-/// What to measure.
+/// Benchmark parameters.
 pub(crate) struct Plan {
     pub(crate) rounds: usize,
     pub(crate) contenders: usize,
@@ -65,7 +67,7 @@ pub(crate) struct Plan {
     pub(crate) span: Span,
 }
 
-/// Runs both ways on each server, forcing on and off.
+/// Runs both implementations against each server kind, with fsync on and off.
 pub(crate) fn run(
     plan: &Plan,
     programs: &Programs,
@@ -112,14 +114,14 @@ pub(crate) fn run(
     Ok(rows)
 }
 
-/// The table, with the SDK's hand-over as a multiple of the raw one.
+/// Formats the report, including the recipe's handoff latency relative to raw operations.
 pub(crate) fn text(rows: &[Row]) -> String {
     let mut report = Table::new(&[
         "server",
-        "way",
+        "implementation",
         "grants/s",
-        "hand-over p50 us",
-        "contenders' cores",
+        "handoff p50 us",
+        "client cores",
         "p50 / raw",
         "verdict",
     ]);
@@ -156,7 +158,7 @@ pub(crate) fn text(rows: &[Row]) -> String {
     )
 }
 
-/// Everything, each round by itself.
+/// Returns the per-round samples as JSON.
 pub(crate) fn json(rows: &[Row]) -> Value {
     let rows = rows.iter().map(|row| {
         json!({

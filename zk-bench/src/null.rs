@@ -1,8 +1,8 @@
-//! The null server: one thread that sends prepared replies. No server on this machine can be faster.
+//! The null server: a single thread that sends canned replies, as an upper bound on server speed.
 //!
-//! It chooses the reply by the operation code, and writes once for each readiness event. It has no tree: reads return 1
-//! KiB of filling, sets a Stat, creates their path. It speaks just enough of the protocol for the generator and for
-//! client libraries.
+//! It selects the reply by opcode and writes once per readiness event. There is no data tree:
+//! getData returns 1 KiB of filler, setData returns a fixed `Stat`, and create echoes its path. It
+//! implements just enough of the protocol for the load generator and for client libraries.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -27,26 +27,26 @@ struct Connection {
     closing: bool,
 }
 
-/// Replies that never change, and the counters that do.
+/// Prebuilt reply bodies, plus the zxid and session ID counters.
 struct CannedReplies {
-    /// data and Stat of a read.
+    /// The body of a getData reply: the data followed by the `Stat`.
     data: Vec<u8>,
     stat: [u8; wire::STAT_LEN],
     zxid: i64,
     last_session_id: i64,
 }
 
-/// Serves until the process ends. `on_ready` is told the address once it listens.
+/// Serves clients until the process exits, calling `on_ready` with the address once it is bound.
 pub(crate) fn serve(addr: SocketAddr, on_ready: impl FnOnce(SocketAddr)) -> BenchResult<()> {
-    let mut poll = Poll::new().with_context(|| "create a poll".into())?;
-    let mut listener = TcpListener::bind(addr).with_context(|| format!("listen at {addr}"))?;
+    let mut poll = Poll::new().with_context(|| "create a poll instance".into())?;
+    let mut listener = TcpListener::bind(addr).with_context(|| format!("listen on {addr}"))?;
     poll.registry()
         .register(&mut listener, LISTENER, Interest::READABLE)
-        .with_context(|| "watch a socket".into())?;
+        .with_context(|| "register the listener for polling".into())?;
     on_ready(
         listener
             .local_addr()
-            .with_context(|| "name the own address".into())?,
+            .with_context(|| "get the listener's local address".into())?,
     );
     let mut events = Events::with_capacity(1024);
     let mut conns: BTreeMap<usize, Connection> = BTreeMap::new();
@@ -66,7 +66,7 @@ pub(crate) fn serve(addr: SocketAddr, on_ready: impl FnOnce(SocketAddr)) -> Benc
                     let interest = Interest::READABLE | Interest::WRITABLE;
                     poll.registry()
                         .register(&mut stream, Token(next_token), interest)
-                        .with_context(|| "watch a socket".into())?;
+                        .with_context(|| "register a connection for polling".into())?;
                     conns.insert(next_token, Connection::new(stream));
                     next_token += 1;
                 }
@@ -76,7 +76,7 @@ pub(crate) fn serve(addr: SocketAddr, on_ready: impl FnOnce(SocketAddr)) -> Benc
             let Some(conn) = conns.get_mut(&token) else {
                 continue;
             };
-            // A peer that talks nonsense or goes away costs only its own connection.
+            // A malformed request or a disconnect closes only this connection.
             if !matches!(conn.serve(&mut replies), Ok(true)) {
                 conns.remove(&token);
             }
@@ -97,15 +97,15 @@ impl Connection {
         }
     }
 
-    /// Reads, answers, writes; whether the connection stays.
+    /// Reads requests and writes their replies. Returns `false` if the connection should close.
     fn serve(&mut self, replies: &mut CannedReplies) -> BenchResult<bool> {
         let open = self.fill_read_buf()?;
         let mut start = 0;
         while let Some(prefix) = self.read_buf[start..self.read_len].first_chunk::<4>() {
             let len = usize::try_from(i32::from_be_bytes(*prefix))
-                .map_err(|_| BenchError::Validation("bad length".into()))?;
+                .map_err(|_| BenchError::Validation("negative frame length".into()))?;
             if len > 4 << 20 {
-                return Err(BenchError::Validation("a frame above 4 MiB".into()));
+                return Err(BenchError::Validation("frame exceeds 4 MiB".into()));
             }
             if self.read_len - start < 4 + len {
                 break;
@@ -140,7 +140,12 @@ impl Connection {
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(true),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(BenchError::Io("could not read".into(), error)),
+                Err(error) => {
+                    return Err(BenchError::Io(
+                        "failed to read from the client".into(),
+                        error,
+                    ));
+                }
             }
         }
     }
@@ -151,7 +156,12 @@ impl Connection {
                 Ok(len) => self.written += len,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(true),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(BenchError::Io("could not write".into(), error)),
+                Err(error) => {
+                    return Err(BenchError::Io(
+                        "failed to write to the client".into(),
+                        error,
+                    ));
+                }
             }
         }
         self.write_buf.clear();
@@ -182,7 +192,7 @@ impl CannedReplies {
         let timeout = request.int()?;
         request.long()?;
         request.nullable_buffer()?;
-        // Whoever sends the read-only byte expects it back.
+        // A client that sends the optional read-only flag expects it in the response too.
         let read_only = request.expect_end().is_err();
         self.last_session_id += 1;
         wire::frame(out, |out| {
@@ -197,7 +207,7 @@ impl CannedReplies {
         Ok(())
     }
 
-    /// Answers one request; whether it was the last.
+    /// Appends the reply to one request. Returns `true` if the request closed the session.
     fn handle_request(&mut self, frame: &[u8], out: &mut Vec<u8>) -> BenchResult<bool> {
         let mut request = Cursor::new(frame);
         let (xid, op) = (request.int()?, request.int()?);
@@ -221,13 +231,13 @@ impl CannedReplies {
             op::DELETE | op::PING | op::CLOSE_SESSION => {}
             _ => out[start + 16..].copy_from_slice(&(-6_i32).to_be_bytes()),
         }
-        let len = i32::try_from(out.len() - start - 4).expect("replies are small");
+        let len = i32::try_from(out.len() - start - 4).expect("reply length fits in an i32");
         out[start..start + 4].copy_from_slice(&len.to_be_bytes());
         Ok(op == op::CLOSE_SESSION)
     }
 }
 
-/// The results of a multi of plain creates.
+/// Appends the results of a multi that contains only creates, echoing each path.
 fn echo_creates(request: &mut Cursor<'_>, out: &mut Vec<u8>) -> BenchResult<()> {
     loop {
         let (op, done, _) = (request.int()?, request.byte()?, request.int()?);
@@ -236,7 +246,9 @@ fn echo_creates(request: &mut Cursor<'_>, out: &mut Vec<u8>) -> BenchResult<()> 
             return Ok(());
         }
         if op != op::CREATE {
-            return Err(BenchError::Validation("only creates in a multi".into()));
+            return Err(BenchError::Validation(
+                "the null server supports only creates in a multi".into(),
+            ));
         }
         wire::put_multi_header(out, op::CREATE, false, 0);
         wire::put_buffer(out, request.buffer()?);

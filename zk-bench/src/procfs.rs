@@ -1,21 +1,25 @@
-//! The CPU time and the resident memory of a process, from Linux's `/proc`.
+//! CPU time, resident memory and system load, read from Linux's `/proc`.
 
 use std::fs;
 use std::time::Duration;
 
 use crate::error::{BenchError, BenchResult, Context};
 
-/// The kernel's unit in `/proc/PID/stat`; 100 on every Linux that matters, and fixed in its user interface.
+/// `USER_HZ`, the time unit of `/proc/PID/stat`. The kernel ABI fixes it at 100 on all common
+/// architectures.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// User and system time of a process so far, in steps of 10 ms.
+/// Returns the user plus system CPU time of a process, with 10 ms resolution.
 pub(crate) fn process_cpu_time(pid: u32) -> BenchResult<Duration> {
     let path = format!("/proc/{pid}/stat");
     let text = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
-    parse_cpu_time(&text).ok_or_else(|| BenchError::Setup(format!("{path} has no times")))
+    parse_cpu_time(&text)
+        .ok_or_else(|| BenchError::Setup(format!("failed to parse the CPU time in {path}")))
 }
 
-/// Fields 14 and 15, counted behind the name, which may hold blanks and parentheses.
+/// Sums `utime` and `stime` (fields 14 and 15).
+///
+/// Fields are counted from the end of the command name, which may contain spaces and parentheses.
 fn parse_cpu_time(stat: &str) -> Option<Duration> {
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let user: u64 = fields.get(11)?.parse().ok()?;
@@ -25,7 +29,7 @@ fn parse_cpu_time(stat: &str) -> Option<Duration> {
     ))
 }
 
-/// CPU time of the calling thread so far, in nanoseconds' resolution.
+/// Returns the CPU time of the calling thread, with nanosecond resolution.
 pub(crate) fn thread_cpu_time() -> BenchResult<Duration> {
     let path = "/proc/thread-self/schedstat";
     let text = fs::read_to_string(path).with_context(|| format!("read {path}"))?;
@@ -35,10 +39,10 @@ pub(crate) fn thread_cpu_time() -> BenchResult<Duration> {
         .and_then(|field| field.parse().ok());
     nanos
         .map(Duration::from_nanos)
-        .ok_or_else(|| BenchError::Setup(format!("{path} has no time")))
+        .ok_or_else(|| BenchError::Setup(format!("failed to parse the CPU time in {path}")))
 }
 
-/// Resident memory of a process in bytes.
+/// Returns the resident set size of a process.
 pub(crate) fn resident_bytes(pid: u32) -> BenchResult<u64> {
     let path = format!("/proc/{pid}/status");
     let text = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
@@ -47,10 +51,10 @@ pub(crate) fn resident_bytes(pid: u32) -> BenchResult<u64> {
         .and_then(|line| line.split_whitespace().next())
         .and_then(|kib| kib.parse::<u64>().ok());
     kib.map(|kib| kib * 1024)
-        .ok_or_else(|| BenchError::Setup(format!("{path} has no VmRSS")))
+        .ok_or_else(|| BenchError::Setup(format!("failed to parse VmRSS in {path}")))
 }
 
-/// One, five and fifteen minutes' load, as the kernel prints it.
+/// Returns the 1-, 5- and 15-minute load averages as the kernel formats them.
 pub(crate) fn load_average() -> String {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split_whitespace()
@@ -59,7 +63,7 @@ pub(crate) fn load_average() -> String {
         .join(" ")
 }
 
-/// Kernel release and number of processors, for the conditions of a report.
+/// Returns the CPU count and kernel release, for report headers.
 pub(crate) fn machine() -> String {
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let cpus = std::thread::available_parallelism().map_or(0, usize::from);

@@ -1,7 +1,9 @@
-//! The load on `DistributedQueue`: producers put items one after the other, or consumers take and acknowledge all that there are.
+//! The `DistributedQueue` load: producers put items sequentially, or consumers drain a full queue.
 //!
-//! A consumer does not wait for one acknowledgement before it takes the next item, but for all of them at the end. Each producer and consumer has a session of its own, and consumers keep others from their items, which Curator calls lock-safe. So an
-//! item is delivered again if its consumer dies. `zk-bench/java/CuratorLoad.java` does the same with Apache Curator.
+//! Each producer and consumer has its own session. Consumers pipeline their acknowledgments and
+//! wait for all of them at the end. They lock the items that they take (Curator's "lock safety"),
+//! so an item is redelivered if its consumer dies. `zk-bench/java/CuratorLoad.java` runs the same
+//! load with Apache Curator.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -15,12 +17,12 @@ use zk_recipes::DistributedQueue;
 use crate::procfs;
 use crate::recipes::{Load, LoadResult, connect};
 
-/// What an item holds.
+/// The payload of every item.
 const ITEM: [u8; 100] = [b'x'; 100];
 
 type TaskResult = Result<(), Box<dyn Error + Send + Sync>>;
 
-/// Puts as many items with each client.
+/// Measures each client putting `items` items.
 pub(crate) async fn put(
     load: &Load,
     clients: Vec<Client>,
@@ -36,7 +38,7 @@ pub(crate) async fn put(
     measure(total, clients, &load.path, put).await
 }
 
-/// Fills a queue, and takes it out with all clients together.
+/// Fills a queue with `items` items, then measures all clients draining it concurrently.
 pub(crate) async fn take(
     load: &Load,
     clients: Vec<Client>,
@@ -56,7 +58,7 @@ pub(crate) async fn take(
             loop {
                 let delivery = tokio::select! {
                     biased;
-                    delivery = consumer.next() => delivery.ok_or("a client is closed")??,
+                    delivery = consumer.next() => delivery.ok_or("a consumer's client was closed")??,
                     () = async { drop(remaining_rx.wait_for(|remaining| *remaining == 0).await) } => break,
                 };
                 delivery.ack_in_background().await;
@@ -67,13 +69,13 @@ pub(crate) async fn take(
     });
     let result = result.await?;
     if !queue.is_empty().await? {
-        return Err("more items were taken than there are".into());
+        return Err("queue is not empty after the expected number of deliveries".into());
     }
     producer.close().await?;
     Ok(result)
 }
 
-/// Runs the same with all clients until it ends.
+/// Runs `work` concurrently for every client and measures the time until all have finished.
 async fn measure<F>(
     items: u32,
     clients: Vec<Client>,

@@ -1,8 +1,10 @@
-//! What a server alone takes of an election: the load of [`elections`](crate::elections) with raw operations, and without a recipe.
+//! The [`elections`](crate::elections) workload with raw operations, which isolates the server's
+//! share of the handoff time.
 //!
-//! As many sessions as there are latches queue, each with an ephemeral node, and whoever is next watches the leader's. The time runs from
-//! the end of a leader until the next one has the notification. No latch can lead sooner. Everything happens on one thread with blocking
-//! sockets, so that the client's part is as small as it can be.
+//! One session per latch queues with an ephemeral node, and the next in line watches the leader's
+//! node. The handoff is timed from the leader stepping down until its successor receives the watch
+//! notification, which is a lower bound for any latch. Everything runs on one thread with blocking
+//! sockets to minimize client overhead.
 
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
@@ -16,23 +18,21 @@ use crate::sample::{Latency, latency_histogram};
 use crate::wire;
 use crate::workload::Span;
 
-/// Somebody with a place in the queue.
 struct Participant {
     session: BlockingConn,
     node: String,
 }
 
-/// The queue, the leader first.
+/// The election queue, with the leader at the front.
 struct Queue {
     server: SocketAddr,
-    /// The parent of the nodes.
+    /// The parent of the participants' nodes.
     path: String,
-    /// How many nodes there were.
     nodes_created: u64,
     participants: VecDeque<Participant>,
 }
 
-/// Ends leaders in this way until the time is up. `None` if that was too short for a single one.
+/// Measures handoffs for the duration of `span`. Returns `None` if none completed in that time.
 pub(crate) fn run(
     server: SocketAddr,
     path: &str,
@@ -85,18 +85,21 @@ impl Queue {
         Ok(())
     }
 
-    /// Lets the next one lead, and the present leader queue again. Returns how long nobody led.
+    /// Passes leadership to the next participant and requeues the old leader. Returns the time
+    /// without a leader.
     fn hand_off(&mut self, step_down: StepDown) -> BenchResult<Duration> {
         let leader = self.participants.pop_front();
         let (Some(leader), Some(next)) = (leader, self.participants.front_mut()) else {
-            return Err(BenchError::Setup("an election takes two".into()));
+            return Err(BenchError::Setup(
+                "an election needs at least two participants".into(),
+            ));
         };
         let Participant {
             session: mut old_leader,
             node,
         } = leader;
         let (err, _) = next.session.call(wire::exists(&node, true))?;
-        ensure!(err == 0, "exists({node}) failed with {err}");
+        ensure!(err == 0, "exists({node}) failed with error code {err}");
         hold_term();
         let (elapsed, rejoining) = match step_down {
             StepDown::CloseLatch => {
@@ -105,11 +108,11 @@ impl Queue {
                 let xid = old_leader.send(delete)?;
                 let elapsed = next.wait_for_deletion(&node, start)?;
                 let (err, _) = old_leader.recv_reply(xid)?;
-                ensure!(err == 0, "delete({node}) failed with {err}");
+                ensure!(err == 0, "delete({node}) failed with error code {err}");
                 (elapsed, old_leader)
             }
             StepDown::KillSession => {
-                // Ready before, as those of the latches.
+                // Connect the replacement first, as the latch workload does.
                 let replacement = BlockingConn::open(self.server)?;
                 let (session, password) = old_leader.session;
                 let requests = wire::kill_session(session, &password);
@@ -117,10 +120,10 @@ impl Queue {
                 let mut connection = connection.with_context(|| "connect to the server".into())?;
                 let start = Instant::now();
                 let sent = connection.write_all(&requests);
-                sent.with_context(|| "have a session ended".into())?;
+                sent.with_context(|| "send closeSession".into())?;
                 let elapsed = next.wait_for_deletion(&node, start)?;
                 let drained = connection.read_to_end(&mut Vec::new());
-                drained.with_context(|| "wait for the end of a session".into())?;
+                drained.with_context(|| "wait for the session to close".into())?;
                 (elapsed, replacement)
             }
         };
@@ -129,23 +132,24 @@ impl Queue {
     }
 }
 
-/// The pause that latches make, too: a server that has nothing else to do takes less for the end.
+/// Pauses as long as the latch workload does, because an otherwise idle server completes the
+/// handoff faster.
 #[expect(
     clippy::disallowed_methods,
-    reason = "the pause is part of the load, and nothing is waited for"
+    reason = "the sleep is part of the workload, not a wait for a condition"
 )]
 fn hold_term() {
     std::thread::sleep(TERM_DURATION);
 }
 
 impl Participant {
-    /// Waits for the notification that the leader's node is gone; the time since the leader `start` to end.
+    /// Waits for the `NodeDeleted` event for `node` and returns the time since `start`.
     fn wait_for_deletion(&mut self, node: &str, start: Instant) -> BenchResult<Duration> {
         let (kind, path) = self.session.recv_notification()?;
         let elapsed = start.elapsed();
         ensure!(
             kind == wire::EVENT_DELETED && path == node,
-            "event {kind} at {path} while waiting for the end of {node}"
+            "expected NodeDeleted for {node}, got event type {kind} for {path}"
         );
         Ok(elapsed)
     }

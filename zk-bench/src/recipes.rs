@@ -1,8 +1,10 @@
-//! The load on `zk-recipes`: contenders that acquire a lock, let go at once, and queue again. That on leader elections is in
-//! [`elections`], that on queues of work in [`queues`].
+//! The `zk-recipes` load: contenders that acquire a lock, release it immediately and contend again.
 //!
-//! Each contender has a session of its own, and all run on one thread. `zk-bench/java/CuratorLoad.java` does the same with
-//! Apache Curator. Both take a [`Load`] as a line of text, and answer with a line of JSON; see [`run_from_stdin`].
+//! The leader election load is in [`elections`], and the work queue load is in [`queues`].
+//!
+//! Each contender has its own session, and all share one thread. `zk-bench/java/CuratorLoad.java`
+//! runs the same load with Apache Curator. Both programs read a [`Load`] as a line of text and
+//! reply with a line of JSON; see [`run_from_stdin`].
 
 use std::error::Error;
 use std::fmt;
@@ -24,28 +26,28 @@ use crate::queues;
 use crate::sample::{Latency, latency_histogram};
 use crate::workload::Span;
 
-/// That of every contender, with either library.
+/// The session timeout of every contender, for both `zk-recipes` and Curator.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is contended for.
+/// The recipe under load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Recipe {
     /// `InterProcessMutex`.
     Mutex,
-    /// `InterProcessSemaphoreV2` with so many leases.
+    /// `InterProcessSemaphoreV2` with the given number of leases.
     Semaphore(u32),
-    /// `LeaderLatch`, whose leaders end their terms so.
+    /// `LeaderLatch`, with the way in which each leader gives up leadership.
     Latch(StepDown),
-    /// `DistributedQueue`: each puts so many items.
+    /// `DistributedQueue`, where each producer puts the given number of items.
     Put(u32),
-    /// `DistributedQueue` with so many items, which all take together.
+    /// `DistributedQueue` prefilled with the given number of items, which the consumers drain.
     Take(u32),
-    /// `CuratorCache` of the nodes at the path; instead of contenders the load has their number.
+    /// `CuratorCache` on the load's path. [`Load::contenders`] is the number of nodes instead.
     Cache,
 }
 
 impl Recipe {
-    /// How many may hold together.
+    /// Returns the maximum number of concurrent holders.
     fn max_holders(self) -> u32 {
         match self {
             Self::Mutex | Self::Latch(_) => 1,
@@ -55,12 +57,15 @@ impl Recipe {
     }
 }
 
-/// One run. Its text is a line for a program that runs it. Queues need no span: they run until all items are put, or taken.
+/// The parameters of one run.
+///
+/// The `Display` form is the line sent to the process that runs the load. Queue loads ignore `span`
+/// and run until all items have been put or taken.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Load {
-    /// The server, as `host:port`.
+    /// The server address, as `host:port`.
     pub(crate) server: String,
-    /// Where the recipe has its nodes.
+    /// The recipe's base path.
     pub(crate) path: String,
     pub(crate) recipe: Recipe,
     pub(crate) contenders: usize,
@@ -119,19 +124,21 @@ impl FromStr for Load {
                 },
             })
         };
-        parse().ok_or_else(|| BenchError::Setup(format!("`{line}` describes no load")))
+        parse().ok_or_else(|| BenchError::Setup(format!("invalid load specification `{line}`")))
     }
 }
 
-/// What a run measured.
+/// The measurements from one run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct LoadResult {
     /// Grants per second.
     pub(crate) rate: f64,
-    /// The time from the call of `release` until the next contender returns from `acquire`; with one contender, the time
-    /// of a release and an acquire. `None` where several hold together.
+    /// Time from a call to `release` until the next contender returns from `acquire`.
+    ///
+    /// With a single contender, this is the time of one release plus one acquire. `None` if the
+    /// recipe allows concurrent holders.
     pub(crate) handoff: Option<Latency>,
-    /// CPU that the process of the contenders used, in cores.
+    /// CPU usage of the contenders' process, in cores.
     pub(crate) cores: f64,
 }
 
@@ -146,20 +153,23 @@ impl LoadResult {
     }
 }
 
-/// Runs each load that the standard input has a line for, and writes its figures in a line of JSON.
+/// Runs one load per line of stdin and writes each result to stdout as a line of JSON.
 pub(crate) fn run_from_stdin() -> BenchResult<()> {
     for line in std::io::stdin().lock().lines() {
-        let load: Load = line.with_context(|| "read a load".into())?.parse()?;
+        let load: Load = line
+            .with_context(|| "read a load specification from stdin".into())?
+            .parse()?;
         let result = match load.recipe {
             Recipe::Cache => caches::measure_cache(&load)?,
             _ => run(&load)?.json(),
         };
-        writeln!(std::io::stdout(), "{result}").with_context(|| "write figures".into())?;
+        writeln!(std::io::stdout(), "{result}")
+            .with_context(|| "write the result to stdout".into())?;
     }
     Ok(())
 }
 
-/// What all contenders share.
+/// State shared by all contenders, which checks the holder limit and records grants.
 pub(crate) struct GrantTracker {
     start: Instant,
     end: Instant,
@@ -167,7 +177,6 @@ pub(crate) struct GrantTracker {
     stats: Mutex<GrantStats>,
 }
 
-/// What they saw.
 struct GrantStats {
     holders: u32,
     last_release: Option<Instant>,
@@ -181,12 +190,12 @@ pub(crate) fn run(load: &Load) -> BenchResult<LoadResult> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .with_context(|| "build a runtime".into())?;
+        .with_context(|| "build a Tokio runtime".into())?;
     let result = runtime.block_on(run_contenders(load));
     result.map_err(|error| BenchError::Validation(format!("a contender failed: {error}")))
 }
 
-/// A session for one contender.
+/// Opens a session for one contender.
 pub(crate) async fn connect(server: &str) -> Result<Client, zk_client::Error> {
     let builder = Client::builder(server)?.session_timeout(SESSION_TIMEOUT);
     builder.connect().await
@@ -215,7 +224,8 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
             histogram: latency_histogram(),
         }),
     });
-    // Tasks of the runtime, as in a service: a local set has the runtime poll its driver once more each time.
+    // Use `tokio::spawn`, as a service would. A `LocalSet` costs an extra poll of the runtime's
+    // driver on every iteration.
     let mut tasks = Vec::new();
     for client in clients {
         let tracker = Arc::clone(&tracker);
@@ -232,7 +242,7 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
                 tokio::spawn(contend(client, tracker, acquire))
             }
             Recipe::Put(_) | Recipe::Take(_) | Recipe::Cache => {
-                unreachable!("they have no holders")
+                unreachable!("queue and cache loads have no contenders")
             }
             Recipe::Latch(step_down) => {
                 let contender =
@@ -251,7 +261,7 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
     let (seconds, stats) = (load.span.measure.as_secs_f64(), tracker.stats());
     #[expect(
         clippy::cast_precision_loss,
-        reason = "grants of a few seconds are far below 2^52"
+        reason = "the grant count of a short run is far below 2^52"
     )]
     let rate = stats.grants as f64 / seconds;
     Ok(LoadResult {
@@ -279,7 +289,7 @@ async fn contend(
 }
 
 impl GrantTracker {
-    /// Whether the time is up.
+    /// Returns `true` once the measurement period has ended.
     pub(crate) fn is_finished(&self) -> bool {
         Instant::now() >= self.end
     }
@@ -288,13 +298,16 @@ impl GrantTracker {
         self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Somebody holds from now on.
+    /// Records a grant.
+    ///
+    /// Fails if the holder limit is exceeded, or if an exclusive recipe's fencing token did not
+    /// increase.
     pub(crate) fn on_grant(&self, now: Instant, token: u64) -> Result<(), String> {
         let mut stats = self.stats();
         stats.holders += 1;
         if stats.holders > self.max_holders {
             return Err(format!(
-                "{} hold what {} may hold",
+                "{} concurrent holders exceed the limit of {}",
                 stats.holders, self.max_holders
             ));
         }
@@ -305,7 +318,9 @@ impl GrantTracker {
             .is_some_and(|last| token <= last)
             && exclusive
         {
-            return Err(format!("the fencing token {token} does not rise"));
+            return Err(format!(
+                "fencing token {token} is not greater than the previous one"
+            ));
         }
         if now < self.start || now >= self.end {
             return Ok(());
@@ -318,7 +333,7 @@ impl GrantTracker {
         Ok(())
     }
 
-    /// A holder lets go now.
+    /// Records that a holder is about to release.
     pub(crate) fn on_release(&self) {
         let mut stats = self.stats();
         stats.holders -= 1;

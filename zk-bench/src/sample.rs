@@ -1,23 +1,25 @@
-//! The figures of one run of a workload, and the summary of several runs.
+//! The measurements from one workload run, and summary statistics across runs.
 
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-/// What one run measured.
+/// The measurements from one run.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Sample {
     /// Operations per second.
     pub(crate) rate: f64,
-    /// Latency in microseconds, where the workload has one.
+    /// Latency quantiles, if the workload records any.
     pub(crate) latency: Option<Latency>,
-    /// CPU of the server process per operation in microseconds; `None` when its process is not ours to see, or it used
-    /// less than the kernel's clock resolves.
+    /// Server CPU time per operation, in microseconds.
+    ///
+    /// `None` if the server's PID is unknown or its CPU time was below the kernel's clock
+    /// resolution.
     pub(crate) cpu_us: Option<f64>,
-    /// CPU of the generator in cores: above 0.5 it is part of the result.
+    /// CPU usage of the load generator, in cores. Above 0.5, the generator affects the result.
     pub(crate) generator_cores: f64,
 }
 
-/// Quantiles in microseconds.
+/// Latency quantiles, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Latency {
     pub(crate) p50: f64,
@@ -26,7 +28,7 @@ pub(crate) struct Latency {
 }
 
 impl Latency {
-    /// From a histogram of nanoseconds; `None` when it is empty.
+    /// Computes the quantiles of a histogram of nanoseconds. Returns `None` if it is empty.
     pub(crate) fn from_histogram(histogram: &Histogram<u64>) -> Option<Self> {
         let quantile_us = |quantile| nanos_to_micros(histogram.value_at_quantile(quantile));
         (!histogram.is_empty()).then(|| Self {
@@ -37,13 +39,14 @@ impl Latency {
     }
 }
 
-/// For latencies in nanoseconds up to two minutes, longer than any patience here; longer ones count as two minutes.
+/// Creates a histogram for latencies in nanoseconds.
+///
+/// Values saturate at two minutes, which is longer than any request timeout in this program.
 pub(crate) fn latency_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 120_000_000_000, 3)
-        .expect("the bounds and three digits are allowed")
+        .expect("the histogram bounds and precision are valid")
 }
 
-/// Nanoseconds as microseconds. Latencies are far below 2^52 ns.
 #[expect(clippy::cast_precision_loss, reason = "a latency is far below 2^52 ns")]
 pub(crate) fn nanos_to_micros(nanos: u64) -> f64 {
     nanos as f64 / 1_000.0
@@ -62,7 +65,7 @@ impl Sample {
     }
 }
 
-/// Median with its range.
+/// The median and range of a set of values.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Spread {
     pub(crate) median: f64,
@@ -71,7 +74,9 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// `None` for no values at all. An even number has the mean of the middle two as its median.
+    /// Summarizes `values`, or returns `None` if there are none.
+    ///
+    /// The median of an even number of values is the mean of the middle two.
     pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);

@@ -1,8 +1,8 @@
-//! The server processes to measure: `zk-server`, Apache ZooKeeper from Debian's jars, and the null server of this
-//! program.
+//! The server processes under test: `zk-server`, Apache ZooKeeper (from Debian's jars) and the
+//! built-in null server.
 //!
-//! Each runs as a [`testkit::process::Server`] with default settings and `maxClientCnxns=0`.
-//! A server counts as started when it has opened a session and replied to a read.
+//! Each runs as a [`testkit::process::Server`] with default settings and `maxClientCnxns=0`. A
+//! server counts as started once it has opened a session and replied to a read.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -17,29 +17,29 @@ use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::wire;
 use crate::workload::Target;
 
-/// How long a server may take until it serves; recovery of a million nodes on a busy machine included.
+/// Long enough to recover a million nodes on a busy machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long one attempt to open a session waits for an answer, so that one swallowed at start costs little.
+/// Timeout for one attempt to open a session. Short, because a starting server may never reply.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Pause between attempts: the resolution of start and recovery times.
+/// Delay between attempts, and therefore the resolution of startup and recovery times.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Where Debian puts its jars.
+/// Debian's directory for Java libraries.
 const JAR_DIR: &str = "/usr/share/java";
 
-/// Where servers keep logs and snapshots, below their data directories.
+/// The subdirectory of the data directory that holds transaction logs and snapshots.
 pub(crate) const VERSION_DIR: &str = "version-2";
 
-/// The manifest of the first names its dependencies; the second is a logger that costs nothing.
+/// The manifest of `zookeeper.jar` pulls in its dependencies; `slf4j-nop.jar` disables logging.
 const APACHE_JARS: [&str; 2] = ["zookeeper.jar", "slf4j-nop.jar"];
 
-/// Who serves.
+/// A server implementation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ServerKind {
     Ours,
-    /// An earlier build of our server.
+    /// An earlier build of `zk-server`.
     Baseline,
     Apache,
     Null,
@@ -56,7 +56,7 @@ impl fmt::Display for ServerKind {
     }
 }
 
-/// Whether transactions are forced to disk before they are answered.
+/// Whether the server fsyncs a transaction before it replies (`forceSync`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fsync {
     On,
@@ -72,7 +72,7 @@ impl fmt::Display for Fsync {
     }
 }
 
-/// The programs that serve.
+/// The paths of the `zk-server` binaries.
 #[derive(Debug, Clone)]
 pub(crate) struct Programs {
     ours: PathBuf,
@@ -80,7 +80,7 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
-    /// `ours` is the path of `zk-server`; by default it lies next to this program.
+    /// Resolves the path of `zk-server`, which defaults to the directory of this executable.
     pub(crate) fn find(ours: Option<PathBuf>) -> BenchResult<Self> {
         let exe = current_exe()?;
         let ours = ours.unwrap_or_else(|| exe.with_file_name("zk-server"));
@@ -101,28 +101,31 @@ impl Programs {
     }
 
     fn baseline(&self) -> BenchResult<&Path> {
-        let missing = || BenchError::Setup("no earlier build was named with --baseline".into());
+        let missing = || BenchError::Setup("no baseline build specified; pass --baseline".into());
         self.baseline.as_deref().ok_or_else(missing)
     }
 
-    /// Fails early, with what to do, when a program of these kinds is missing.
+    /// Checks that every server in `kinds` is installed. The error explains how to get a missing
+    /// one.
     pub(crate) fn require(&self, kinds: &[ServerKind]) -> BenchResult<()> {
         for kind in kinds {
             match kind {
                 ServerKind::Null => {}
                 ServerKind::Ours => require_file(
                     &self.ours,
-                    "build it with `cargo build -p zk-server-lite` in the same profile, or name it with --server",
+                    "build it with `cargo build -p zk-server-lite` in the same profile, or pass \
+                     its path with --server",
                 )?,
                 ServerKind::Baseline => require_file(
                     self.baseline()?,
-                    "build the commit to compare with, and keep its zk-server",
+                    "build the baseline commit and keep a copy of its zk-server binary",
                 )?,
                 ServerKind::Apache => {
                     for jar in APACHE_JARS {
                         require_file(
                             &Path::new(JAR_DIR).join(jar),
-                            "install Debian's package zookeeper, or leave Apache out with --without-apache",
+                            "install the Debian package `zookeeper`, or skip Apache ZooKeeper with \
+                             --without-apache",
                         )?;
                     }
                     let java = Command::new("java")
@@ -131,7 +134,11 @@ impl Programs {
                         .stderr(Stdio::null())
                         .status();
                     if !java.is_ok_and(|status| status.success()) {
-                        return Err(BenchError::Setup("no Java found: install default-jre-headless, or leave Apache out with --without-apache".into()));
+                        return Err(BenchError::Setup(
+                            "failed to run `java`; install `default-jre-headless`, or skip Apache \
+                             ZooKeeper with --without-apache"
+                                .into(),
+                        ));
                     }
                 }
             }
@@ -145,17 +152,19 @@ fn require_file(path: &Path, hint: &str) -> BenchResult<()> {
         Ok(())
     } else {
         Err(BenchError::Setup(format!(
-            "{} is missing: {hint}",
+            "{} not found; {hint}",
             path.display()
         )))
     }
 }
 
 fn current_exe() -> BenchResult<PathBuf> {
-    std::env::current_exe().with_context(|| "find this program".into())
+    std::env::current_exe().with_context(|| "locate the current executable".into())
 }
 
-/// Prepares an ensemble in `dir`, without starting it. Among equal members the last one leads.
+/// Configures an ensemble in `dir` without starting it.
+///
+/// If all members have the same history, the last one wins the election.
 pub(crate) fn prepare_ensemble(
     kind: ServerKind,
     dir: &Path,
@@ -177,14 +186,14 @@ fn options(fsync: Fsync) -> Options {
     }
 }
 
-/// A server to measure. Dropping it kills the process.
+/// A server under test. Dropping it kills the process.
 pub(crate) struct Server {
     pub(crate) kind: ServerKind,
     process: process::Server,
 }
 
 impl Server {
-    /// Starts a standalone server on `dir`, which may already hold data, without waiting for it.
+    /// Spawns a standalone server in `dir`, which may already hold data, without waiting for it.
     pub(crate) fn spawn(
         kind: ServerKind,
         programs: &Programs,
@@ -221,12 +230,14 @@ impl Server {
         self.process.spawn(command).map_err(BenchError::Setup)
     }
 
-    /// Returns the directory of its logs and snapshots.
+    /// Returns the directory that holds the server's transaction logs and snapshots.
     pub(crate) fn version_dir(&self) -> PathBuf {
         self.process.data_dir().join(VERSION_DIR)
     }
 
-    /// Starts and waits until it serves; the time from the start of the process to the first answered read.
+    /// Starts a standalone server and waits until it is serving.
+    ///
+    /// Also returns the time from spawning the process to the first successful read.
     pub(crate) fn start(
         kind: ServerKind,
         programs: &Programs,
@@ -239,27 +250,27 @@ impl Server {
         Ok((server, start.elapsed()))
     }
 
-    /// Waits until a read of this node is answered, for a recovering server too.
+    /// Waits until the server, which may still be recovering, replies to a read of `path`.
     pub(crate) fn wait_until_serving(&mut self, path: &str) -> BenchResult<()> {
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         loop {
             let served = match BlockingConn::try_open(self.process.addr(), CONNECT_TIMEOUT) {
-                // A server that starts may still drop the session it has just opened.
+                // A starting server may drop a session that it has just opened.
                 Ok(mut conn) => conn.call(wire::get_data(path, false)).map(|(err, _)| err),
-                Err(error) => Err(BenchError::Io("could not open a session".into(), error)),
+                Err(error) => Err(BenchError::Io("failed to open a session".into(), error)),
             };
             match served {
                 Ok(err) => {
                     ensure!(
                         err == 0,
-                        "{} answers a read of {path} with {err}",
+                        "{} failed a read of {path} with error code {err}",
                         self.kind
                     );
                     return Ok(());
                 }
                 Err(error) if Instant::now() > deadline => {
                     return Err(BenchError::TimedOut(format!(
-                        "{} does not serve ({error}):\n{}",
+                        "{} did not start serving ({error}):\n{}",
                         self.kind,
                         self.process.log_tail()
                     )));
@@ -268,7 +279,7 @@ impl Server {
             }
             if let Some(status) = self.process.exit_status() {
                 return Err(BenchError::Setup(format!(
-                    "{} ended with {status}:\n{}",
+                    "{} exited during startup ({status}):\n{}",
                     self.kind,
                     self.process.log_tail()
                 )));
@@ -297,7 +308,7 @@ impl Server {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "another process offers nothing to wait for: its port is polled, with a deadline"
+    reason = "another process cannot signal readiness, so its port is polled until a deadline"
 )]
 fn sleep_before_retry() {
     std::thread::sleep(RETRY_INTERVAL);

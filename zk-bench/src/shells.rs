@@ -1,5 +1,7 @@
-//! `shell`: how long a command takes at the command line, and a script of many lines, with `zk` and with ZooKeeper's own `zkCli.sh`, in turn, on one
-//! server. The time is that of the process, from its start to its end.
+//! The `shell` benchmark: `zk` versus ZooKeeper's `zkCli.sh`, for one command and for a long
+//! script.
+//!
+//! The two shells alternate on the same server. Times are wall-clock, from process start to exit.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -16,23 +18,23 @@ use crate::sample::Spread;
 use crate::server::{Fsync, Programs, Server, ServerKind};
 use crate::table::{self, Table};
 
-/// Where Debian's package has it.
+/// The path at which Debian's `zookeeper` package installs the script.
 const ZKCLI: &str = "/usr/share/zookeeper/bin/zkCli.sh";
 const SHELLS: [&str; 2] = ["zk", "zkCli.sh 3.8"];
-/// What one command may take at most, as a part of the other's time: no Java has to start.
+/// The goal for a single command, as a fraction of `zkCli.sh`'s time, which includes JVM startup.
 const MAX_COMMAND_RATIO: f64 = 0.1;
-/// The same for a script, whose lines wait for the server.
+/// The goal for a script, whose time is dominated by round trips to the server.
 const MAX_SCRIPT_RATIO: f64 = 1.0;
 
-/// What to measure.
+/// Benchmark parameters.
 pub(crate) struct Plan {
     pub(crate) rounds: usize,
-    /// The lines of the script.
+    /// Number of lines in the script.
     pub(crate) lines: usize,
     pub(crate) kinds: Vec<ServerKind>,
 }
 
-/// What took how many milliseconds, with both shells, by round.
+/// The per-round times of both shells for one server and input.
 pub(crate) struct Row {
     kind: ServerKind,
     label: String,
@@ -40,7 +42,7 @@ pub(crate) struct Row {
     times_ms: [Vec<f64>; 2],
 }
 
-/// Runs both shells in turn on each server.
+/// Runs both shells alternately against each server kind.
 pub(crate) fn run(
     plan: &Plan,
     programs: &Programs,
@@ -48,15 +50,15 @@ pub(crate) fn run(
     bar: &ProgressBar,
 ) -> BenchResult<Vec<Row>> {
     programs.require(&plan.kinds)?;
-    let exe = std::env::current_exe().with_context(|| "find this program".into())?;
+    let exe = std::env::current_exe().with_context(|| "locate the current executable".into())?;
     let shells = [exe.with_file_name("zk"), PathBuf::from(ZKCLI)];
     let hints = [
         "build it with `cargo build -p zk-cli` in the same profile",
-        "install Debian's package zookeeper",
+        "install the Debian package `zookeeper`",
     ];
     for (shell, hint) in shells.iter().zip(hints) {
         if !shell.exists() {
-            let text = format!("{} is missing: {hint}", shell.display());
+            let text = format!("{} not found; {hint}", shell.display());
             return Err(BenchError::Setup(text));
         }
     }
@@ -91,7 +93,7 @@ pub(crate) fn run(
             for round in 0..plan.rounds {
                 bar.set_message(format!("{kind}: {}", row.label));
                 let mut turns: Vec<_> = shells.iter().zip(&mut row.times_ms).enumerate().collect();
-                // Whoever is first finds a server that is at rest.
+                // Alternate the order, because the first shell runs against an idle server.
                 turns.rotate_left(round % 2);
                 for (shell_index, (shell, times_ms)) in turns {
                     let mut command = Command::new(shell);
@@ -112,7 +114,7 @@ pub(crate) fn run(
     Ok(rows)
 }
 
-/// Writes and reads a node, and ends without one.
+/// Returns a script that creates a node, repeatedly sets and gets it, and then deletes it.
 fn build_script(lines: usize) -> String {
     let pairs = (0..lines.saturating_sub(3) / 2)
         .map(|number| format!("set /zk-bench-shell {number}\nget /zk-bench-shell\n"));
@@ -120,7 +122,7 @@ fn build_script(lines: usize) -> String {
     format!("create /zk-bench-shell x\n{pairs}deleteall /zk-bench-shell\nquit\n")
 }
 
-/// Milliseconds.
+/// Runs `command` with `input` on stdin and returns the elapsed time in milliseconds.
 fn run_timed(mut command: Command, input: &str) -> BenchResult<f64> {
     let name = format!("{:?}", command.get_program());
     let start = Instant::now();
@@ -129,7 +131,7 @@ fn run_timed(mut command: Command, input: &str) -> BenchResult<f64> {
         .stdout(Stdio::null())
         .stderr(Stdio::null());
     let mut process = process.spawn().with_context(|| format!("start {name}"))?;
-    let mut stdin = process.stdin.take().expect("it is a pipe");
+    let mut stdin = process.stdin.take().expect("stdin is piped");
     stdin
         .write_all(input.as_bytes())
         .with_context(|| format!("write to {name}"))?;
@@ -138,16 +140,16 @@ fn run_timed(mut command: Command, input: &str) -> BenchResult<f64> {
     let elapsed_ms = start.elapsed().as_secs_f64() * 1e3;
     match status.success() {
         true => Ok(elapsed_ms),
-        false => Err(BenchError::Validation(format!(
-            "{name} ended with {status}"
-        ))),
+        false => Err(BenchError::Validation(format!("{name} failed ({status})"))),
     }
 }
 
-/// The figures, and the goals.
+/// Formats the report, with a verdict for each goal.
 pub(crate) fn text(plan: &Plan, rows: &[Row]) -> String {
     let [ours, theirs] = SHELLS.map(|shell| format!("{shell}, ms"));
-    let mut report = Table::new(&["server", "what", &ours, &theirs, "ratio", "must", "verdict"]);
+    let mut report = Table::new(&[
+        "server", "input", &ours, &theirs, "ratio", "must", "verdict",
+    ]);
     for row in rows {
         let [ours, theirs] = row
             .times_ms
@@ -175,7 +177,7 @@ pub(crate) fn text(plan: &Plan, rows: &[Row]) -> String {
     )
 }
 
-/// Everything, each round by itself.
+/// Returns the per-round times as JSON.
 pub(crate) fn json(rows: &[Row]) -> Value {
     let rows = rows.iter().map(|row| {
         let [ours, theirs] = &row.times_ms;

@@ -1,8 +1,8 @@
-//! Plain text tables, and numbers that are short enough for them.
+//! Plain-text tables and compact number formatting.
 
 use crate::sample::Spread;
 
-/// Rows of cells with a heading; prints with columns as wide as their widest cell.
+/// A table with a header row. Each column is as wide as its widest cell.
 #[derive(Default)]
 pub(crate) struct Table {
     rows: Vec<Vec<String>>,
@@ -19,7 +19,7 @@ impl Table {
         self.rows.push(cells);
     }
 
-    /// A Markdown table, padded so that it reads as plain text too.
+    /// Renders the table as Markdown, padded so that it is also readable as plain text.
     pub(crate) fn text(&self) -> String {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |column: usize| {
@@ -60,7 +60,7 @@ impl Table {
     }
 }
 
-/// A number with about three digits that count.
+/// Formats a number with about three significant digits, keeping all integer digits.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
         magnitude if magnitude >= 1_000.0 => with_thousands_separators(value),
@@ -82,7 +82,7 @@ fn with_thousands_separators(value: f64) -> String {
     out
 }
 
-/// `median [min-max]`, or a dash for nothing.
+/// Formats a spread as `median [min-max]`, or `None` as a dash.
 pub(crate) fn spread(spread: Option<Spread>) -> String {
     spread.map_or_else(
         || "-".to_owned(),
@@ -97,7 +97,7 @@ pub(crate) fn spread(spread: Option<Spread>) -> String {
     )
 }
 
-/// A number or a dash.
+/// Formats a value with [`number`], or `None` as a dash.
 pub(crate) fn optional(value: Option<f64>) -> String {
     value.map_or_else(|| "-".to_owned(), number)
 }

@@ -1,5 +1,7 @@
-//! Warms a program up until its rate is stable. A JVM that shares two cores with its load compiles
-//! for a minute or more, and is several times slower until then.
+//! Warm-up that continues until throughput is stable.
+//!
+//! A JVM that shares two cores with the load generator spends a minute or more on JIT compilation,
+//! and is several times slower until it finishes.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
@@ -9,19 +11,20 @@ use crate::sample::Spread;
 use crate::server::ServerKind;
 use crate::workload::Span;
 
-/// One step of a warm-up.
+/// The duration of one warm-up step.
 pub(crate) const STEP: Span = Span {
     warm_up: Duration::ZERO,
     measure: Duration::from_secs(1),
 };
-/// A JVM's rate has plateaus between compiler tiers, which a shorter warm-up takes for the end.
+/// A JVM's throughput plateaus between JIT tiers. A shorter warm-up would mistake such a plateau
+/// for the steady state.
 pub(crate) const JVM_MIN_DURATION: Duration = Duration::from_secs(30);
 const MAX_DURATION: Duration = Duration::from_secs(300);
 const MIN_STEPS: usize = 6;
-/// The gain from one third of the warm-up to the next that still counts as stable.
+/// The largest throughput ratio between the last two thirds of the warm-up that counts as stable.
 const TOLERANCE: f64 = 1.05;
 
-/// Returns the shortest warm-up for a server.
+/// Returns the minimum warm-up duration for a server kind.
 pub(crate) fn min_duration(kind: ServerKind) -> Duration {
     match kind {
         ServerKind::Apache => JVM_MIN_DURATION,
@@ -29,8 +32,10 @@ pub(crate) fn min_duration(kind: ServerKind) -> Duration {
     }
 }
 
-/// Repeats `step`, which returns a rate, for at least `min_duration` and until the rate stops rising.
-/// Reports the result on standard error, and fails if the rate never settles.
+/// Repeats `step`, which returns a rate, for at least `min_duration` and until the rate stops
+/// rising.
+///
+/// Prints the rates to stderr. Fails if the rate is still rising after [`MAX_DURATION`].
 pub(crate) fn until_stable(
     label: impl Display,
     min_duration: Duration,
@@ -39,17 +44,22 @@ pub(crate) fn until_stable(
     let (start, mut rates) = (Instant::now(), Vec::new());
     while start.elapsed() < min_duration || !is_stable(&rates) {
         if start.elapsed() > MAX_DURATION {
-            let error =
-                format!("{label}: the rate still rises after {MAX_DURATION:?}: {rates:.0?}");
+            let error = format!(
+                "{label}: throughput is still rising after {MAX_DURATION:?} of warm-up: {rates:.0?}"
+            );
             return Err(BenchError::Validation(error));
         }
         rates.push(step()?);
     }
-    eprintln!("{label}: stable after {:.0?}: {rates:.0?}", start.elapsed());
+    eprintln!(
+        "{label}: throughput stable after {:.0?} of warm-up: {rates:.0?}",
+        start.elapsed()
+    );
     Ok(())
 }
 
-/// Compares the medians of the last two thirds, so that a slow ramp adds up to a visible gain.
+/// Compares the medians of the last two thirds of `rates`, which detects a ramp too slow to show
+/// between consecutive steps.
 fn is_stable(rates: &[f64]) -> bool {
     if rates.len() < MIN_STEPS {
         return false;
@@ -65,7 +75,7 @@ mod tests {
 
     #[test]
     fn warm_up_continues_through_slow_ramp() {
-        // The last gains are below 2% per step.
+        // Near the end of the ramp, each step gains less than 2%.
         let mut steps = 0;
         let ramp = || {
             steps += 1;

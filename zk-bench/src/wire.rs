@@ -1,12 +1,13 @@
-//! The ZooKeeper frames that the generator sends and reads, written by hand.
+//! Handwritten encoding and decoding of the ZooKeeper frames that the load generator uses.
 //!
-//! This file uses no ZooKeeper library on purpose, not even `zk-proto`: otherwise a mistake that the server and the
-//! generator share would not be noticed. A request is built once as a whole frame, with its length, and then changed in
-//! place; replies are read without copying.
+//! This module deliberately uses no ZooKeeper library, not even `zk-proto`, so that a bug shared by
+//! the server and the generator cannot go unnoticed. Each request is built once as a complete
+//! frame, including the length prefix, and then patched in place. Replies are parsed without
+//! copying.
 
 use crate::error::{BenchError, BenchResult, ensure};
 
-/// Operation codes, by the names of the protocol.
+/// Opcodes, named as in the protocol.
 pub(crate) mod op {
     pub(crate) const CREATE: i32 = 1;
     pub(crate) const DELETE: i32 = 2;
@@ -29,16 +30,16 @@ pub(crate) const EPHEMERAL_SEQUENTIAL: i32 = 3;
 pub(crate) const EVENT_DELETED: i32 = 2;
 pub(crate) const EVENT_DATA_CHANGED: i32 = 3;
 
-/// The xid of notifications.
+/// The xid that identifies a watch notification.
 pub(crate) const XID_NOTIFICATION: i32 = -1;
 
-/// NO_NODE.
+/// The `NoNode` error code.
 pub(crate) const NO_NODE: i32 = -101;
 
-/// Where the xid stands in a request frame.
+/// Offset of the xid in a request frame.
 const XID_OFFSET: usize = 4;
 
-/// Bytes of a Stat.
+/// Encoded size of a `Stat`, in bytes.
 pub(crate) const STAT_LEN: usize = 68;
 
 pub(crate) fn put_int(out: &mut Vec<u8>, value: i32) {
@@ -52,17 +53,17 @@ pub(crate) fn put_long(out: &mut Vec<u8>, value: i64) {
 pub(crate) fn put_buffer(out: &mut Vec<u8>, value: &[u8]) {
     put_int(
         out,
-        i32::try_from(value.len()).expect("the generator's own values are small"),
+        i32::try_from(value.len()).expect("buffer length fits in an i32"),
     );
     out.extend_from_slice(value);
 }
 
-/// Appends one frame: a place for the length, then what `body` writes.
+/// Appends a length-prefixed frame whose contents are written by `body`.
 pub(crate) fn frame(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     put_int(out, 0);
     body(out);
-    let len = i32::try_from(out.len() - start - 4).expect("the generator's own frames are small");
+    let len = i32::try_from(out.len() - start - 4).expect("frame length fits in an i32");
     out[start..start + 4].copy_from_slice(&len.to_be_bytes());
 }
 
@@ -76,7 +77,7 @@ fn request(op: i32, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     out
 }
 
-/// Appends `request` with this xid.
+/// Appends a copy of `request` with its xid set to `xid`.
 pub(crate) fn put_request(out: &mut Vec<u8>, request: &[u8], xid: i32) {
     let offset = out.len();
     out.extend_from_slice(request);
@@ -88,12 +89,12 @@ pub(crate) fn set_xid(request: &mut [u8], xid: i32) {
     request[XID_OFFSET..XID_OFFSET + 4].copy_from_slice(&xid.to_be_bytes());
 }
 
-/// The first frame of a connection: a new session with this timeout in milliseconds.
+/// Builds a connect request for a new session.
 pub(crate) fn connect(timeout_ms: i32) -> Vec<u8> {
     resume_session(timeout_ms, 0, &[0; 16])
 }
 
-/// The same for a session that is there.
+/// Builds a connect request for an existing session.
 pub(crate) fn resume_session(timeout_ms: i32, session_id: i64, password: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     frame(&mut out, |out| {
@@ -159,7 +160,7 @@ pub(crate) fn set_data(path: &str, data: &[u8]) -> Vec<u8> {
     })
 }
 
-/// A multi of plain creates.
+/// Builds a multi that creates a persistent node at each path.
 pub(crate) fn multi_creates(paths: &[String], data: &[u8]) -> Vec<u8> {
     request(op::MULTI, |out| {
         for path in paths {
@@ -186,14 +187,14 @@ pub(crate) fn close_session() -> Vec<u8> {
     request(op::CLOSE_SESSION, |_| {})
 }
 
-/// All that a new connection sends to end a session that is another one's.
+/// Builds the frames that take over another client's session on a new connection and close it.
 pub(crate) fn kill_session(session_id: i64, password: &[u8]) -> Vec<u8> {
     let mut requests = resume_session(10_000, session_id, password);
     put_request(&mut requests, &close_session(), 1);
     requests
 }
 
-/// Where the bytes of `needle` start in `frame`, for patching; every occurrence, in order.
+/// Returns the offset of every occurrence of `needle` in `frame`, in ascending order.
 pub(crate) fn find_offsets(frame: &[u8], needle: &[u8]) -> Vec<usize> {
     frame
         .windows(needle.len())
@@ -203,20 +204,20 @@ pub(crate) fn find_offsets(frame: &[u8], needle: &[u8]) -> Vec<usize> {
         .collect()
 }
 
-/// Writes `value` as ten decimal digits, as sequential nodes have them.
+/// Writes `value` as ten zero-padded decimal digits, like the suffix of a sequential node.
 pub(crate) fn put_digits(dest: &mut [u8], mut value: u64) {
     for digit in dest.iter_mut().take(10).rev() {
-        *digit = b'0' + u8::try_from(value % 10).expect("below ten");
+        *digit = b'0' + u8::try_from(value % 10).expect("a decimal digit fits in a u8");
         value /= 10;
     }
 }
 
-/// Reads one reply frame (without its length) from front to back.
+/// A sequential reader over one frame, excluding its length prefix.
 pub(crate) struct Cursor<'a> {
     rest: &'a [u8],
 }
 
-/// The header of every frame but the first.
+/// The header of every server frame except the connect response.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReplyHeader {
     pub(crate) xid: i32,
@@ -224,7 +225,7 @@ pub(crate) struct ReplyHeader {
     pub(crate) err: i32,
 }
 
-/// The fields of a Stat that the generator checks.
+/// The `Stat` fields that the load generator checks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stat {
     pub(crate) version: i32,
@@ -240,7 +241,7 @@ impl<'a> Cursor<'a> {
     fn take(&mut self, len: usize) -> BenchResult<&'a [u8]> {
         if self.rest.len() < len {
             return Err(BenchError::Validation(format!(
-                "a reply ends {} bytes early",
+                "reply is truncated by {} bytes",
                 len - self.rest.len()
             )));
         }
@@ -251,13 +252,13 @@ impl<'a> Cursor<'a> {
 
     pub(crate) fn int(&mut self) -> BenchResult<i32> {
         Ok(i32::from_be_bytes(
-            self.take(4)?.try_into().expect("four bytes were taken"),
+            self.take(4)?.try_into().expect("the slice has four bytes"),
         ))
     }
 
     pub(crate) fn long(&mut self) -> BenchResult<i64> {
         Ok(i64::from_be_bytes(
-            self.take(8)?.try_into().expect("eight bytes were taken"),
+            self.take(8)?.try_into().expect("the slice has eight bytes"),
         ))
     }
 
@@ -269,11 +270,11 @@ impl<'a> Cursor<'a> {
         let len = self.int()?;
         self.take(
             usize::try_from(len)
-                .map_err(|_| BenchError::Validation(format!("a value has the length {len}")))?,
+                .map_err(|_| BenchError::Validation(format!("invalid buffer length {len}")))?,
         )
     }
 
-    /// A buffer that may be null.
+    /// Reads a buffer, returning `None` for a null buffer (length -1).
     pub(crate) fn nullable_buffer(&mut self) -> BenchResult<Option<&'a [u8]>> {
         if self.rest.starts_with(&(-1_i32).to_be_bytes()) {
             self.take(4)?;
@@ -309,24 +310,27 @@ impl<'a> Cursor<'a> {
     pub(crate) fn expect_end(&self) -> BenchResult<()> {
         ensure!(
             self.rest.is_empty(),
-            "a reply has {} bytes too many",
+            "reply has {} trailing bytes",
             self.rest.len()
         );
         Ok(())
     }
 }
 
-/// A notification: type and path, after its header was read.
+/// Parses the body of a watch notification and returns its event type and path.
 pub(crate) fn parse_watch_event<'a>(cursor: &mut Cursor<'a>) -> BenchResult<(i32, &'a [u8])> {
     let kind = cursor.int()?;
     let state = cursor.int()?;
-    ensure!(state == 3, "a notification has the state {state}");
+    ensure!(
+        state == 3,
+        "watch notification has state {state}, expected SyncConnected (3)"
+    );
     let path = cursor.buffer()?;
     cursor.expect_end()?;
     Ok((kind, path))
 }
 
-/// Session id and password of a connect response.
+/// Parses a connect response and returns the session ID and password.
 pub(crate) fn parse_connect_response(frame: &[u8]) -> BenchResult<(i64, [u8; 16])> {
     let mut cursor = Cursor::new(frame);
     let version = cursor.int()?;
@@ -337,8 +341,8 @@ pub(crate) fn parse_connect_response(frame: &[u8]) -> BenchResult<(i64, [u8; 16]
     cursor.expect_end()?;
     let password = <[u8; 16]>::try_from(password).ok();
     let password = password.filter(|_| version == 0 && read_only == 0);
-    let password = password.ok_or_else(|| BenchError::Validation("odd connect response".into()))?;
-    ensure!(timeout > 0 && session_id != 0, "the session was refused");
+    let password = password.ok_or_else(|| BenchError::Validation("connect response has an unexpected protocol version, password length or read-only flag".into()))?;
+    ensure!(timeout > 0 && session_id != 0, "the session was rejected");
     Ok((session_id, password))
 }
 

@@ -1,6 +1,7 @@
-//! Runs the program as its users do: every workload on a real server, and on a server that gives wrong answers.
+//! End-to-end tests of the `zk-bench` binary, against a real server and one that sends wrong
+//! replies.
 
-#![expect(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -15,7 +16,7 @@ fn zk_bench(args: &[&str]) -> Output {
         .unwrap()
 }
 
-/// By the server's own word.
+/// Returns the node count that the server reports through `srvr`.
 fn node_count(addr: &str) -> u64 {
     let mut stream = TcpStream::connect(addr).unwrap();
     stream.write_all(b"srvr").unwrap();
@@ -62,7 +63,7 @@ fn workloads_pass_against_embedded_server_and_delete_their_nodes() {
     let server = runtime.block_on(ZkServer::builder().start()).unwrap();
     let addr = server.addr().unwrap().to_string();
     let before = node_count(&addr);
-    // All but the fan-out to 1000, which needs more open files than some machines allow.
+    // Omits `fanout-1000`, which needs more file descriptors than some machines allow.
     let names = "get-1x1,get-4x64,get-1x256,mixed-4x64,set-1x1,set-4x64,create-1x1,create-4x64,multi-4x16,sessions-8,\
                  ephemerals-200x10,lock-2,lock-8,lock-32";
     let output = zk_bench(&[
@@ -97,7 +98,7 @@ fn workloads_pass_against_embedded_server_and_delete_their_nodes() {
             "{result}"
         );
     }
-    assert_eq!(node_count(&addr), before, "a run deletes its nodes");
+    assert_eq!(node_count(&addr), before, "a run must delete its nodes");
     runtime.block_on(server.stop());
 }
 
@@ -116,10 +117,13 @@ fn run_fails_without_results_when_versions_do_not_increase() {
     assert_eq!(output.status.code(), Some(1));
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        stderr.contains("deviates") && stderr.contains("version"),
+        stderr.contains("validation failed") && stderr.contains("version"),
         "{stderr}"
     );
-    assert!(output.stdout.is_empty(), "no table for a wrong server");
+    assert!(
+        output.stdout.is_empty(),
+        "a failed run must not print results"
+    );
 }
 
 #[test]
@@ -130,7 +134,7 @@ fn unknown_workload_error_names_workload() {
 }
 
 #[test]
-#[ignore = "slow: measures for several seconds"]
+#[ignore = "slow: runs a benchmark for several seconds"]
 fn client_command_finds_and_runs_zk_client_probe() {
     let dir = tempfile::tempdir().unwrap();
     let output = zk_bench(&[
@@ -154,7 +158,7 @@ fn client_command_finds_and_runs_zk_client_probe() {
 }
 
 #[test]
-#[ignore = "slow: measures for several seconds"]
+#[ignore = "slow: runs a benchmark for several seconds"]
 fn recipes_command_prints_one_result_per_input_line() {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -195,7 +199,7 @@ fn recipes_command_prints_one_result_per_input_line() {
             "{results:?}"
         );
     }
-    // Several leases at a time hand nothing over.
+    // A semaphore with several leases has no handoff latency.
     assert!(results[1]["p50_us"].is_null());
     runtime.block_on(server.stop());
 }

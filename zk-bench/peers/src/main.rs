@@ -1,6 +1,7 @@
-//! One peer client library under load: `zk-bench-peers CLIENT HOST:PORT WINDOW SECONDS` prints one line of JSON.
+//! Benchmarks a third-party ZooKeeper client library.
 //!
-//! The load is the very file that `zk-bench client` puts on our own client.
+//! `zk-bench-peers CLIENT HOST:PORT WINDOW SECONDS` prints the results as one line of JSON. The
+//! workload comes from the same source file that `zk-bench client` uses for `zk-client`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -26,7 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let figures = LocalSet::new().block_on(&runtime, async {
+    let results = LocalSet::new().block_on(&runtime, async {
         match client.as_str() {
             "zookeeper-client" => {
                 let client = zookeeper_client::Client::connect(addr).await?;
@@ -55,11 +56,12 @@ fn main() -> Result<(), Box<dyn Error>> {
                 .await
             }
             other => Err(format!(
-                "no client {other}: zookeeper-client, tokio-zookeeper, zookeeper-async"
+                "unknown client {other}; expected zookeeper-client, tokio-zookeeper or \
+                 zookeeper-async"
             )
             .into()),
         }
     })?;
-    println!("{figures}");
+    println!("{results}");
     Ok(())
 }

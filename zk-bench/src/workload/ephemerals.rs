@@ -1,5 +1,7 @@
-//! Sessions that each own some ephemeral nodes are closed all at once. The latency is the time from the first
-//! closeSession until the last one is answered; then the parent must have no children. The rate counts sessions.
+//! The ephemeral cleanup workload: many sessions that own ephemeral nodes are closed at once.
+//!
+//! Latency is the time from the first closeSession request to the last reply, after which the
+//! parent must have no children. The rate counts sessions.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -22,7 +24,8 @@ pub(super) fn run(
     let mut conn = BlockingConn::open(addr)?;
     conn.call_all([wire::create(&parent, b"", wire::PERSISTENT)])?;
     let close = wire::close_session();
-    let close_xid = i32::try_from(nodes_per_session).expect("few nodes") + 1;
+    let close_xid =
+        i32::try_from(nodes_per_session).expect("the node count per session fits in an i32") + 1;
     let mut meter = Meter::new(pid);
     let start = Instant::now();
     let mut rounds: u64 = 0;
@@ -38,7 +41,7 @@ pub(super) fn run(
             pool.flush(slot)?;
         }
         pool.poll_until(
-            "ephemerals to be created",
+            "ephemeral nodes to be created",
             |remaining, _, event, _| {
                 let ConnEvent::Frame(frame) = event else {
                     return Err(connection_closed());
@@ -46,7 +49,7 @@ pub(super) fn run(
                 let header = Cursor::new(frame).header()?;
                 ensure!(
                     header.err == 0,
-                    "an ephemeral was refused with {}",
+                    "creating an ephemeral node failed with error code {}",
                     header.err
                 );
                 *remaining -= 1;
@@ -57,7 +60,7 @@ pub(super) fn run(
         let before = conn.children(&parent)?.len();
         ensure!(
             before == sessions * nodes_per_session,
-            "{before} ephemerals where {} were created",
+            "found {before} ephemeral nodes, expected {}",
             sessions * nodes_per_session
         );
 
@@ -79,11 +82,11 @@ pub(super) fn run(
                         let header = Cursor::new(frame).header()?;
                         ensure!(
                             header.xid == close_xid && header.err == 0,
-                            "odd reply to closeSession: {header:?}"
+                            "unexpected reply to closeSession: {header:?}"
                         );
                         ensure!(
                             !std::mem::replace(&mut replied[slot], true),
-                            "two replies to one closeSession"
+                            "duplicate reply to closeSession"
                         );
                         *remaining -= 1;
                     }
@@ -103,7 +106,7 @@ pub(super) fn run(
         let survivors = conn.children(&parent)?.len();
         ensure!(
             survivors == 0,
-            "{survivors} ephemerals outlived their sessions"
+            "{survivors} ephemeral nodes outlived their sessions"
         );
     }
     conn.close()?;
@@ -111,5 +114,5 @@ pub(super) fn run(
 }
 
 fn connection_closed() -> BenchError {
-    BenchError::Validation("the server closed a connection before it answered".into())
+    BenchError::Validation("connection closed with a request still in flight".into())
 }

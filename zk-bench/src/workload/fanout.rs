@@ -1,5 +1,7 @@
-//! Every session watches the data of one node, and another session sets it. The latency is the time from the set until
-//! the last notification; the rate counts notifications.
+//! The watch fan-out workload: many sessions watch one node's data, and another session sets it.
+//!
+//! Latency is the time from the setData request to the last notification. The rate counts
+//! notifications.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -45,11 +47,11 @@ pub(super) fn run(
                 let header = Cursor::new(frame).header()?;
                 ensure!(
                     header.xid == xid && header.err == 0,
-                    "odd reply to a watching getData: {header:?}"
+                    "unexpected reply to getData with a watch: {header:?}"
                 );
                 ensure!(
                     !std::mem::replace(&mut registered[slot], true),
-                    "two replies to one request"
+                    "duplicate reply to getData"
                 );
                 *remaining -= 1;
                 Ok(*remaining == 0)
@@ -70,9 +72,9 @@ pub(super) fn run(
         pool.flush(setter)?;
         let mut notified = vec![false; watchers];
         let mut last_notified = sent;
-        // The setter's reply ends a round too, but is not part of the latency.
+        // The round also waits for the setData reply, which does not count toward the latency.
         pool.poll_until(
-            "notifications",
+            "watch notifications",
             |remaining, slot, event, _| {
                 let ConnEvent::Frame(frame) = event else {
                     return Err(connection_closed());
@@ -82,22 +84,22 @@ pub(super) fn run(
                 if slot == setter {
                     ensure!(
                         header.xid == xid && header.err == 0,
-                        "odd reply to setData: {header:?}"
+                        "unexpected reply to setData: {header:?}"
                     );
                 } else {
                     ensure!(
                         header.xid == wire::XID_NOTIFICATION && header.err == 0,
-                        "{header:?} instead of a notification"
+                        "expected a watch notification, got {header:?}"
                     );
                     let (kind, event_path) = wire::parse_watch_event(&mut cursor)?;
                     ensure!(
                         kind == wire::EVENT_DATA_CHANGED && event_path == path.as_bytes(),
-                        "event {kind} at {}",
+                        "unexpected watch event of type {kind} for {}",
                         event_path.escape_ascii()
                     );
                     ensure!(
                         !std::mem::replace(&mut notified[slot], true),
-                        "two notifications for one change"
+                        "duplicate watch notification for one change"
                     );
                     last_notified = Instant::now();
                 }
@@ -117,5 +119,5 @@ pub(super) fn run(
 }
 
 fn connection_closed() -> BenchError {
-    BenchError::Validation("the server closed a watcher's connection".into())
+    BenchError::Validation("a watcher's connection was closed".into())
 }

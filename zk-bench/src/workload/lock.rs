@@ -1,9 +1,9 @@
-//! The lock recipe written with raw operations: an ephemeral sequential node, a list of the children, a watch on the node
-//! before.
+//! The lock workload: ZooKeeper's lock recipe, implemented with raw operations.
 //!
-//! A holder releases at once and queues again, so there is always a contender that waits. The latency is the hand-over:
-//! from the delete until the next contender has a list of children in which it is first. Grants must come in the order of
-//! the sequence numbers, and never two at the same time.
+//! A contender creates an ephemeral sequential node, lists the children and watches its
+//! predecessor. A holder releases immediately and contends again, so there is always a waiter.
+//! Latency is the handoff time, from the delete until the next contender receives a child list in
+//! which it is first. Grants must follow sequence number order and must never overlap.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -14,15 +14,15 @@ use crate::error::{BenchError, BenchResult, ensure};
 use crate::sample::Sample;
 use crate::wire::{self, Cursor};
 
-/// What a contender waits for.
+/// The reply or event that a contender is waiting for.
 enum State {
     Create,
     Children,
-    /// The reply to exists on the predecessor.
+    /// The reply to `exists` on the predecessor.
     Exists,
-    /// The predecessor's deletion.
+    /// The watch event for the predecessor's deletion.
     Event,
-    /// The event came before the reply to exists, which still has to come.
+    /// The reply to `exists`, after the watch event arrived first.
     ExistsAfterEvent,
     Delete,
 }
@@ -30,7 +30,7 @@ enum State {
 struct Contender {
     state: State,
     xid: i32,
-    /// The node's name below the lock.
+    /// The name of this contender's node under the lock path.
     name: String,
     predecessor: String,
 }
@@ -43,14 +43,14 @@ impl Contender {
     }
 }
 
-/// What all contenders share.
+/// State shared by all contenders.
 struct SharedState {
     parent: String,
     create_request: Vec<u8>,
     children_request: Vec<u8>,
-    /// Sequence number of the last grant: they only rise.
+    /// Sequence number of the last grant, which must increase with every grant.
     last_granted: Option<u64>,
-    /// When the last holder sent its delete; the next grant ends the hand-over.
+    /// When the previous holder sent its delete, which is the start of the handoff.
     last_release: Option<Instant>,
     meter: Meter,
     grants: u64,
@@ -104,7 +104,7 @@ pub(super) fn run(
         let had_events = pool.poll_once(Duration::from_millis(200), |slot, event, out| {
             let ConnEvent::Frame(frame) = event else {
                 return Err(BenchError::Validation(
-                    "the server closed a contender's connection".into(),
+                    "a contender's connection was closed".into(),
                 ));
             };
             shared.on_frame(&mut contender_states[slot], frame, out)
@@ -112,9 +112,7 @@ pub(super) fn run(
         if had_events {
             last_progress = now;
         } else if last_progress.elapsed() > REPLY_TIMEOUT {
-            return Err(BenchError::TimedOut(
-                "the lock was not handed over for a minute".into(),
-            ));
+            return Err(BenchError::TimedOut("no lock handoff for 60 s".into()));
         }
     }
 }
@@ -133,7 +131,7 @@ impl SharedState {
             ensure!(
                 kind == wire::EVENT_DELETED
                     && path == format!("{}/{}", self.parent, contender.predecessor).as_bytes(),
-                "event {kind} at {} while waiting for {}",
+                "unexpected watch event of type {kind} for {} while waiting for {}",
                 path.escape_ascii(),
                 contender.predecessor
             );
@@ -142,7 +140,7 @@ impl SharedState {
                 State::Exists => contender.state = State::ExistsAfterEvent,
                 _ => {
                     return Err(BenchError::Validation(
-                        "a deletion was notified that nobody watches".into(),
+                        "received NodeDeleted without a pending watch".into(),
                     ));
                 }
             }
@@ -150,25 +148,37 @@ impl SharedState {
         }
         ensure!(
             header.xid == contender.xid,
-            "xid {} where {} is due",
+            "reply has xid {}, expected {}",
             header.xid,
             contender.xid
         );
         match contender.state {
             State::Create => {
-                ensure!(header.err == 0, "a create failed with {}", header.err);
+                ensure!(
+                    header.err == 0,
+                    "create failed with error code {}",
+                    header.err
+                );
                 let path = String::from_utf8_lossy(body.buffer()?).into_owned();
                 body.expect_end()?;
                 let name = path
                     .strip_prefix(&self.parent)
                     .and_then(|rest| rest.strip_prefix('/'));
                 contender.name = name
-                    .ok_or_else(|| BenchError::Validation(format!("created {path}")))?
+                    .ok_or_else(|| {
+                        BenchError::Validation(format!(
+                            "create returned {path}, which is not under the lock path"
+                        ))
+                    })?
                     .to_owned();
                 contender.send(State::Children, &self.children_request, out);
             }
             State::Children => {
-                ensure!(header.err == 0, "getChildren failed with {}", header.err);
+                ensure!(
+                    header.err == 0,
+                    "getChildren failed with error code {}",
+                    header.err
+                );
                 match find_predecessor(&mut body, &contender.name)? {
                     None => {
                         self.on_grant(&contender.name)?;
@@ -190,17 +200,26 @@ impl SharedState {
                 contender.send(State::Children, &self.children_request, out)
             }
             State::Exists => {
-                ensure!(header.err == 0, "exists failed with {}", header.err);
+                ensure!(
+                    header.err == 0,
+                    "exists failed with error code {}",
+                    header.err
+                );
                 contender.state = State::Event;
             }
             State::Delete => {
-                ensure!(header.err == 0, "a release failed with {}", header.err);
+                ensure!(
+                    header.err == 0,
+                    "deleting the lock node failed with error code {}",
+                    header.err
+                );
                 contender.send(State::Create, &self.create_request, out);
             }
             State::Event | State::ExistsAfterEvent => {
-                // An event that a reply reflects comes before the reply: the node was there when exists was answered.
+                // The node existed when `exists` set the watch, so the reply must precede the
+                // deletion event.
                 return Err(BenchError::Validation(
-                    "a reply to exists after the event that ended its watch".into(),
+                    "reply to exists arrived after the event for the watch that it set".into(),
                 ));
             }
         }
@@ -211,7 +230,7 @@ impl SharedState {
         let number = sequence_number(name)?;
         ensure!(
             self.last_granted.is_none_or(|last| number > last),
-            "lock {number} was granted after {:?}",
+            "lock granted out of order: sequence number {number} after {:?}",
             self.last_granted
         );
         self.last_granted = Some(number);
@@ -226,7 +245,7 @@ impl SharedState {
     }
 }
 
-/// The number at the end of a sequential name.
+/// Parses the ten-digit suffix of a sequential node's name.
 fn sequence_number(name: &str) -> BenchResult<u64> {
     let digits = name.len().checked_sub(10).and_then(|at| name.get(at..));
     digits
@@ -234,7 +253,8 @@ fn sequence_number(name: &str) -> BenchResult<u64> {
         .ok_or_else(|| BenchError::Validation(format!("{name} has no sequence number")))
 }
 
-/// The child right before `own_name`, `None` when `own_name` is first. The list has no order.
+/// Returns the child that immediately precedes `own_name` in an unordered getChildren reply, or
+/// `None` if `own_name` is first.
 fn find_predecessor(body: &mut Cursor<'_>, own_name: &str) -> BenchResult<Option<String>> {
     let own_number = sequence_number(own_name)?;
     let mut before: Option<(u64, String)> = None;
@@ -250,7 +270,7 @@ fn find_predecessor(body: &mut Cursor<'_>, own_name: &str) -> BenchResult<Option
     body.expect_end()?;
     ensure!(
         found,
-        "the own node {own_name} is missing from the list of children"
+        "getChildren did not return the contender's node {own_name}"
     );
     Ok(before.map(|(_, name)| name))
 }
@@ -279,7 +299,7 @@ mod tests {
         );
         assert!(
             find_predecessor(&mut Cursor::new(&body), "lock-0000000009").is_err(),
-            "not in the list"
+            "a node missing from the child list must be an error"
         );
     }
 

@@ -1,8 +1,8 @@
-//! The workloads by name: what each has to prepare, and how it runs. They know the address of a server, and not which
-//! server it is.
+//! The named workloads, with their setup and execution.
 //!
-//! Each run has a root node of its own, so that runs on one server do not disturb each other. [`Workload::run`] leaves
-//! the nodes there; [`Run::clean_up`] deletes them.
+//! Workloads see only a server's address and do not depend on its implementation. Each run works
+//! under its own root node, so runs against the same server do not interfere. [`Workload::run`]
+//! leaves its nodes in place; [`Run::clean_up`] deletes them.
 
 mod ephemerals;
 mod fanout;
@@ -24,19 +24,19 @@ use crate::error::{BenchError, BenchResult, ensure};
 use crate::sample::Sample;
 use crate::wire;
 
-/// Nodes that gets and sets go to.
+/// Number of nodes that getData and setData requests are spread over.
 const DATA_NODE_COUNT: usize = 1000;
 
-/// A workload; `CxW` is C connections with W requests in flight on each.
+/// A workload. In workload names, `CxW` means C connections with W requests in flight on each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Workload {
-    /// Reads of 1 KiB; of ten requests `sets_per_ten` are writes of 1 KiB.
+    /// Reads and writes of 1 KiB, where `sets_per_ten` out of every ten requests are writes.
     Data {
         sets_per_ten: usize,
         conns: usize,
         window: usize,
     },
-    /// Creates of 100 bytes, `per_request` in a multi when more than one.
+    /// Creates of 100-byte nodes, batched into a multi if `per_request` is greater than one.
     Create {
         per_request: usize,
         conns: usize,
@@ -73,11 +73,11 @@ const fn create(per_request: usize, conns: usize, window: usize) -> Workload {
     }
 }
 
-/// The load on ensembles.
+/// The workload that measures ensemble throughput.
 pub(crate) const PIPELINED_CREATES: Workload = create(1, 4, 64);
 pub(crate) const SINGLE_CREATES: Workload = create(1, 1, 1);
 
-/// Every workload with its name and what it is.
+/// The name, definition and description of every workload.
 pub(crate) const ALL: [(&str, Workload, &str); 15] = [
     (
         "get-1x1",
@@ -93,7 +93,7 @@ pub(crate) const ALL: [(&str, Workload, &str); 15] = [
     (
         "mixed-4x64",
         data(1, 4, 64),
-        "90 % getData, 10 % setData, 1 KiB over 1000 nodes",
+        "90% getData, 10% setData, 1 KiB over 1000 nodes",
     ),
     (
         "set-1x1",
@@ -106,17 +106,17 @@ pub(crate) const ALL: [(&str, Workload, &str); 15] = [
     (
         "multi-4x16",
         create(MULTI_LEN, 4, 16),
-        "multi of 10 creates of 100 B (the rate counts multis)",
+        "multi of 10 creates of 100 B (rate: multis)",
     ),
     (
         "sessions-8",
         Workload::Sessions { concurrency: 8 },
-        "session opened and closed, 8 slots (the latency is the open)",
+        "open and close sessions, 8 at a time (latency: session open)",
     ),
     (
         "fanout-1000",
         Workload::Fanout { watchers: 1000 },
-        "watch fan-out (rate: notifications; latency: the last one)",
+        "watch fan-out (rate: notifications; latency: last notification)",
     ),
     (
         "ephemerals-200x10",
@@ -124,43 +124,42 @@ pub(crate) const ALL: [(&str, Workload, &str); 15] = [
             sessions: 200,
             nodes_per_session: 10,
         },
-        "200 sessions with 10 ephemerals each closed at once (rate: sessions; latency: all gone)",
+        "close 200 sessions with 10 ephemerals each at once (rate: sessions; latency: last close)",
     ),
     (
         "lock-2",
         Workload::Lock { contenders: 2 },
-        "lock by raw operations, 2 contenders (latency: hand-over)",
+        "lock using raw operations, 2 contenders (latency: handoff)",
     ),
     (
         "lock-8",
         Workload::Lock { contenders: 8 },
-        "lock by raw operations, 8 contenders (latency: hand-over)",
+        "lock using raw operations, 8 contenders (latency: handoff)",
     ),
     (
         "lock-32",
         Workload::Lock { contenders: 32 },
-        "lock by raw operations, 32 contenders (latency: hand-over)",
+        "lock using raw operations, 32 contenders (latency: handoff)",
     ),
 ];
 
-/// The workload of this name.
 pub(crate) fn by_name(name: &str) -> Option<Workload> {
     ALL.iter()
         .find(|(candidate, ..)| *candidate == name)
         .map(|(_, workload, _)| *workload)
 }
 
-/// The server under load, as far as a workload may know it.
+/// The server that a workload runs against.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Target {
     pub(crate) addr: SocketAddr,
-    /// Whose CPU time counts, when it is a local process.
+    /// The server's PID if it is a local process, used to measure its CPU time.
     pub(crate) pid: Option<u32>,
-    /// A server with a data tree; false for the null server, whose versions and contents are made up.
+    /// `false` for the null server, whose versions and data are canned and cannot be verified.
     pub(crate) has_data_tree: bool,
 }
 
-/// A finished run and what it left on the server.
+/// A completed run, whose nodes are still on the server.
 pub(crate) struct Run {
     pub(crate) sample: Sample,
     root: String,
@@ -168,7 +167,7 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// Deletes what the run left. Only servers with a tree have anything.
+    /// Deletes the nodes that the run created. Does nothing for the null server.
     pub(crate) fn clean_up(&self) -> BenchResult<()> {
         if !self.target.has_data_tree {
             return Ok(());
@@ -186,7 +185,7 @@ impl Workload {
             .map_or("custom", |(name, ..)| name)
     }
 
-    /// Whether it writes, so that forcing to disk matters.
+    /// Returns `true` if the workload writes and is therefore affected by fsync.
     pub(crate) fn writes(self) -> bool {
         !matches!(
             self,
@@ -197,7 +196,6 @@ impl Workload {
         )
     }
 
-    /// Whether the null server can answer it.
     pub(crate) fn supports_null_server(self) -> bool {
         matches!(
             self,
@@ -205,7 +203,7 @@ impl Workload {
         )
     }
 
-    /// Prepares, runs and checks.
+    /// Creates the nodes that the workload needs and runs it, verifying every reply.
     pub(crate) fn run(self, target: Target, span: Span) -> BenchResult<Run> {
         let root = format!("/zk-bench-{:016x}", fastrand::u64(..));
         if target.has_data_tree {
@@ -277,7 +275,8 @@ impl Workload {
     }
 }
 
-/// Creates the nodes that gets and sets go to; their paths have one length.
+/// Creates the nodes for [`Workload::Data`] and returns their paths, which all have the same
+/// length.
 fn create_data_nodes(target: Target, root: &str) -> BenchResult<Vec<String>> {
     let paths: Vec<String> = (0..DATA_NODE_COUNT)
         .map(|node| format!("{root}/{node:06}"))
@@ -292,16 +291,17 @@ fn create_data_nodes(target: Target, root: &str) -> BenchResult<Vec<String>> {
     Ok(paths)
 }
 
-/// A server filled with many small nodes below four parents.
+/// A description of the nodes that [`fill`] created under four parents.
 pub(crate) struct FillResult {
-    /// The node created last on the first connection.
+    /// The last node created on the first connection.
     pub(crate) last_path: String,
     pub(crate) root: String,
     pub(crate) nodes: usize,
     pub(crate) seconds: f64,
 }
 
-/// Creates at least `nodes` nodes of 100 bytes over 4 connections with 256 in flight.
+/// Creates at least `nodes` 100-byte nodes, using 4 connections with 256 requests in flight on
+/// each.
 pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
     let root = "/zk-bench-fill".to_owned();
     let conns = 4;
@@ -330,7 +330,7 @@ pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
         let had_events = pool.poll_once(Duration::from_secs(60), |slot, event, out| {
             let ConnEvent::Frame(frame) = event else {
                 return Err(BenchError::Validation(
-                    "the server closed a connection under load".into(),
+                    "connection closed under load".into(),
                 ));
             };
             let mut cursor = wire::Cursor::new(frame);
@@ -338,7 +338,7 @@ pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
             replies[slot] += 1;
             ensure!(
                 header.xid == xid(replies[slot])? && header.err == 0,
-                "odd reply to a create: {header:?}"
+                "unexpected reply to create: {header:?}"
             );
             pipelined::RequestSource::check_reply(&mut sources[slot], cursor)?;
             if sent[slot] < nodes_per_conn {
@@ -348,9 +348,7 @@ pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
             Ok(())
         })?;
         if !had_events {
-            return Err(BenchError::TimedOut(
-                "no create was answered for a minute".into(),
-            ));
+            return Err(BenchError::TimedOut("no reply to a create for 60 s".into()));
         }
     }
     let seconds = start.elapsed().as_secs_f64();
@@ -364,7 +362,8 @@ pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
 }
 
 fn xid(count: usize) -> BenchResult<i32> {
-    i32::try_from(count).map_err(|_| BenchError::Setup("more nodes than xids".into()))
+    i32::try_from(count)
+        .map_err(|_| BenchError::Setup("too many nodes: the xid would overflow".into()))
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Sends pipelined requests for a time: C connections with W requests in flight on each.
+//! The driver for pipelined workloads: C connections with W requests in flight on each.
 //!
-//! There is one thread. Each reply leads to a new request at once, and all requests of one readiness event are written
-//! together. The clock is read once for each readiness event, so a latency is exact to the duration of the work for one
-//! event.
+//! The driver runs on one thread. Each reply immediately triggers a new request, and the requests
+//! from one readiness event are written together. The clock is read once per poll, so latencies are
+//! accurate to within the time taken to process one batch of events.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -16,35 +16,37 @@ use crate::procfs;
 use crate::sample::{Latency, Sample};
 use crate::wire::Cursor;
 
-/// The requests of one connection and what their replies must be.
+/// A generator of one connection's requests that also verifies their replies.
 pub(super) trait RequestSource {
-    /// Appends the next request with this xid.
+    /// Appends the next request, using the given xid.
     fn put_request(&mut self, xid: i32, out: &mut Vec<u8>);
 
-    /// Checks the reply to the oldest unanswered request, behind its header with error code 0.
+    /// Verifies the reply to the oldest outstanding request.
+    ///
+    /// `body` is positioned after the reply header, whose error code was 0.
     fn check_reply(&mut self, body: Cursor<'_>) -> BenchResult<()>;
 }
 
-/// What the server is asked to do, for how long.
+/// The duration of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Span {
-    /// Runs, but does not count.
+    /// Initial period that is excluded from the measurement.
     pub(crate) warm_up: Duration,
-    /// Counts.
+    /// The measurement period, which follows the warm-up.
     pub(crate) measure: Duration,
 }
 
-/// Xids and send times of one connection's unanswered requests.
+/// The xids and send times of one connection's outstanding requests.
 struct InFlight {
     next_xid: i32,
     expected_xid: i32,
-    /// Send time in nanoseconds and number of requests sent then, oldest first.
+    /// Pairs of send time (in nanoseconds) and request count, oldest first.
     sent: VecDeque<(u64, u32)>,
-    /// Last zxid of a reply: it never falls on one connection.
+    /// The zxid of the last reply, which must never decrease on a connection.
     last_zxid: i64,
 }
 
-/// Runs the lanes, one connection each, with `window` requests in flight on each.
+/// Runs each source on its own connection, keeping `window` requests in flight on each.
 pub(super) fn drive<S: RequestSource>(
     addr: SocketAddr,
     pid: Option<u32>,
@@ -69,7 +71,7 @@ pub(super) fn drive<S: RequestSource>(
         }
         outstanding.sent.push_back((
             nanos(start.elapsed()),
-            u32::try_from(window).expect("windows are small"),
+            u32::try_from(window).expect("the window size fits in a u32"),
         ));
         in_flight.push(outstanding);
         pool.flush(slot)?;
@@ -93,7 +95,7 @@ pub(super) fn drive<S: RequestSource>(
         let had_events = pool.poll_once(Duration::from_millis(200), |slot, event, out| {
             let ConnEvent::Frame(frame) = event else {
                 return Err(BenchError::Validation(
-                    "the server closed a connection under load".into(),
+                    "connection closed under load".into(),
                 ));
             };
             let timestamp = *timestamp.get_or_insert_with(|| nanos(start.elapsed()));
@@ -102,18 +104,18 @@ pub(super) fn drive<S: RequestSource>(
             let header = cursor.header()?;
             ensure!(
                 header.xid == outstanding.expected_xid,
-                "xid {} where {} is due",
+                "reply has xid {}, expected {}",
                 header.xid,
                 outstanding.expected_xid
             );
             ensure!(
                 header.err == 0,
-                "an operation that should succeed failed with {}",
+                "request failed unexpectedly with error code {}",
                 header.err
             );
             ensure!(
                 header.zxid >= outstanding.last_zxid,
-                "zxid {} after {}",
+                "zxid went backward: {} after {}",
                 header.zxid,
                 outstanding.last_zxid
             );
@@ -123,7 +125,7 @@ pub(super) fn drive<S: RequestSource>(
             let oldest = outstanding
                 .sent
                 .front_mut()
-                .expect("a reply that was due has its send time");
+                .expect("every outstanding request has a send time");
             if measuring {
                 meter.record(timestamp.saturating_sub(oldest.0));
             }
@@ -144,7 +146,7 @@ pub(super) fn drive<S: RequestSource>(
         if had_events {
             last_progress = Instant::now();
         } else if last_progress.elapsed() > REPLY_TIMEOUT {
-            return Err(BenchError::TimedOut("no reply for a minute".into()));
+            return Err(BenchError::TimedOut("no reply for 60 s".into()));
         }
         if stopping
             && in_flight
@@ -160,11 +162,11 @@ fn nanos(elapsed: Duration) -> u64 {
     u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Counts operations, latencies and CPU between two moments. Shared by all workloads.
+/// A recorder of latencies, elapsed time and CPU time, used by all workloads.
 pub(super) struct Meter {
     pid: Option<u32>,
     histogram: Histogram<u64>,
-    /// Equal latencies in a row are recorded at once.
+    /// The latest latency and its repeat count, so that equal values take one histogram update.
     pending: (u64, u64),
     pub(super) running: bool,
     started: Option<(Instant, Option<Duration>, Duration)>,
@@ -197,9 +199,12 @@ impl Meter {
         Ok(())
     }
 
-    /// Adds the time since [`Self::start`]; may be repeated for workloads that have pauses.
+    /// Adds the time since [`Self::start`] to the totals.
+    ///
+    /// A workload can start and stop the meter repeatedly to exclude setup work.
     pub(super) fn stop(&mut self, now: Instant) -> BenchResult<()> {
-        let (started, server_cpu, generator_cpu) = self.started.take().expect("end follows begin");
+        let (started, server_cpu, generator_cpu) =
+            self.started.take().expect("the meter was started");
         self.elapsed += now - started;
         if let (Some(pid), Some(before)) = (self.pid, server_cpu) {
             let cpu_used = procfs::process_cpu_time(pid)?.saturating_sub(before);
@@ -219,34 +224,36 @@ impl Meter {
     }
 
     fn flush_pending(&mut self) {
-        // A latency beyond the histogram's range would be one of hours: the patience ends the run before.
+        // Saturation is harmless: the run times out before a latency exceeds the histogram's range.
         self.histogram
             .saturating_record_n(self.pending.0, self.pending.1);
         self.pending.1 = 0;
     }
 
-    /// Returns the number of recorded latencies. A run is extended until it has one, so that a
-    /// stalled machine yields a low rate instead of an error.
+    /// Returns the number of recorded latencies.
+    ///
+    /// Runs are extended until this is nonzero, so that a stalled machine yields a low rate instead
+    /// of an error.
     pub(super) fn recorded(&self) -> u64 {
         self.histogram.len() + self.pending.1
     }
 
-    /// One operation per recorded latency.
+    /// Builds the sample, counting one operation per recorded latency.
     pub(super) fn into_sample(self) -> BenchResult<Sample> {
         let ops = self.recorded();
         self.into_sample_with_ops(ops)
     }
 
-    /// `ops` operations, whatever was recorded.
+    /// Builds the sample for `ops` operations, regardless of how many latencies were recorded.
     #[expect(
         clippy::cast_precision_loss,
-        reason = "counts of a few seconds are far below 2^52"
+        reason = "the operation count of a short run is far below 2^52"
     )]
     pub(super) fn into_sample_with_ops(mut self, ops: u64) -> BenchResult<Sample> {
         self.flush_pending();
         if ops == 0 || self.elapsed.is_zero() {
             return Err(BenchError::TimedOut(
-                "not one operation ended while it was measured".into(),
+                "no operation completed during the measurement period".into(),
             ));
         }
         let seconds = self.elapsed.as_secs_f64();

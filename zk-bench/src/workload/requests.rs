@@ -1,7 +1,8 @@
-//! The requests of the pipelined workloads, and the checks of their replies.
+//! Request generation and reply verification for the pipelined workloads.
 //!
-//! No two connections use the same node, and replies come in order. So each connection knows which version, path and
-//! content every reply must have. The null server has no versions: `has_data_tree` says whether to check them.
+//! No two connections use the same node and replies arrive in order, so each connection can predict
+//! the version, path and data of every reply. Versions and data are not verified for the null
+//! server, which has no data tree.
 
 use std::rc::Rc;
 
@@ -9,14 +10,14 @@ use super::pipelined::RequestSource;
 use crate::error::{BenchResult, ensure};
 use crate::wire::{self, Cursor};
 
-/// Bytes of a node read or set.
+/// Data size for getData and setData, in bytes.
 pub(crate) const DATA_LEN: usize = 1024;
-/// Bytes of a node created.
+/// Data size for create, in bytes.
 const CREATE_DATA_LEN: usize = 100;
-/// Creates in one multi.
+/// Number of creates per multi.
 pub(crate) const MULTI_LEN: usize = 10;
 
-/// What the prepared nodes and every set hold: the node's number, its version, filling.
+/// Returns the data of a node at a given version: the node number, the version, then filler.
 pub(crate) fn content(node: u32, version: u32) -> Vec<u8> {
     let mut data = vec![b'z'; DATA_LEN];
     data[..4].copy_from_slice(&node.to_be_bytes());
@@ -24,19 +25,21 @@ pub(crate) fn content(node: u32, version: u32) -> Vec<u8> {
     data
 }
 
-/// Gets and sets of prepared nodes.
+/// The getData and setData requests of one connection, on nodes created in advance.
 pub(super) struct DataRequests {
     gets: Rc<Vec<Vec<u8>>>,
-    /// Set requests of this lane's nodes; the version in the content is patched.
+    /// A setData template for each of this connection's nodes. The version in the data is patched
+    /// for each request.
     sets: Vec<Vec<u8>>,
     content_offset: usize,
-    /// This lane's nodes are `first`, `first + step`, and so on.
+    /// This connection uses nodes `first`, `first + step`, and so on.
     first: usize,
     step: usize,
-    /// Versions as of the newest request sent, and as of the newest reply.
+    /// Each node's version as of the last request sent.
     sent_versions: Vec<u32>,
+    /// Each node's version as of the last reply received.
     acked_versions: Vec<u32>,
-    /// How many requests of ten are sets.
+    /// Number of setData requests out of every ten.
     sets_per_ten: usize,
     sent_count: usize,
     checked_count: usize,
@@ -44,7 +47,9 @@ pub(super) struct DataRequests {
 }
 
 impl DataRequests {
-    /// `paths` are the prepared nodes, with [`content`] of version 0; the lane uses those numbered `first` modulo `step`.
+    /// Creates a source that uses every `step`-th node in `paths`, starting at `first`.
+    ///
+    /// The nodes must already exist with the [`content`] for version 0.
     pub(super) fn new(
         paths: &[String],
         gets: &Rc<Vec<Vec<u8>>>,
@@ -57,11 +62,14 @@ impl DataRequests {
         let sets = nodes.iter().map(|node| {
             wire::set_data(
                 &paths[*node],
-                &content(u32::try_from(*node).expect("few nodes"), 0),
+                &content(
+                    u32::try_from(*node).expect("the node number fits in a u32"),
+                    0,
+                ),
             )
         });
         let sets: Vec<_> = sets.collect();
-        // All paths have one length: length, xid, op, path, then the content's own length.
+        // Skip the frame length, xid, opcode, path and data length. All paths are equally long.
         let content_offset = 4 + 8 + 4 + paths[first].len() + 4;
         Self {
             gets: Rc::clone(gets),
@@ -78,10 +86,13 @@ impl DataRequests {
         }
     }
 
-    /// Which of the lane's nodes the request numbered `n` is for: scattered, so that gets meet sets.
+    /// Maps request `n` to one of this connection's nodes.
+    ///
+    /// The mapping is a hash, so that reads also hit nodes that have been written.
     fn node_index(&self, n: usize) -> usize {
         let scattered = (n as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
-        usize::try_from(scattered).expect("32 bits are left") % self.sent_versions.len()
+        usize::try_from(scattered).expect("a 32-bit value fits in a usize")
+            % self.sent_versions.len()
     }
 
     fn is_set(&self, n: usize) -> bool {
@@ -115,18 +126,19 @@ impl RequestSource for DataRequests {
             let data = body.buffer()?;
             ensure!(
                 data.len() == DATA_LEN,
-                "a node of {DATA_LEN} bytes came with {}",
+                "expected {DATA_LEN} bytes of node data, got {}",
                 data.len()
             );
             if self.has_data_tree {
-                let number = u32::try_from(self.first + node * self.step).expect("few nodes");
+                let number = u32::try_from(self.first + node * self.step)
+                    .expect("the node number fits in a u32");
                 ensure!(
                     data[..4] == number.to_be_bytes(),
-                    "node {number} came with another's content"
+                    "read of node {number} returned another node's data"
                 );
                 ensure!(
                     data[4..8] == self.acked_versions[node].to_be_bytes(),
-                    "node {number} came with stale content"
+                    "read of node {number} returned stale data"
                 );
             }
         }
@@ -134,13 +146,13 @@ impl RequestSource for DataRequests {
         body.expect_end()?;
         ensure!(
             stat.data_length == 1024 && stat.num_children == 0,
-            "odd Stat {stat:?}"
+            "unexpected data length or child count in {stat:?}"
         );
         if self.has_data_tree {
             let expected = i32::try_from(self.acked_versions[node]).unwrap_or(i32::MAX);
             ensure!(
                 stat.version == expected,
-                "version {} where {expected} is due",
+                "node has version {}, expected {expected}",
                 stat.version
             );
         }
@@ -148,22 +160,25 @@ impl RequestSource for DataRequests {
     }
 }
 
-/// Creates of nodes numbered upwards below one parent, singly or ten in a multi.
+/// The create requests of one connection: consecutively numbered nodes under one parent, sent
+/// singly or batched into multis.
 pub(super) struct CreateRequests {
     template: Vec<u8>,
-    /// Where the ten digits of each path stand.
+    /// Offset in `template` of each path's ten-digit suffix.
     digit_offsets: Vec<usize>,
-    /// A whole path, for comparing.
+    /// Buffer for the path expected in the next reply.
     path: Vec<u8>,
     sent_count: u64,
     checked_count: u64,
 }
 
-/// Stands for the digits in a template; found again by [`wire::find_offsets`].
+/// Placeholder for the numeric suffix in a template, located with [`wire::find_offsets`].
 const DIGITS_PLACEHOLDER: &str = "##########";
 
 impl CreateRequests {
-    /// Nodes `parent/0000000000` and on, `per_request` in each request: 1 is a plain create.
+    /// Creates a source for nodes numbered from `parent/0000000000`.
+    ///
+    /// Each request is a multi of `per_request` creates, or a plain create if `per_request` is 1.
     pub(super) fn new(parent: &str, per_request: usize) -> Self {
         let path = format!("{parent}/{DIGITS_PLACEHOLDER}");
         let template = if per_request == 1 {
@@ -203,7 +218,7 @@ impl RequestSource for CreateRequests {
                 let (op, done, err) = (body.int()?, body.byte()?, body.int()?);
                 ensure!(
                     op == wire::op::CREATE && done == 0 && err == 0,
-                    "odd multi result {op}, {done}, {err}"
+                    "unexpected multi result header: op {op}, done {done}, err {err}"
                 );
             }
             wire::put_digits(&mut self.path[digit_offset..], self.checked_count);
@@ -211,14 +226,14 @@ impl RequestSource for CreateRequests {
             let path = body.buffer()?;
             ensure!(
                 path == self.path,
-                "created {} instead of {}",
+                "create returned path {}, expected {}",
                 path.escape_ascii(),
                 self.path.escape_ascii()
             );
         }
         if multi {
             let end = (body.int()?, body.byte()?, body.int()?);
-            ensure!(end == (-1, 1, -1), "odd end of a multi: {end:?}");
+            ensure!(end == (-1, 1, -1), "unexpected multi terminator: {end:?}");
         }
         body.expect_end()
     }
@@ -249,7 +264,7 @@ mod tests {
             source
                 .check_reply(Cursor::new(&create_reply("/p/0000000000")))
                 .is_err(),
-            "the next is number 1"
+            "the second reply must be for node 1"
         );
     }
 
@@ -270,7 +285,7 @@ mod tests {
         source.put_request(2, &mut out);
         assert!(
             !wire::find_offsets(&out, &2_u32.to_be_bytes()).is_empty(),
-            "the second set carries version 2"
+            "the second setData must carry version 2"
         );
         assert!(source.check_reply(Cursor::new(&stat(1))).is_ok());
         assert!(source.check_reply(Cursor::new(&stat(3))).is_err());

@@ -1,5 +1,7 @@
-//! Opens and closes sessions, with a fixed number of them at any time. The latency is that of opening a session; the rate
-//! counts sessions that were opened and closed.
+//! The session churn workload: opens and closes sessions at a fixed concurrency.
+//!
+//! Latency is the time to open a session. The rate counts sessions that were both opened and
+//! closed.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -57,21 +59,21 @@ pub(super) fn run(
                     let header = wire::Cursor::new(frame).header()?;
                     ensure!(
                         header.xid == 1 && header.err == 0 && frame.len() == 16,
-                        "odd reply to closeSession: {header:?}"
+                        "unexpected reply to closeSession: {header:?}"
                     );
                     sessions += u64::from(meter.running);
                     finished.push(slot);
                 }
                 (ConnEvent::Frame(_), None) => {
                     return Err(BenchError::Validation(
-                        "a frame after the reply to closeSession".into(),
+                        "unexpected frame after the reply to closeSession".into(),
                     ));
                 }
-                // The server closes after its reply; before it, a session was lost.
+                // The server closes the connection after replying. Any earlier close is an error.
                 (ConnEvent::Closed, None) => {}
                 (ConnEvent::Closed, Some(_)) => {
                     return Err(BenchError::Validation(
-                        "a connection was closed before closeSession was answered".into(),
+                        "connection closed before the reply to closeSession".into(),
                     ));
                 }
             }
@@ -84,7 +86,9 @@ pub(super) fn run(
             pool.reconnect(slot, addr, BufferSize::Small)?;
         }
         if last_progress.elapsed() > REPLY_TIMEOUT {
-            return Err(BenchError::TimedOut("no session ended for a minute".into()));
+            return Err(BenchError::TimedOut(
+                "no session was closed for 60 s".into(),
+            ));
         }
     }
 }

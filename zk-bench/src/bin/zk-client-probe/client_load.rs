@@ -1,8 +1,7 @@
-//! The load on a client library: as many tasks as the window, each of which gets one node again and again, all in one
-//! session.
+//! The client library load: `window` tasks that repeatedly read one node over a shared session.
 //!
-//! Everything runs on one thread. The package of the other clients (`zk-bench/peers`) compiles this same file, so that
-//! all are measured in the same way; therefore it uses tokio and serde_json only.
+//! Everything runs on one thread. `zk-bench/peers` compiles this same file so that all client
+//! libraries are measured identically, so it may depend only on `tokio` and `serde_json`.
 
 use std::cell::{Cell, RefCell};
 use std::error::Error;
@@ -12,23 +11,25 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-/// What the null server answers every read with.
+/// Size of the data in the null server's getData replies.
 const DATA_LEN: usize = 1024;
-/// Runs, but does not count.
+/// Initial period that is excluded from the measurement.
 const WARM_UP: Duration = Duration::from_millis(300);
-/// One latency of so many is kept when many requests are in flight.
+/// With several requests in flight, only one latency in this many is recorded.
 const LATENCY_SAMPLE_INTERVAL: u64 = 64;
 
 type BoxError = Box<dyn Error>;
 
-/// What all tasks count together.
+/// Statistics shared by all tasks.
 #[derive(Default)]
 struct Stats {
     ops: Cell<u64>,
     latencies: RefCell<Vec<Duration>>,
 }
 
-/// Runs the tasks inside a `LocalSet`; rate, CPU of this thread, median latency and resident memory.
+/// Runs the load and returns the rate, CPU time per request, median latency and resident memory.
+///
+/// Must be called inside a `LocalSet`.
 pub(crate) async fn load(
     window: usize,
     duration: Duration,
@@ -48,7 +49,7 @@ pub(crate) async fn load(
                 }
                 let len = get().await.map_err(|error| error.to_string())?;
                 if len != DATA_LEN {
-                    return Err(format!("a node of {DATA_LEN} bytes came with {len}"));
+                    return Err(format!("expected {DATA_LEN} bytes of node data, got {len}"));
                 }
                 if sent - start >= WARM_UP {
                     stats.ops.set(stats.ops.get() + 1);
@@ -73,7 +74,7 @@ pub(crate) async fn load(
         .unwrap_or_default();
     #[expect(
         clippy::cast_precision_loss,
-        reason = "the requests of a few seconds are far below 2^52"
+        reason = "the request count of a short run is far below 2^52"
     )]
     let ops = stats.ops.get() as f64;
     Ok(json!({
@@ -89,7 +90,7 @@ fn thread_cpu_time() -> Result<Duration, BoxError> {
     let nanos = text
         .split_whitespace()
         .next()
-        .ok_or("no time in schedstat")?;
+        .ok_or("/proc/thread-self/schedstat is empty")?;
     Ok(Duration::from_nanos(nanos.parse()?))
 }
 
@@ -98,11 +99,11 @@ fn resident_bytes() -> Result<u64, BoxError> {
     let line = text
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:"))
-        .ok_or("no VmRSS in status")?;
+        .ok_or("/proc/self/status has no VmRSS line")?;
     let kib: u64 = line
         .split_whitespace()
         .next()
-        .ok_or("no number in VmRSS")?
+        .ok_or("VmRSS in /proc/self/status has no value")?
         .parse()?;
     Ok(kib * 1024)
 }

@@ -1,7 +1,8 @@
-//! `zk-client` under load: `zk-client-probe HOST:PORT WINDOW SECONDS` prints one line of JSON.
+//! Benchmark probe for `zk-client`.
 //!
-//! It is a program of its own, as those of the other clients are, so that its resident memory is that of the client and
-//! its load only.
+//! `zk-client-probe HOST:PORT WINDOW SECONDS` runs the load and prints the result as one line of
+//! JSON. Like the probe for the other client libraries, it is a separate binary so that its
+//! resident memory reflects only the client and the load.
 
 mod client_load;
 
