@@ -1,9 +1,11 @@
-//! How does a service follow what is in ZooKeeper? [`node`] follows one node, such as a configuration, and [`workers`] who is in a
-//! group. A worker is in it from [`GroupMember::join`](zk_recipes::GroupMember::join) on. All go on through lost connections, lost
-//! sessions and deleted nodes, until they are dropped or their client is closed.
+//! How does a service follow what is in ZooKeeper? [`node`] follows one node, such as a
+//! configuration, and [`workers`] who is in a group. A worker is in it from
+//! [`GroupMember::join`](zk_recipes::GroupMember::join) on. All go on through lost connections,
+//! lost sessions and deleted nodes, until they are dropped or their client is closed.
 //!
-//! For one node a one-shot watch is enough: whoever reads again after each event misses no last state, though it may miss one that
-//! was there for a moment. The reads and the watches must survive an outage of any length, so the client repeats for ever.
+//! For one node a one-shot watch is enough: whoever reads again after each event misses no last
+//! state, though it may miss one that was there for a moment. The reads and the watches must
+//! survive an outage of any length, so the client repeats for ever.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -45,7 +47,8 @@ pub async fn node(
             *before = now;
             is_new
         });
-        // Ready also when the session ends, with which the watch is gone: then it is set again in the next one.
+        // Ready also when the session ends, with which the watch is gone: then it is set again in
+        // the next one.
         changed.await;
     }
 }

@@ -1,7 +1,7 @@
 //! Who held a lock, from when to when, and whether that was right.
 //!
-//! The check is pure: it takes a list of events in the order in which one process saw them. It knows no client, so it
-//! works for locks of any library.
+//! The check is pure: it takes a list of events in the order in which one process saw them. It
+//! knows no client, so it works for locks of any library.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -139,10 +139,11 @@ impl History {
             .count()
     }
 
-    /// Everything that is wrong: mutual exclusion, order, tokens, and that those who lost the lock learned of it.
+    /// Everything that is wrong: mutual exclusion, order, tokens, and that those who lost the lock
+    /// learned of it.
     ///
-    /// A holder whose session is ended counts as out from that moment: that it goes on until it is told is what tokens are
-    /// for, and they are judged by what the resource took.
+    /// A holder whose session is ended counts as out from that moment: that it goes on until it is
+    /// told is what tokens are for, and they are judged by what the resource took.
     pub fn judge(&self) -> Vec<Violation> {
         let mut wrong = Vec::new();
         let mut queue: VecDeque<&'static str> = VecDeque::new();

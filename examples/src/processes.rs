@@ -1,4 +1,5 @@
-//! Processes that are stopped and killed, to show what the others make of it. For tests and demonstrations only.
+//! Processes that are stopped and killed, to show what the others make of it. For tests and
+//! demonstrations only.
 
 use std::io::{self, Read as _};
 use std::process::{ExitStatus, Stdio};
@@ -9,22 +10,25 @@ use nix::unistd::Pid;
 use tokio::process::{Child, ChildStdin, Command};
 use zk_client::Client;
 
-/// What is added to the time that servers take to end a session, for all that follows: the next process gets a watch event, asks the server
-/// once or twice, and begins to work. It takes milliseconds, and much longer on a machine that has too much to do.
+/// What is added to the time that servers take to end a session, for all that follows: the next
+/// process gets a watch event, asks the server once or twice, and begins to work. It takes
+/// milliseconds, and much longer on a machine that has too much to do.
 const ALLOWANCE: Duration = Duration::from_secs(5);
 
-/// How long it takes at most until others have taken over from a process that was killed, if its session was asked for as this client's.
+/// How long it takes at most until others have taken over from a process that was killed, if its
+/// session was asked for as this client's.
 ///
-/// Servers end a session when its timeout has passed since they last heard of it, at the next of their ticks. They grant no timeout below two
-/// ticks, unless they are told to, so a tick is half of what they granted, or less.
+/// Servers end a session when its timeout has passed since they last heard of it, at the next of
+/// their ticks. They grant no timeout below two ticks, unless they are told to, so a tick is half
+/// of what they granted, or less.
 #[must_use]
 pub fn takeover(client: &Client) -> Duration {
     let timeout = client.session_timeout();
     timeout + timeout / 2 + ALLOWANCE
 }
 
-/// Ends this process when the one ends that has started it as a [`Process`], however that ends. Otherwise a demonstration that is killed would
-/// leave its processes behind.
+/// Ends this process when the one ends that has started it as a [`Process`], however that ends.
+/// Otherwise a demonstration that is killed would leave its processes behind.
 pub fn end_with_parent() {
     std::thread::spawn(|| {
         // Nothing is ever written: this returns when the other end is closed.
@@ -66,7 +70,8 @@ impl Process {
         Ok(kill(Pid::from_raw(id.cast_signed()), signal)?)
     }
 
-    /// Ends it with a signal, and waits until it has ended: SIGTERM is how a service manager does it, SIGKILL is like a crash.
+    /// Ends it with a signal, and waits until it has ended: SIGTERM is how a service manager does
+    /// it, SIGKILL is like a crash.
     ///
     /// # Errors
     /// It has ended before.

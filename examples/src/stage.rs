@@ -1,4 +1,5 @@
-//! Where contenders for a lock are seen: what they do is printed and judged, and a resource refuses writes that come too late.
+//! Where contenders for a lock are seen: what they do is printed and judged, and a resource refuses
+//! writes that come too late.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -10,7 +11,8 @@ use crate::history::{Event, History};
 pub struct Stage {
     started: Instant,
     history: Mutex<History>,
-    /// The resource that the lock protects: it refuses tokens smaller than the greatest it has seen.
+    /// The resource that the lock protects: it refuses tokens smaller than the greatest it has
+    /// seen.
     highest_token: Mutex<u64>,
 }
 
@@ -60,7 +62,8 @@ impl Stage {
         locked(&self.history).grants()
     }
 
-    /// Prints everything that was wrong, or that nothing was, with what else can then be said. True if nothing was.
+    /// Prints everything that was wrong, or that nothing was, with what else can then be said. True
+    /// if nothing was.
     pub fn verdict(&self, also: &str) -> bool {
         let history = locked(&self.history);
         let wrong = history.judge();
@@ -69,7 +72,8 @@ impl Stage {
         }
         if wrong.is_empty() {
             println!(
-                "correct: {} grants, one at a time and in the order of the queue; tokens grew; {also}",
+                "correct: {} grants, one at a time and in the order of the queue; tokens grew; \
+                 {also}",
                 history.grants()
             );
         }

@@ -1,42 +1,51 @@
-// Clients of Curator that do what the standard input says. Each client has a session and a thread of its own, so one may wait
-// while others go on. Each command is a line, and so is its answer, which begins with the number of the command:
+// Curator clients driven by commands on stdin. Each client has a dedicated session and thread, so
+// one can block while the others continue.
 //
-//   <number> <client> connect <host:port> <ms>          -> connected       (with this session timeout)
-//   <number> <client> acquire <recipe> <path> <ms>      -> acquired <node> <czxid> | timeout
-//   <number> <client> release <recipe> <path>           -> released
-//   <number> <client> participants <recipe> <path>      -> participants <node or id>...
-//   <number> <client> holds <recipe> <path>             -> holds <boolean> (whether it leads)
-//   <number> <client> revocable <recipe> <path>         -> revocable       (before acquire)
-//   <number> <client> revoke <node>                     -> revoke sent
-//   <number> <client> count <path>                      -> count <number>  (a SharedCount)
-//   <number> <client> set-count <path> <number>         -> count set
-//   <number> <client> value <path>                      -> value <text>    (a SharedValue)
-//   <number> <client> set-value <path> <text>           -> value set
-//   <number> <client> add <kind> <path> <number> <times> -> added <sum>    (to a DistributedAtomicLong or DistributedAtomicInteger)
-//   <number> <client> atomic <path>                     -> atomic <text>   (a DistributedAtomicValue)
-//   <number> <client> swap <path> <expected> <text>     -> swapped <boolean>
-//   <number> <client> wait-barrier <path> <ms>          -> barrier open | barrier set
-//   <number> <client> session                           -> session <id> <password in hexadecimal digits>
-//   <number> <client> create <path>                     -> created         (an ephemeral node; fails if there is one)
-//   <number> <client> delete <path>                     -> deleted
-//   <number> <client> put <queue> <path> <what> <item>... -> put            (several items: in one node)
-//   <number> <client> consume <queue> <path> <locks>    -> consuming       (each item is the line "item <client> <item>")
-//   <number> <client> take <path> <ms>                  -> took <item> | timeout   (out of a simple queue)
-//   <number> <client> remove <path> <id>                -> removed <count> (out of a queue with ids)
-//   <number> <client> recovered                         -> recovered       (once for each session after one that was lost)
-//   <number> <client> close                             -> closed
+// A command is one line, "<number> <client> <command>". Its reply is "<number> <reply>".
 //
-// The first line is "ready": Java has compiled the program and started it. A command that fails is answered by "failed <why>". When
-// somebody asks a client to let go of a revocable lock, the line "revocation <client>" is written. When a recipe of a client has been woken up by
-// an event, the line "woken <client>" is. The program ends with its input.
+//   connect <host:port> <session timeout ms> -> connected
+//   acquire <recipe> <path> <ms>             -> acquired <node> <czxid> | timeout
+//   release <recipe> <path>                  -> released
+//   participants <recipe> <path>             -> participants <node or id>...
+//   holds <recipe> <path>                    -> holds <boolean>   (whether it is the leader)
+//   revocable <recipe> <path>                -> revocable         (send before acquire)
+//   revoke <node>                            -> revoke sent
+//   count <path>                             -> count <number>    (SharedCount)
+//   set-count <path> <number>                -> count set
+//   value <path>                             -> value <text>      (SharedValue)
+//   set-value <path> <text>                  -> value set
+//   add <kind> <path> <number> <times>       -> added <sum>       (DistributedAtomicLong/Integer)
+//   atomic <path>                            -> atomic <text>     (DistributedAtomicValue)
+//   swap <path> <expected> <text>            -> swapped <boolean>
+//   wait-barrier <path> <ms>                 -> barrier open | barrier set
+//   session                                  -> session <id> <hex password>
+//   compress <path> <text>                   -> compressed
+//   decompress <path>                        -> decompressed <text>
+//   create <path>                            -> created           (ephemeral; fails if it exists)
+//   delete <path>                            -> deleted
+//   put <queue> <path> <key> <item>...       -> put               (all items go in one node)
+//   consume <queue> <path> <lock path>       -> consuming
+//   take <path> <ms>                         -> took <item> | timeout   (simple queue)
+//   remove <path> <id>                       -> removed <count>   (id queue)
+//   recovered                                -> recovered         (once per replaced session)
+//   close                                    -> closed
 //
-// Queues are plain, priority, delay, id and simple. <what> is the priority, the time in milliseconds since 1970, or the id. The work on an item
-// whose text begins with "bad" fails.
+// A failed command replies "failed <reason>". The program exits when stdin closes. It also prints
+// these unnumbered lines:
 //
-// Recipes are mutex, read, write, semaphore:<leases>, semaphore-mutex, multi (its paths are separated by commas), latch, selector,
-// member (of a group) and double-barrier:<members>. A client has one object of each recipe and path, so a lock that Curator lets a thread take again can be taken again.
-// To lead, to join and to enter is to acquire, and to end the leadership or to leave is to release. So is to keep a node
-// (node, and ttl-node:<ms>) and to set a barrier, and to give it up and to remove it.
+//   ready                  The program has compiled and started. Always the first line.
+//   revocation <client>    The client received a request to release a revocable lock.
+//   woken <client>         An event woke one of the client's recipes.
+//   item <client> <item>   The client's consumer received an item.
+//
+// <queue> is plain, priority, delay, id or simple. <key> is the priority, the Unix time in
+// milliseconds, or the id. Consumers throw on items that start with "bad".
+//
+// <recipe> is mutex, read, write, semaphore:<leases>, semaphore-mutex, multi (comma-separated
+// paths), latch, selector, member, double-barrier:<members>, node, ttl-node:<ms> or barrier. Each
+// client keeps one instance per recipe and path, so reentrant locks can be reacquired. For recipes
+// other than locks, acquire takes leadership, joins the group, enters or sets the barrier, or
+// starts maintaining the node; release does the reverse.
 
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
@@ -100,18 +109,18 @@ import org.apache.zookeeper.data.Stat;
 public final class CuratorClients {
     private static final int CONNECTION_TIMEOUT_MS = 15_000;
 
-    /** What can be held, whatever Curator calls it. */
+    /** A common acquire/release interface over Curator's recipes. */
     private interface Recipe {
         boolean acquire(long ms) throws Exception;
 
         void release() throws Exception;
 
         default Collection<String> participants() throws Exception {
-            throw new UnsupportedOperationException("this recipe of Curator does not name its participants");
+            throw new UnsupportedOperationException("this recipe does not list participants");
         }
 
         default boolean holds() {
-            throw new UnsupportedOperationException("this recipe of Curator does not say whether it holds");
+            throw new UnsupportedOperationException("this recipe does not report leadership");
         }
     }
 
@@ -119,7 +128,7 @@ public final class CuratorClients {
     private final ExecutorService thread = Executors.newSingleThreadExecutor();
     private final ExecutorService waker = Executors.newSingleThreadExecutor();
     private final java.util.concurrent.Semaphore recoveries = new java.util.concurrent.Semaphore(0);
-    /** Only read and written by the thread that tells the states of the connection. */
+    /** Accessed only by the connection state listener thread. */
     private boolean isLost;
     private final Map<String, Recipe> recipes = new HashMap<>();
     private final Map<String, InterProcessReadWriteLock> readWriteLocks = new HashMap<>();
@@ -130,58 +139,58 @@ public final class CuratorClients {
         this.name = name;
     }
 
-    private static synchronized void say(String line) {
+    private static synchronized void emit(String line) {
         System.out.println(line);
         System.out.flush();
     }
 
-    private String obey(String[] words) throws Exception {
-        switch (words[2]) {
+    private String execute(String[] args) throws Exception {
+        switch (args[2]) {
             case "connect":
                 client = CuratorFrameworkFactory.builder()
-                        .connectString(words[3])
-                        .sessionTimeoutMs(Integer.parseInt(words[4]))
+                        .connectString(args[3])
+                        .sessionTimeoutMs(Integer.parseInt(args[4]))
                         .connectionTimeoutMs(CONNECTION_TIMEOUT_MS)
                         .retryPolicy(new RetryOneTime(100))
                         .runSafeService(this::wake)
                         .build();
-                client.getConnectionStateListenable().addListener(this::heed);
+                client.getConnectionStateListenable().addListener(this::onStateChanged);
                 client.start();
                 if (!client.blockUntilConnected(CONNECTION_TIMEOUT_MS, TimeUnit.MILLISECONDS)) {
                     return "failed not connected";
                 }
                 return "connected";
             case "acquire":
-                if (!recipe(words[3], words[4]).acquire(Long.parseLong(words[5]))) {
+                if (!recipe(args[3], args[4]).acquire(Long.parseLong(args[5]))) {
                     return "timeout";
                 }
-                return "acquired " + (isOneNode(words[3]) ? described(words[4]) : newestNode(parent(words[3], words[4])));
+                return "acquired " + (isSingleNode(args[3]) ? pathAndCzxid(args[4]) : newestNode(parent(args[3], args[4])));
             case "release":
-                recipe(words[3], words[4]).release();
+                recipe(args[3], args[4]).release();
                 return "released";
             case "participants":
-                return "participants " + String.join(" ", recipe(words[3], words[4]).participants());
+                return "participants " + String.join(" ", recipe(args[3], args[4]).participants());
             case "holds":
-                return "holds " + recipe(words[3], words[4]).holds();
+                return "holds " + recipe(args[3], args[4]).holds();
             case "value":
-                try (SharedValue value = sharedValue(words[3])) {
+                try (SharedValue value = sharedValue(args[3])) {
                     return "value " + new String(value.getValue(), StandardCharsets.UTF_8);
                 }
             case "set-value":
-                try (SharedValue value = sharedValue(words[3])) {
-                    value.setValue(words[4].getBytes(StandardCharsets.UTF_8));
+                try (SharedValue value = sharedValue(args[3])) {
+                    value.setValue(args[4].getBytes(StandardCharsets.UTF_8));
                     return "value set";
                 }
             case "add":
-                return "added " + add(words[3], words[4], Integer.parseInt(words[5]), Integer.parseInt(words[6]));
+                return "added " + add(args[3], args[4], Integer.parseInt(args[5]), Integer.parseInt(args[6]));
             case "atomic":
-                return "atomic " + new String(atomic(words[3]).get().postValue(), StandardCharsets.UTF_8);
+                return "atomic " + new String(atomic(args[3]).get().postValue(), StandardCharsets.UTF_8);
             case "swap":
-                return "swapped " + atomic(words[3]).compareAndSet(
-                        words[4].getBytes(StandardCharsets.UTF_8), words[5].getBytes(StandardCharsets.UTF_8)).succeeded();
+                return "swapped " + atomic(args[3]).compareAndSet(
+                        args[4].getBytes(StandardCharsets.UTF_8), args[5].getBytes(StandardCharsets.UTF_8)).succeeded();
             case "wait-barrier":
-                DistributedBarrier barrier = new DistributedBarrier(client, words[3]);
-                boolean open = barrier.waitOnBarrier(Long.parseLong(words[4]), TimeUnit.MILLISECONDS);
+                DistributedBarrier barrier = new DistributedBarrier(client, args[3]);
+                boolean open = barrier.waitOnBarrier(Long.parseLong(args[4]), TimeUnit.MILLISECONDS);
                 return "barrier " + (open ? "open" : "set");
             case "session":
                 ZooKeeper session = client.getZookeeperClient().getZooKeeper();
@@ -191,44 +200,44 @@ public final class CuratorClients {
                 }
                 return "session " + session.getSessionId() + " " + password;
             case "revocable":
-                ((Lock) recipe(words[3], words[4])).mutex().makeRevocable(lock -> say("revocation " + name));
+                ((Lock) recipe(args[3], args[4])).mutex().makeRevocable(lock -> emit("revocation " + name));
                 return "revocable";
             case "revoke":
-                Revoker.attemptRevoke(client, words[3]);
+                Revoker.attemptRevoke(client, args[3]);
                 return "revoke sent";
             case "count":
-                try (SharedCount count = sharedCount(words[3])) {
+                try (SharedCount count = sharedCount(args[3])) {
                     return "count " + count.getCount();
                 }
             case "set-count":
-                try (SharedCount count = sharedCount(words[3])) {
-                    count.setCount(Integer.parseInt(words[4]));
+                try (SharedCount count = sharedCount(args[3])) {
+                    count.setCount(Integer.parseInt(args[4]));
                 }
                 return "count set";
             case "compress":
-                client.setData().compressed().forPath(words[3], words[4].getBytes(StandardCharsets.UTF_8));
+                client.setData().compressed().forPath(args[3], args[4].getBytes(StandardCharsets.UTF_8));
                 return "compressed";
             case "decompress":
-                byte[] plain = client.getData().decompressed().forPath(words[3]);
+                byte[] plain = client.getData().decompressed().forPath(args[3]);
                 return "decompressed " + new String(plain, StandardCharsets.UTF_8);
             case "create":
-                client.create().withMode(CreateMode.EPHEMERAL).forPath(words[3]);
+                client.create().withMode(CreateMode.EPHEMERAL).forPath(args[3]);
                 return "created";
             case "delete":
-                client.delete().forPath(words[3]);
+                client.delete().forPath(args[3]);
                 return "deleted";
             case "put":
-                put(words[3], words[4], words[5], Arrays.asList(words).subList(6, words.length));
+                put(args[3], args[4], args[5], Arrays.asList(args).subList(6, args.length));
                 return "put";
             case "consume":
-                queues.put("consumer", queue(words[3], builder(words[4], new Teller()).lockPath(words[5])));
+                queues.put("consumer", queue(args[3], builder(args[4], new Teller()).lockPath(args[5])));
                 return "consuming";
             case "take":
-                byte[] item = new SimpleDistributedQueue(client, words[3])
-                        .poll(Long.parseLong(words[4]), TimeUnit.MILLISECONDS);
+                byte[] item = new SimpleDistributedQueue(client, args[3])
+                        .poll(Long.parseLong(args[4]), TimeUnit.MILLISECONDS);
                 return item == null ? "timeout" : "took " + new String(item, StandardCharsets.UTF_8);
             case "remove":
-                return "removed " + ((DistributedIdQueue<String>) producer("id", words[3])).remove(words[4]);
+                return "removed " + ((DistributedIdQueue<String>) producer("id", args[3])).remove(args[4]);
             case "recovered":
                 recoveries.acquire();
                 return "recovered";
@@ -243,20 +252,20 @@ public final class CuratorClients {
                 thread.shutdown();
                 return "closed";
             default:
-                return "failed unknown command " + words[2];
+                return "failed unknown command " + args[2];
         }
     }
 
-    /** Curator wakes its recipes on a thread of its own: when an event has come, they may not know it yet. */
+    /** Reports when Curator has notified a recipe, which happens asynchronously after the event. */
     private void wake(Runnable notification) {
         waker.execute(() -> {
             notification.run();
-            say("woken " + name);
+            emit("woken " + name);
         });
     }
 
-    /** Recipes are told of a lost session after the next one can be used. */
-    private void heed(CuratorFramework client, ConnectionState state) {
+    /** Signals recovery. Recipes may see LOST only after the new session is already usable. */
+    private void onStateChanged(CuratorFramework client, ConnectionState state) {
         if (state == ConnectionState.LOST) {
             isLost = true;
         } else if (state == ConnectionState.RECONNECTED && isLost) {
@@ -265,11 +274,11 @@ public final class CuratorClients {
         }
     }
 
-    /** Tells each item, and fails at the bad ones. */
+    /** Prints each item, and throws on items that start with "bad". */
     private final class Teller implements QueueConsumer<String> {
         @Override
         public void consumeMessage(String item) {
-            say("item " + name + " " + item);
+            emit("item " + name + " " + item);
             if (item.startsWith("bad")) {
                 throw new IllegalArgumentException(item);
             }
@@ -325,24 +334,24 @@ public final class CuratorClients {
         return queues.get(key);
     }
 
-    private void put(String kind, String path, String what, List<String> items) throws Exception {
+    private void put(String kind, String path, String sortKey, List<String> items) throws Exception {
         if (kind.equals("simple")) {
             new SimpleDistributedQueue(client, path).offer(items.get(0).getBytes(StandardCharsets.UTF_8));
             return;
         }
         QueueBase<String> queue = producer(kind, path);
-        // A multi-item of one item has the same bytes as an item.
-        Deque<String> left = new ArrayDeque<>(items);
-        MultiItem<String> multi = left::poll;
+        // A MultiItem with one element serializes exactly like a single item.
+        Deque<String> remaining = new ArrayDeque<>(items);
+        MultiItem<String> multi = remaining::poll;
         switch (kind) {
             case "priority":
-                ((DistributedPriorityQueue<String>) queue).putMulti(multi, Integer.parseInt(what));
+                ((DistributedPriorityQueue<String>) queue).putMulti(multi, Integer.parseInt(sortKey));
                 break;
             case "delay":
-                ((DistributedDelayQueue<String>) queue).putMulti(multi, Long.parseLong(what));
+                ((DistributedDelayQueue<String>) queue).putMulti(multi, Long.parseLong(sortKey));
                 break;
             case "id":
-                ((DistributedIdQueue<String>) queue).put(items.get(0), what);
+                ((DistributedIdQueue<String>) queue).put(items.get(0), sortKey);
                 break;
             default:
                 ((DistributedQueue<String>) queue).putMulti(multi);
@@ -359,7 +368,7 @@ public final class CuratorClients {
         return new DistributedAtomicValue(client, path, new RetryOneTime(1));
     }
 
-    /** Curator gives up when others were faster once or twice, and says so. Then nothing was added. */
+    /** Retries failed adds. Under contention, Curator gives up without changing the value. */
     private Number add(String kind, String path, int number, int times) throws Exception {
         RetryOneTime retries = new RetryOneTime(1);
         PromotedToLock lock = PromotedToLock.builder().lockPath(path + "-lock").retryPolicy(retries).build();
@@ -429,22 +438,25 @@ public final class CuratorClients {
         return readWriteLocks.computeIfAbsent(path, key -> new InterProcessReadWriteLock(client, path));
     }
 
-    /** Where a recipe has the nodes that stand for its participants. */
+    /** Returns the parent path of a recipe's participant nodes. */
     private static String parent(String recipe, String path) {
         return recipe.startsWith("semaphore") ? path + "/leases" : path.split(",")[0];
     }
 
-    /** Whether the path itself is the node of the recipe, which others may have made. */
-    private static boolean isOneNode(String recipe) {
+    /** Returns whether the recipe's node is the path itself, which another client may own. */
+    private static boolean isSingleNode(String recipe) {
         return recipe.equals("node") || recipe.startsWith("ttl-node:") || recipe.equals("barrier");
     }
 
-    private String described(String path) throws Exception {
+    private String pathAndCzxid(String path) throws Exception {
         Stat stat = client.checkExists().forPath(path);
         return stat == null ? null : path + " " + stat.getCzxid();
     }
 
-    /** This client's newest node below a parent, and its czxid: Curator shows lock nodes to subclasses at most. */
+    /**
+     * Returns the path and czxid of this session's newest child of {@code parent}, or null. Curator
+     * does not expose lock nodes publicly.
+     */
     private String newestNode(String parent) throws Exception {
         long session = client.getZookeeperClient().getZooKeeper().getSessionId();
         String newest = null;
@@ -484,7 +496,7 @@ public final class CuratorClients {
             if (lock instanceof InterProcessMutex) {
                 return (InterProcessMutex) lock;
             }
-            throw new UnsupportedOperationException("only a mutex and the sides of a read-write lock can do this");
+            throw new UnsupportedOperationException("requires a mutex, read lock or write lock");
         }
 
         @Override
@@ -524,7 +536,7 @@ public final class CuratorClients {
             semaphore.returnLease(leases.remove());
         }
 
-        /** Curator tells names here, where it tells paths for a mutex. */
+        /** Curator returns node names for a semaphore, but full paths for a mutex. */
         @Override
         public Collection<String> participants() throws Exception {
             List<String> paths = new ArrayList<>();
@@ -546,9 +558,9 @@ public final class CuratorClients {
         public boolean acquire(long ms) throws Exception {
             member = new GroupMember(client, path, name);
             member.start();
-            long end = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(ms);
+            long deadline = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(ms);
             while (newestNode(path) == null) {
-                if (System.nanoTime() > end) {
+                if (System.nanoTime() > deadline) {
                     member.close();
                     return false;
                 }
@@ -557,7 +569,7 @@ public final class CuratorClients {
             return true;
         }
 
-        /** Curator learns in the background which node it has created, and then deletes it. */
+        /** Curator deletes the node in the background, once its create has completed. */
         @Override
         public void release() throws Exception {
             member.close();
@@ -692,7 +704,7 @@ public final class CuratorClients {
         private final String path;
         private ExecutorService worker;
         private LeaderSelector selector;
-        private CountDownLatch ended;
+        private CountDownLatch releaseLatch;
 
         Selector(String path) {
             this.path = path;
@@ -700,20 +712,20 @@ public final class CuratorClients {
 
         @Override
         public boolean acquire(long ms) throws Exception {
-            CountDownLatch leads = new CountDownLatch(1);
-            CountDownLatch mayEnd = new CountDownLatch(1);
-            ended = mayEnd;
+            CountDownLatch elected = new CountDownLatch(1);
+            CountDownLatch releaseSignal = new CountDownLatch(1);
+            releaseLatch = releaseSignal;
             worker = Executors.newSingleThreadExecutor();
             selector = new LeaderSelector(client, path, worker, new LeaderSelectorListenerAdapter() {
                 @Override
                 public void takeLeadership(CuratorFramework client) throws Exception {
-                    leads.countDown();
-                    mayEnd.await();
+                    elected.countDown();
+                    releaseSignal.await();
                 }
             });
             selector.setId(name);
             selector.start();
-            if (leads.await(ms, TimeUnit.MILLISECONDS)) {
+            if (elected.await(ms, TimeUnit.MILLISECONDS)) {
                 return true;
             }
             selector.close();
@@ -723,16 +735,16 @@ public final class CuratorClients {
 
         @Override
         public void release() throws Exception {
-            ended.countDown();
+            releaseLatch.countDown();
             awaitWorker();
             selector.close();
         }
 
-        /** Curator's work on the thread ends with the release of the mutex below. */
+        /** Waits for the selector's task, which releases the underlying mutex before it exits. */
         private void awaitWorker() throws Exception {
             worker.shutdown();
             if (!worker.awaitTermination(CONNECTION_TIMEOUT_MS, TimeUnit.MILLISECONDS)) {
-                throw new IllegalStateException("the leadership does not end");
+                throw new IllegalStateException("timed out releasing leadership");
             }
         }
 
@@ -743,29 +755,29 @@ public final class CuratorClients {
 
         @Override
         public Collection<String> participants() throws Exception {
-            LeaderSelectorListenerAdapter nobody = new LeaderSelectorListenerAdapter() {
+            LeaderSelectorListenerAdapter noOpListener = new LeaderSelectorListenerAdapter() {
                 @Override
                 public void takeLeadership(CuratorFramework client) {}
             };
-            return ids(new LeaderSelector(client, path, nobody).getParticipants());
+            return ids(new LeaderSelector(client, path, noOpListener).getParticipants());
         }
     }
 
-    public static void main(String[] args) throws Exception {
+    public static void main(String[] argv) throws Exception {
         Map<String, CuratorClients> clients = new HashMap<>();
-        say("ready");
+        emit("ready");
         BufferedReader commands = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String line = commands.readLine(); line != null; line = commands.readLine()) {
-            String[] words = line.split(" ");
-            CuratorClients client = clients.computeIfAbsent(words[1], CuratorClients::new);
-            if (words[2].equals("close")) {
-                clients.remove(words[1]);
+            String[] args = line.split(" ");
+            CuratorClients client = clients.computeIfAbsent(args[1], CuratorClients::new);
+            if (args[2].equals("close")) {
+                clients.remove(args[1]);
             }
             client.thread.execute(() -> {
                 try {
-                    say(words[0] + " " + client.obey(words));
+                    emit(args[0] + " " + client.execute(args));
                 } catch (Throwable e) {
-                    say(words[0] + " failed " + e);
+                    emit(args[0] + " failed " + e);
                 }
             });
         }

@@ -1,10 +1,11 @@
-// Starts one Apache ZooKeeper after another in one JVM, so that a test which needs hundreds of fresh ones does not wait a
-// second for each. Not for judging: a server started here shares static state with those before it.
+// Runs successive Apache ZooKeeper servers in one JVM, saving a second of startup per server in
+// tests that need hundreds. Do not use it as a conformance reference: each server shares static
+// state with its predecessors.
 //
-//   start <zoo.cfg>   -> started         (ends the one before it)
+//   start <zoo.cfg>   -> started         (stops the previous server)
 //   quit              -> bye
 //
-// Anything that fails is answered by "failed <why>".
+// Failures are reported as "failed <reason>".
 
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
@@ -13,9 +14,9 @@ import org.apache.zookeeper.server.ServerConfig;
 import org.apache.zookeeper.server.ZooKeeperServerMain;
 
 public final class ManyServers {
-    /** Lets us end a server, which only subclasses may. */
+    /** Exposes the protected shutdown method. */
     private static final class Server extends ZooKeeperServerMain {
-        void end() {
+        void stop() {
             shutdown();
         }
     }
@@ -23,29 +24,29 @@ public final class ManyServers {
     private static Server server;
     private static Thread thread;
 
-    private static void end() throws InterruptedException {
+    private static void stop() throws InterruptedException {
         if (server != null) {
-            server.end();
+            server.stop();
             thread.join();
             server = null;
         }
     }
 
     private static void start(String path) throws Exception {
-        end();
+        stop();
         ServerConfig config = new ServerConfig();
         config.parse(path);
         Server next = new Server();
-        Thread runs = new Thread(() -> {
+        Thread serverThread = new Thread(() -> {
             try {
                 next.runFromConfig(config);
             } catch (Exception e) {
                 System.out.println("failed " + e);
             }
         });
-        runs.start();
+        serverThread.start();
         server = next;
-        thread = runs;
+        thread = serverThread;
     }
 
     public static void main(String[] args) throws Exception {
@@ -60,7 +61,7 @@ public final class ManyServers {
             }
             line = commands.readLine();
         }
-        end();
+        stop();
         System.out.println("bye");
     }
 }

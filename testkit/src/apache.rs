@@ -1,4 +1,4 @@
-//! Locates the jars of Apache ZooKeeper.
+//! Discovery of Apache ZooKeeper installations.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::java;
 use crate::process::Program;
 
-/// The variable that holds the class path of a 3.9 distribution.
+/// The environment variable that holds the class path of a ZooKeeper 3.9 distribution.
 pub const CLASSPATH_39_VAR: &str = "ZK_39_CLASSPATH";
 
 /// The jars of one version of Apache ZooKeeper.
@@ -18,13 +18,14 @@ pub struct Distribution {
 }
 
 impl Distribution {
-    /// 3.8.0 as Debian packages it.
+    /// Locates Debian's ZooKeeper 3.8.0 package.
     ///
     /// # Errors
-    /// When Java or a jar is missing, naming what to install.
+    /// If Java or a jar is missing. The message names the package to install.
     pub fn debian() -> Result<Self, String> {
         let java = java::runtime()?;
-        // The manifest of the first names its dependencies, but for one of Netty's; the logger's back end is left to choose.
+        // The manifest of `zookeeper.jar` lists all its dependencies except `netty-codec` and an
+        // SLF4J backend.
         let jars = ["zookeeper.jar", "netty-codec.jar", "slf4j-simple.jar"];
         let jars = java::debian_jars(&jars, "zookeeper")?;
         Ok(Self {
@@ -33,10 +34,10 @@ impl Distribution {
         })
     }
 
-    /// 3.9 where `ZK_TEST_SERVER` is `apache-3.9`, and otherwise that of Debian.
+    /// Locates ZooKeeper 3.9 if `ZK_TEST_SERVER` is `apache-3.9`, and Debian's package otherwise.
     ///
     /// # Errors
-    /// When something is missing.
+    /// If Java or the selected distribution is missing.
     pub fn from_env() -> Result<Self, String> {
         match std::env::var("ZK_TEST_SERVER").as_deref() {
             Ok("apache-3.9") => Self::from_env_39(),
@@ -44,18 +45,19 @@ impl Distribution {
         }
     }
 
-    /// 3.9 with the jars that the environment names in `ZK_39_CLASSPATH`.
+    /// Locates ZooKeeper 3.9 through the class path in `ZK_39_CLASSPATH`.
     ///
     /// # Errors
-    /// When Java or the variable is missing.
+    /// If Java is missing or the variable is not set.
     pub fn from_env_39() -> Result<Self, String> {
         let java = java::runtime()?;
-        let class_path = std::env::var(CLASSPATH_39_VAR)
-            .map_err(|_| format!("{CLASSPATH_39_VAR} does not name the jars of a 3.9 server"))?;
+        let class_path = std::env::var(CLASSPATH_39_VAR).map_err(|_| {
+            format!("{CLASSPATH_39_VAR} must be set to the class path of ZooKeeper 3.9")
+        })?;
         Ok(Self { class_path, java })
     }
 
-    /// Returns the server, with a JVM tuned for fast start-up and logging at `info`.
+    /// Returns the server program, with the JVM tuned for fast startup and logging at `info`.
     #[must_use]
     pub fn program(&self) -> Program {
         let options = java::FAST_STARTUP_FLAGS.into_iter().chain([
@@ -71,7 +73,7 @@ impl Distribution {
         }
     }
 
-    /// What `zkCli.sh` runs: ZooKeeper's own shell, which takes its lines from standard input.
+    /// Returns a command that runs ZooKeeper's shell (`zkCli.sh`), which reads commands from stdin.
     #[must_use]
     pub fn shell(&self, server: SocketAddr) -> Command {
         let mut shell = Command::new(&self.java);

@@ -1,23 +1,26 @@
-//! Drops a future at every await point, both before and after the thing that it waits for has come.
+//! Helpers for testing cancel safety.
+//!
+//! They drop a future at each await point, both before and after the awaited event occurs.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
-/// When the future is dropped.
+/// The point at which to drop a future.
 #[derive(Clone, Copy, Debug)]
 pub enum DropPoint {
-    /// Right after its n-th poll: its request is out, the answer is not there.
+    /// Right after the n-th poll, typically with a request in flight.
     AfterPoll(usize),
-    /// When it is woken for the poll after its n-th: the answer is there, and nobody looked at it.
+    /// On the first wakeup after the n-th poll, typically with a reply received but not yet
+    /// processed.
     OnWake(usize),
 }
 
-/// Drops `future` as told; `None` if it was not ready by then.
+/// Polls `future` until `point`, then drops it. Returns its output if it completed first.
 ///
 /// # Cancellation
-/// The future is dropped earlier.
+/// Drops `future` early.
 pub async fn drop_at<F: Future>(future: F, point: DropPoint) -> Option<F::Output> {
     let mut future = Box::pin(future);
     let (polls, woken) = match point {
@@ -39,29 +42,29 @@ pub async fn drop_at<F: Future>(future: F, point: DropPoint) -> Option<F::Output
     .await
 }
 
-/// Every way to drop a future that needs fewer than `polls` polls.
+/// Returns both drop points for each poll count below `polls`.
 pub fn drop_points(polls: usize) -> impl Iterator<Item = DropPoint> {
     (0..polls).flat_map(|n| [DropPoint::AfterPoll(n), DropPoint::OnWake(n)])
 }
 
-/// Drops `future` right after its `polls`-th poll; the output if it was ready by then.
+/// Polls `future` at most `polls` times, then drops it. Returns its output if it completed.
 ///
 /// # Cancellation
-/// The future is dropped earlier.
+/// Drops `future` early.
 pub async fn drop_after<F: Future>(future: F, polls: usize) -> Option<F::Output> {
     drop_at(future, DropPoint::AfterPoll(polls)).await
 }
 
-/// Whether `future` is still pending after everything that is ready has been polled once.
+/// Polls `future` once and returns whether it is still pending.
 ///
 /// # Cancellation
-/// It has been polled or not.
+/// Cancel safe. Completes on its first poll.
 pub async fn is_pending<F: Future>(future: Pin<&mut F>) -> bool {
     let mut future = future;
     std::future::poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx).is_pending())).await
 }
 
-/// Tells whether it was dropped.
+/// A guard that sets its flag when dropped.
 #[derive(Debug)]
 pub struct DropFlag(pub Arc<AtomicBool>);
 

@@ -1,8 +1,8 @@
-//! Clients of Apache Curator 5.4.0, all in one Java process (`testkit/java/CuratorClients.java`), that take, hold and release
-//! what a test tells them to.
+//! Remote-controlled Apache Curator 5.4.0 clients for interoperability tests.
 //!
-//! Each [`CuratorClient`] has a session and a thread of its own: one may wait for a lock while the others go on. Every recipe
-//! is used in the same way, so one test can check many of them.
+//! The clients run in a single JVM (`testkit/java/CuratorClients.java`). Each [`CuratorClient`] has
+//! its own session and thread, so one can block on a lock while the others continue. All recipes
+//! share one acquire/release interface, so a single test can cover many of them.
 
 use std::collections::HashMap;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -23,44 +23,46 @@ mod queue;
 
 pub use queue::{Items, Queue};
 
-/// Who sees the requests to let go of a lock, who gets the items of a queue, and who waits for the answer to a command.
+/// The channels that the JVM's output is dispatched to, keyed by command id or client name.
 #[derive(Debug, Default)]
 struct Listeners {
     replies: HashMap<u64, oneshot::Sender<String>>,
     revocations: HashMap<String, mpsc::UnboundedSender<()>>,
     items: HashMap<String, mpsc::UnboundedSender<String>>,
-    /// How often recipes of a client were woken up.
+    /// The number of times each client's recipes have been woken.
     wakeups: HashMap<String, watch::Sender<u64>>,
 }
 
-/// The Java process. It ends with this process, when its standard input does.
+/// The JVM that hosts the clients. It exits when this process does, because its stdin closes.
 #[derive(Debug)]
 pub struct Curator {
     commands: Mutex<ChildStdin>,
     listeners: Arc<Mutex<Listeners>>,
     next_id: AtomicU64,
     child: Mutex<Child>,
-    /// Whether the program runs. Closed when it has ended before.
+    /// Becomes `true` once the program is running. The channel closes if the JVM exits.
     ready: watch::Receiver<bool>,
 }
 
-/// How long Java may take to compile the program and to start it. That is some seconds of a processor, of which a loaded machine may have
-/// little, and which have nothing to do with the time for an answer.
+/// The timeout for compiling and starting the Java program.
+///
+/// Startup costs several seconds of CPU time, which can take much longer on a loaded machine, so it
+/// does not count against the reply timeout.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Long enough for a loaded machine, and for a test that stops the network for a while.
+/// Long enough to survive a loaded machine or a test that briefly partitions the network.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic of a test elsewhere leaves plain values here, which stay usable.
+    // The data stays consistent even if another test panicked while holding the lock.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Curator {
-    /// The process, which all tests of a program share; the first that asks starts it.
+    /// Returns the JVM shared by all tests in this binary, starting it on first use.
     ///
     /// # Errors
-    /// When Java or Curator is missing, naming what to install.
+    /// If Java or Curator is missing. The message names the package to install.
     pub fn shared() -> Result<&'static Self, String> {
         static SHARED: OnceLock<Result<Curator, String>> = OnceLock::new();
         SHARED
@@ -69,43 +71,43 @@ impl Curator {
             .map_err(Clone::clone)
     }
 
-    /// A process that one test has for itself, to [kill](Self::kill) it.
+    /// Starts a separate JVM for a test that needs to [kill](Self::kill) it.
     ///
     /// # Errors
-    /// As [`shared`](Self::shared).
+    /// Same as [`shared`](Self::shared).
     pub fn start_dedicated() -> Result<&'static Self, String> {
-        // As long as this process, like the shared one: clients refer to it.
+        // Leaked because clients hold a `'static` reference to it.
         Self::start().map(|curator| &*Box::leak(Box::new(curator)))
     }
 
-    /// Ends the process with SIGKILL. The sessions of its clients stay until their timeout is over.
+    /// Kills the JVM with SIGKILL. Its clients' sessions remain until they time out.
     ///
     /// # Panics
-    /// When it cannot be ended.
+    /// If the process cannot be killed or reaped.
     pub fn kill(&self) {
         let mut child = lock(&self.child);
-        child.kill().expect("a child of this process");
-        child.wait().expect("a child of this process");
+        child.kill().expect("failed to kill the JVM");
+        child.wait().expect("failed to reap the JVM");
     }
 
     fn start() -> Result<Self, String> {
-        // Java compiles a program of one file by itself, in memory.
+        // `java` compiles the source file in memory, which requires a JDK.
         java::compiler()?;
         let jars = ["curator-recipes.jar", "slf4j-simple.jar"];
         let jars = java::debian_jars(&jars, "libcurator-recipes-java")?;
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("java/CuratorClients.java");
         let mut child = Command::new(java::runtime()?)
             .args(java::FAST_STARTUP_FLAGS)
-            // Servers come and go in tests, and Curator's log is about little else.
+            // Tests restart servers often, and Curator would log little but reconnect noise.
             .arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=off")
             .args(["-cp", &java::class_path(&jars)])
             .arg(program)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .map_err(|error| format!("java: {error}"))?;
+            .map_err(|error| format!("failed to spawn java: {error}"))?;
         let (Some(commands), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
-            return Err("java has no pipes".to_owned());
+            return Err("failed to open the JVM's stdin and stdout".to_owned());
         };
         let listeners = Arc::<Mutex<Listeners>>::default();
         let thread_listeners = Arc::clone(&listeners);
@@ -120,37 +122,35 @@ impl Curator {
         })
     }
 
-    /// Waits until the program runs, which it may not do yet when it was [started](Self::start).
+    /// Waits for the program to print `ready`; [`start`](Self::start) only spawns the JVM.
     async fn wait_ready(&self) {
         let mut ready = self.ready.clone();
         let ready = tokio::time::timeout(START_TIMEOUT, ready.wait_for(|ready| *ready)).await;
         match ready {
             Ok(Ok(_)) => {}
-            Ok(Err(_)) => panic!(
-                "Java ended before Curator's clients were ready; its standard error says why"
-            ),
-            Err(_) => panic!("Curator's clients are not ready within {START_TIMEOUT:?}"),
+            Ok(Err(_)) => panic!("the Curator JVM exited during startup; see its stderr"),
+            Err(_) => panic!("the Curator JVM did not start within {START_TIMEOUT:?}"),
         }
     }
 
-    /// A client with a new session, which the server keeps for long without a word.
+    /// Connects a new client with a 30-second session timeout.
     ///
     /// # Panics
-    /// When it does not come up.
+    /// If the JVM fails to start or the client fails to connect.
     ///
     /// # Cancellation
-    /// The client stays until the process ends.
+    /// The client may still be created in the JVM.
     pub async fn connect(&'static self, addr: SocketAddr) -> CuratorClient {
         self.connect_with_timeout(addr, SESSION_TIMEOUT).await
     }
 
-    /// The same, with this session timeout.
+    /// Connects a new client with the given session timeout.
     ///
     /// # Panics
-    /// As [`connect`](Self::connect).
+    /// Same as [`connect`](Self::connect).
     ///
     /// # Cancellation
-    /// As [`connect`](Self::connect).
+    /// Same as [`connect`](Self::connect).
     pub async fn connect_with_timeout(
         &'static self,
         addr: SocketAddr,
@@ -177,21 +177,21 @@ impl Curator {
         client
     }
 
-    /// Sends a command; the answer comes when the client has done it.
+    /// Sends a command. The reply arrives once the client has executed it.
     fn send(&self, client: &str, command: &str) -> oneshot::Receiver<String> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, reply) = oneshot::channel();
         lock(&self.listeners).replies.insert(id, sender);
         let line = format!("{id} {client} {command}\n");
         if lock(&self.commands).write_all(line.as_bytes()).is_err() {
-            // Then nobody will answer, which whoever waits is told.
+            // The JVM is gone. Dropping the senders fails all pending commands.
             lock(&self.listeners).replies.clear();
         }
         reply
     }
 }
 
-/// Hands each line to whoever waits for it, until the process ends.
+/// Dispatches each line of the JVM's output to its listener, until the JVM exits.
 fn read_output(output: ChildStdout, started: watch::Sender<bool>, listeners: &Mutex<Listeners>) {
     for line in BufReader::new(output).lines() {
         let Ok(line) = line else { break };
@@ -202,7 +202,7 @@ fn read_output(output: ChildStdout, started: watch::Sender<bool>, listeners: &Mu
             continue;
         };
         let mut listeners = lock(listeners);
-        // Nobody may be waiting any more: a test has dropped its future, or its client.
+        // Send errors are ignored: the test may have dropped its future or its client.
         if first == "revocation" {
             if let Some(client) = listeners.revocations.get(rest) {
                 let _ = client.send(());
@@ -227,7 +227,7 @@ fn read_output(output: ChildStdout, started: watch::Sender<bool>, listeners: &Mu
     *lock(listeners) = Listeners::default();
 }
 
-/// What Curator can hold, by the names of its classes.
+/// A Curator recipe that can be acquired and released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recipe {
     /// `InterProcessMutex`.
@@ -236,25 +236,25 @@ pub enum Recipe {
     ReadLock,
     /// `InterProcessReadWriteLock.writeLock()`.
     WriteLock,
-    /// `InterProcessSemaphoreV2` with so many leases.
+    /// `InterProcessSemaphoreV2` with the given maximum number of leases.
     Semaphore(u32),
     /// `InterProcessSemaphoreMutex`.
     SemaphoreMutex,
-    /// `InterProcessMultiLock`; its paths are separated by commas.
+    /// `InterProcessMultiLock`. Takes a comma-separated list of paths.
     MultiLock,
-    /// `LeaderLatch`: who holds it leads.
+    /// `LeaderLatch`. Acquiring it waits for leadership.
     LeaderLatch,
-    /// `LeaderSelector`: who holds it leads.
+    /// `LeaderSelector`. Acquiring it waits for leadership.
     LeaderSelector,
-    /// `GroupMember`: who holds it is in the group, by the name of the client.
+    /// `GroupMember`. Acquiring it joins the group under the client's name.
     GroupMember,
-    /// `DistributedDoubleBarrier` for so many members: to acquire is to enter, to release is to leave.
+    /// `DistributedDoubleBarrier` with the given member count. Acquire enters and release leaves.
     DoubleBarrier(u32),
-    /// `DistributedBarrier`: to acquire is to set it, to release is to remove it.
+    /// `DistributedBarrier`. Acquire sets the barrier and release removes it.
     Barrier,
-    /// `PersistentNode`, ephemeral, with the client's name as data: to release is to give it up.
+    /// An ephemeral `PersistentNode` with the client's name as its data. Release closes it.
     PersistentNode,
-    /// `PersistentTtlNode` with so many milliseconds to live.
+    /// `PersistentTtlNode` with the given TTL in milliseconds.
     PersistentTtlNode(u32),
 }
 
@@ -278,16 +278,18 @@ impl std::fmt::Display for Recipe {
     }
 }
 
-/// The node that stands for what a client holds. Of a multi-lock, the one below its first path.
+/// The node that backs an acquired recipe. For a multi-lock, this is the node under its first path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldNode {
-    /// Its path.
+    /// The node's full path.
     pub path: String,
-    /// The zxid of its creation.
+    /// The zxid of the transaction that created the node.
     pub czxid: i64,
 }
 
-/// A client of Curator with a session of its own. Its commands are done one after the other. Dropping it ends the session.
+/// A Curator client with its own session.
+///
+/// Commands run sequentially. Dropping the client closes the session.
 #[derive(Debug)]
 pub struct CuratorClient {
     curator: &'static Curator,
@@ -297,82 +299,93 @@ pub struct CuratorClient {
 }
 
 impl CuratorClient {
-    /// The id by which leaders know it, and the first word of what it says.
+    /// Returns the client's name, which is also its participant id in elections and groups.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Takes what the recipe has on this path; `None` when that is not to be had within `timeout`. What is held already can be taken
-    /// once more if Curator lets a thread do that.
+    /// Acquires the recipe at `path`, or returns `None` after `timeout`.
+    ///
+    /// Recipes that are reentrant in Curator can be acquired again while held.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// *Unknown outcome*: the client goes on, and may get it.
+    /// The outcome is unknown: the client keeps waiting and may still acquire the recipe.
     pub async fn acquire(&self, recipe: Recipe, path: &str, timeout: Duration) -> Option<HeldNode> {
         let command = format!("acquire {recipe} {path} {}", timeout.as_millis());
-        // The recipe keeps the time; beyond that an answer takes as long as any other.
+        // Curator enforces `timeout`; allow the usual reply timeout on top of it.
         let reply =
             tokio::time::timeout(timeout + WAIT_TIMEOUT, self.send_and_wait(&command)).await;
-        let reply = reply.unwrap_or_else(|_| panic!("{}: no answer to `{command}`", self.name));
+        let reply = reply.unwrap_or_else(|_| {
+            panic!(
+                "{}: timed out waiting for a reply to `{command}`",
+                self.name
+            )
+        });
         if reply == "timeout" {
             return None;
         }
         match reply.split(' ').collect::<Vec<_>>()[..] {
             ["acquired", path, czxid] => Some(HeldNode {
                 path: path.to_owned(),
-                czxid: czxid.parse().expect("a zxid"),
+                czxid: czxid.parse().expect("czxid is an integer"),
             }),
-            _ => panic!("{}: `{command}` is answered by `{reply}`", self.name),
+            _ => panic!("{}: unexpected reply to `{command}`: `{reply}`", self.name),
         }
     }
 
-    /// Lets go of it, once for each time it was taken.
+    /// Releases the recipe at `path`. Call this once for each successful acquire.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn release(&self, recipe: Recipe, path: &str) {
         self.call(&format!("release {recipe} {path}"), "released")
             .await;
     }
 
-    /// All who hold or wait, as Curator tells: nodes, or the ids of those who want to lead. Curator's semaphore mutex and multi-lock
-    /// do not tell.
+    /// Returns the holders and waiters that Curator reports: node paths for locks, ids for
+    /// elections.
+    ///
+    /// Curator does not support this for [`Recipe::SemaphoreMutex`] and [`Recipe::MultiLock`].
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// No effect.
+    /// Cancel safe.
     pub async fn participants(&self, recipe: Recipe, path: &str) -> Vec<String> {
         let command = format!("participants {recipe} {path}");
         let names = self.call(&command, "participants").await;
         names.split_whitespace().map(str::to_owned).collect()
     }
 
-    /// Whether this client leads, as it sees that itself. For a latch or a selector that was acquired.
+    /// Returns whether this client considers itself the leader.
+    ///
+    /// The recipe must be a latch or a selector that was previously acquired.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// No effect.
+    /// Cancel safe.
     pub async fn has_leadership(&self, recipe: Recipe, path: &str) -> bool {
         self.call(&format!("holds {recipe} {path}"), "holds").await == "true"
     }
 
-    /// Waits until a `DistributedBarrier` is not set; false if it still is after `timeout`.
+    /// Waits for a `DistributedBarrier` to be removed. Returns `false` if it is still set after
+    /// `timeout`.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// The client goes on waiting.
+    /// The client keeps waiting.
     pub async fn wait_on_barrier(&self, path: &str, timeout: Duration) -> bool {
         let command = format!("wait-barrier {path} {}", timeout.as_millis());
         let reply =
@@ -380,132 +393,141 @@ impl CuratorClient {
         match reply.as_deref() {
             Ok("barrier open") => true,
             Ok("barrier set") => false,
-            other => panic!("{}: `{command}` is answered by {other:?}", self.name),
+            other => panic!("{}: unexpected reply to `{command}`: {other:?}", self.name),
         }
     }
 
-    /// Its session and the password of that, for [`kill_session`](crate::raw::kill_session).
+    /// Returns the session id and password, for use with
+    /// [`kill_session`](crate::raw::kill_session).
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// No effect.
+    /// Cancel safe.
     pub async fn session(&self) -> (SessionId, Vec<u8>) {
         let reply = self.call("session", "session").await;
-        let (id, password) = reply.split_once(' ').expect("a session and its password");
+        let (id, password) = reply
+            .split_once(' ')
+            .expect("reply has a session id and a password");
         let digits = password.as_bytes().chunks(2);
         let byte = |digits| {
-            let digits = std::str::from_utf8(digits).expect("digits");
-            u8::from_str_radix(digits, 16).expect("a byte")
+            let digits = std::str::from_utf8(digits).expect("password is ASCII");
+            u8::from_str_radix(digits, 16).expect("password is hexadecimal")
         };
-        let id = id.parse().expect("a number");
+        let id = id.parse().expect("session id is an integer");
         (SessionId(id), digits.map(byte).collect())
     }
 
-    /// Lets others ask for the lock, from the next time it is taken: see [`wait_revocation_request`](Self::wait_revocation_request). For a mutex, and the
-    /// sides of a read-write lock.
+    /// Makes a lock revocable, starting with its next acquisition.
+    ///
+    /// Applies to a mutex and to either side of a read-write lock. See
+    /// [`wait_revocation_request`](Self::wait_revocation_request).
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn make_revocable(&self, recipe: Recipe, path: &str) {
         self.call(&format!("revocable {recipe} {path}"), "revocable")
             .await;
     }
 
-    /// Waits until somebody asks this client to let go.
+    /// Waits for a request to revoke one of this client's locks.
     ///
     /// # Panics
-    /// When nobody does in time.
+    /// If no request arrives within [`WAIT_TIMEOUT`].
     ///
     /// # Cancellation
-    /// No effect.
+    /// Cancel safe.
     pub async fn wait_revocation_request(&mut self) {
         let request = with_timeout(self.revocations.recv()).await;
-        request.expect("the Java process runs");
+        request.expect("the Curator JVM is running");
     }
 
-    /// Waits until events have woken up recipes of this client so many times since it was connected. Before that they may not know what a server has
-    /// told the client.
+    /// Waits until watch events have woken this client's recipes at least `times` times in total.
+    ///
+    /// Curator wakes recipes on a separate thread, so they can lag behind the events that the
+    /// client has received.
     ///
     /// # Panics
-    /// When that takes too long.
+    /// If the count is not reached within [`WAIT_TIMEOUT`].
     ///
     /// # Cancellation
-    /// No effect.
+    /// Cancel safe.
     pub async fn wait_wakeups(&self, times: u64) {
         let mut wakeups = self.wakeups.clone();
         let wakeups = with_timeout(wakeups.wait_for(|wakeups| *wakeups >= times)).await;
-        wakeups.expect("the Java process runs");
+        wakeups.expect("the Curator JVM is running");
     }
 
-    /// Waits until there is a session after one that was lost, and all recipes of the client know that. Each such session is told once.
+    /// Waits until the client has replaced a lost session and notified all its recipes.
+    ///
+    /// Each call consumes one recovery.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// The client goes on waiting.
+    /// The client keeps waiting.
     pub async fn wait_recovered(&self) {
         self.call("recovered", "recovered").await;
     }
 
-    /// Ends the session, and returns when it has ended. To drop the client does not wait for that.
+    /// Closes the session and, unlike dropping the client, waits for the close to complete.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn close(self) {
         self.call("close", "closed").await;
     }
 
-    /// Asks the holder whose node this is to let go.
+    /// Requests that the holder of the lock node `node` release its lock.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn attempt_revoke(&self, node: &str) {
         self.call(&format!("revoke {node}"), "revoke sent").await;
     }
 
-    /// The value of a `SharedCount`.
+    /// Returns the value of a `SharedCount`.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// No effect.
+    /// Cancel safe.
     pub async fn count(&self, path: &str) -> i32 {
         let count = self.call(&format!("count {path}"), "count").await;
-        count.parse().expect("a number")
+        count.parse().expect("count is an integer")
     }
 
     /// Sets a `SharedCount`.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn set_count(&self, path: &str, count: i32) {
         let command = format!("set-count {path} {count}");
         self.call(&command, "count set").await;
     }
 
-    /// The text of a `SharedValue`, which has no spaces.
+    /// Returns the contents of a `SharedValue`, which must be text without spaces.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// No effect.
+    /// Cancel safe.
     pub async fn value(&self, path: &str) -> String {
         self.call(&format!("value {path}"), "value").await
     }
@@ -513,83 +535,91 @@ impl CuratorClient {
     /// Sets a `SharedValue`.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn set_value(&self, path: &str, text: &str) {
         let command = format!("set-value {path} {text}");
         self.call(&command, "value set").await;
     }
 
-    /// Adds `number` so many `times` to a `DistributedAtomicLong` (`kind` is `long`) or `DistributedAtomicInteger` (`integer`) that is promoted
-    /// to a lock at `<path>-lock`. The last sum.
+    /// Adds `delta` to an atomic counter `times` times and returns the value after the last
+    /// addition.
+    ///
+    /// `kind` is `long` for a `DistributedAtomicLong` or `integer` for a
+    /// `DistributedAtomicInteger`. Under contention, the counter is promoted to a lock at
+    /// `<path>-lock`.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn add(&self, kind: &str, path: &str, delta: i32, times: u32) -> i64 {
         let command = format!("add {kind} {path} {delta} {times}");
         let sum = self.call(&command, "added").await;
-        sum.parse().expect("a number")
+        sum.parse().expect("sum is an integer")
     }
 
-    /// The text of a `DistributedAtomicValue`.
+    /// Returns the contents of a `DistributedAtomicValue` as text.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// No effect.
+    /// Cancel safe.
     pub async fn atomic_value(&self, path: &str) -> String {
         self.call(&format!("atomic {path}"), "atomic").await
     }
 
-    /// Replaces the text of a `DistributedAtomicValue` if it is as `expected`; whether it was.
+    /// Sets a `DistributedAtomicValue` to `text` if it equals `expected`. Returns whether it was
+    /// set.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn compare_and_set(&self, path: &str, expected: &str, text: &str) -> bool {
         let command = format!("swap {path} {expected} {text}");
         self.call(&command, "swapped").await == "true"
     }
 
-    /// Sets the data of a node to a text without spaces, `compressed()`.
+    /// Writes `text`, which must not contain spaces, to a node with Curator's `compressed()`.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn set_compressed(&self, path: &str, text: &str) {
         self.call(&format!("compress {path} {text}"), "compressed")
             .await;
     }
 
-    /// The text of a node, `get_decompressed()`.
+    /// Reads a node's data as text with Curator's `decompressed()`.
     ///
     /// # Panics
-    /// When Curator fails, also because the data are not compressed.
+    /// If the command fails, for example because the data is not compressed.
     ///
     /// # Cancellation
-    /// No effect.
+    /// Cancel safe.
     pub async fn get_decompressed(&self, path: &str) -> String {
         self.call(&format!("decompress {path}"), "decompressed")
             .await
     }
 
-    /// Creates an ephemeral node. If all holders create the same one, the server proves that there are never two.
+    /// Creates an ephemeral node.
+    ///
+    /// Tests use this to check mutual exclusion: if every lock holder creates the same node, a
+    /// second concurrent holder fails with `NodeExists`.
     ///
     /// # Panics
-    /// When Curator fails, also because there is such a node.
+    /// If the command fails, for example because the node already exists.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn create(&self, path: &str) {
         self.call(&format!("create {path}"), "created").await;
     }
@@ -597,26 +627,26 @@ impl CuratorClient {
     /// Deletes a node.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn delete(&self, path: &str) {
         self.call(&format!("delete {path}"), "deleted").await;
     }
 
-    /// Sends a command whose answer must begin with `prefix`; returns the rest of it.
+    /// Sends a command, asserts that the reply starts with `prefix` and returns the remainder.
     async fn call(&self, command: &str, prefix: &str) -> String {
         let reply = with_timeout(self.send_and_wait(command)).await;
         match reply.strip_prefix(prefix) {
             Some(rest) => rest.trim_start().to_owned(),
-            None => panic!("{}: `{command}` is answered by `{reply}`", self.name),
+            None => panic!("{}: unexpected reply to `{command}`: `{reply}`", self.name),
         }
     }
 
     async fn send_and_wait(&self, command: &str) -> String {
         let reply = self.curator.send(&self.name, command).await;
-        reply.unwrap_or_else(|_| panic!("the Java process ended before it answered `{command}`"))
+        reply.unwrap_or_else(|_| panic!("the Curator JVM exited before replying to `{command}`"))
     }
 }
 
@@ -627,7 +657,7 @@ impl Drop for CuratorClient {
         listeners.items.remove(&self.name);
         listeners.wakeups.remove(&self.name);
         drop(listeners);
-        // Nobody waits for it: the server may be gone, and closing takes its time then.
+        // Do not wait for the reply: closing is slow if the server is already down.
         drop(self.curator.send(&self.name, "close"));
     }
 }

@@ -1,6 +1,7 @@
-//! Reads everything that a server holds through the client protocol, so that the contents of two servers can be compared.
+//! Data tree dumps, for comparing the contents of two servers.
 //!
-//! The reader must be allowed to read all nodes: connect as `super` ([`SUPER_DIGEST`] in the server's configuration).
+//! The tree is read over the client protocol. To bypass ACLs, the reader authenticates as `super`,
+//! so the server must be configured with [`SUPER_DIGEST`].
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -22,30 +23,30 @@ pub const SUPER_PASSWORD: &str = "open-sesame";
 /// `DigestAuthenticationProvider.superDigest` for [`SUPER_PASSWORD`].
 pub const SUPER_DIGEST: &str = "super:LP2KnUF9suyHm7CDSqpcMKUtKxE=";
 
-/// How long the reader's session may live without a word; long enough for a slow machine.
+/// Long enough that the session survives on a slow machine without pings.
 const SESSION_TIMEOUT_MS: i32 = 60_000;
 
-/// Nodes that are asked for before the answers are read, so that a tree with many does not take long.
+/// The number of nodes whose reads are pipelined, to keep large dumps fast.
 const BATCH_NODES: usize = 50;
 
-/// One node as its clients see it.
+/// A node as seen by a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// What it holds; null is kept apart from empty.
+    /// The node's data. Null (`None`) is distinct from empty.
     pub data: Option<Bytes>,
-    /// All of its Stat, times included.
+    /// The full `Stat`, including timestamps.
     pub stat: Stat,
-    /// Its ACL, unmasked.
+    /// The ACL, with digests unmasked.
     pub acl: Option<Vec<Acl>>,
 }
 
-/// A whole tree, by path.
+/// All nodes of a data tree, keyed by path.
 pub type Tree = BTreeMap<String, Node>;
 
-/// Reads the whole tree of the server at `addr`.
+/// Reads the entire data tree of the server at `addr`.
 ///
 /// # Errors
-/// When the server ends the connection, or refuses a read.
+/// If the server closes the connection or a read fails.
 pub fn tree(addr: SocketAddr) -> io::Result<Tree> {
     let (mut connection, _) = RawConnection::session(addr, SESSION_TIMEOUT_MS)?;
     let auth = AuthPacket {
@@ -106,7 +107,7 @@ fn recv_reply(connection: &mut RawConnection, op: OpCode, xid: Xid) -> io::Resul
     let reply = connection.reply_to(xid)?;
     match reply.header.err {
         ErrorCode::OK => Ok(reply.body),
-        err => Err(io::Error::other(format!("{op:?} is refused: {err:?}"))),
+        err => Err(io::Error::other(format!("{op:?} failed: {err:?}"))),
     }
 }
 
@@ -114,7 +115,7 @@ fn decode<'a, T: zk_proto::jute::Decode<'a>>(frame: &'a Bytes) -> io::Result<T> 
     T::decode(&mut Reader::new(frame, "reply")).map_err(io::Error::other)
 }
 
-/// Where two trees differ, a line each; empty when they are equal.
+/// Lists the nodes that differ between two trees. Returns an empty string if the trees are equal.
 #[must_use]
 pub fn diff(left: &Tree, right: &Tree) -> String {
     let mut text = String::new();

@@ -1,26 +1,27 @@
-//! Finds the Java runtime, the compiler and Debian's jars, and compiles the programs in `testkit/java`.
+//! Helpers for locating the JDK and Debian's jars, and for compiling the programs in
+//! `testkit/java`.
 //!
-//! Programs are compiled into a scratch directory of the test that runs them, which is removed at the end.
+//! Each test compiles into its own temporary directory, which is removed afterwards.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Where Debian's Java packages put their jars.
+/// The directory where Debian's Java packages install their jars.
 const DEBIAN_JARS: &str = "/usr/share/java";
 
-/// The `java` to run: `$JAVA_HOME/bin/java`, or the one on the path.
+/// Returns `$JAVA_HOME/bin/java` if it exists, and `java` from `PATH` otherwise.
 ///
 /// # Errors
-/// When it does not run, saying how that was found out.
+/// If `java -version` fails.
 pub fn runtime() -> Result<PathBuf, String> {
     find_tool("java")
 }
 
-/// The `javac` to compile with, found as [`runtime`] finds `java`.
+/// Returns the path of `javac`, using the same lookup as [`runtime`].
 ///
 /// # Errors
-/// When it does not run.
+/// If `javac -version` fails.
 pub fn compiler() -> Result<PathBuf, String> {
     find_tool("javac")
 }
@@ -40,17 +41,17 @@ fn find_tool(name: &str) -> Result<PathBuf, String> {
         .status();
     match result {
         Ok(status) if status.success() => Ok(path),
-        Ok(status) => Err(format!("`{name} -version` ended with {status}")),
+        Ok(status) => Err(format!("`{name} -version` failed with {status}")),
         Err(error) => Err(format!(
-            "`{name}` does not run ({error}): install `default-jdk-headless`"
+            "failed to run `{name}`: {error}; install `default-jdk-headless`"
         )),
     }
 }
 
-/// Finds jars by name among Debian's; their manifests pull in what they depend on.
+/// Returns the paths of the named Debian jars. Their manifests pull in their dependencies.
 ///
 /// # Errors
-/// Names the first that is missing, and the package that brings it.
+/// If a jar is missing. The message names the jar and suggests installing `package`.
 pub fn debian_jars(names: &[&str], package: &str) -> Result<Vec<PathBuf>, String> {
     names
         .iter()
@@ -59,13 +60,13 @@ pub fn debian_jars(names: &[&str], package: &str) -> Result<Vec<PathBuf>, String
             if jar.exists() {
                 Ok(jar)
             } else {
-                Err(format!("{} is missing: install `{package}`", jar.display()))
+                Err(format!("{} not found; install `{package}`", jar.display()))
             }
         })
         .collect()
 }
 
-/// Joins jars and directories to one class path.
+/// Joins jars and directories into a class path.
 #[must_use]
 pub fn class_path(entries: &[PathBuf]) -> String {
     let entries: Vec<_> = entries
@@ -75,17 +76,17 @@ pub fn class_path(entries: &[PathBuf]) -> String {
     entries.join(":")
 }
 
-/// A program in `testkit/java`, by the name of its class.
+/// Returns the path of the source file in `testkit/java` that defines the class `name`.
 #[must_use]
 pub fn source(name: &str) -> PathBuf {
     let programs = Path::new(env!("CARGO_MANIFEST_DIR")).join("java");
     programs.join(format!("{name}.java"))
 }
 
-/// Compiles a program of one file into the directory `out_dir`.
+/// Compiles a single-file program into `out_dir`.
 ///
 /// # Errors
-/// What the compiler said.
+/// If `javac` is missing or compilation fails. The message includes the compiler's output.
 pub fn compile(source: &Path, jars: &[PathBuf], out_dir: &Path) -> Result<(), String> {
     let output = Command::new(compiler()?)
         .arg("-cp")
@@ -95,23 +96,25 @@ pub fn compile(source: &Path, jars: &[PathBuf], out_dir: &Path) -> Result<(), St
         .arg(source)
         .stdin(Stdio::null())
         .output()
-        .map_err(|error| format!("javac: {error}"))?;
+        .map_err(|error| format!("failed to run `javac`: {error}"))?;
     if output.status.success() {
         Ok(())
     } else {
         Err(format!(
-            "javac {}: {}",
+            "failed to compile {}: {}",
             source.display(),
             String::from_utf8_lossy(&output.stderr)
         ))
     }
 }
 
-/// What users of some jars can call: the public classes, by their full names as `package.Outer$Inner`, each with the names of its public
-/// methods and constants. Constructors are left out, and what every class or enum has.
+/// Returns the public classes in `jars`, each with the names of its public methods and constants.
+///
+/// Classes are keyed by binary name (`package.Outer$Inner`). Constructors and the methods common to
+/// all classes or enums are omitted.
 ///
 /// # Errors
-/// When `jar` or `javap` does not run, or refuses a jar.
+/// If `jar` or `javap` is missing or cannot read a jar.
 pub fn public_api(jars: &[PathBuf]) -> Result<BTreeMap<String, Vec<String>>, String> {
     let mut classes = Vec::new();
     for jar in jars {
@@ -142,7 +145,7 @@ pub fn public_api(jars: &[PathBuf]) -> Result<BTreeMap<String, Vec<String>>, Str
     Ok(api)
 }
 
-/// The name that a line of `javap` declares.
+/// Extracts the member name from a line of `javap` output.
 fn member_name(line: &str) -> Option<String> {
     let signature = line.split('(').next()?.trim_end_matches(';');
     let name = signature.rsplit(' ').next()?;
@@ -154,27 +157,26 @@ fn member_name(line: &str) -> Option<String> {
         "toString",
         "compareTo",
     ];
-    // A constructor has the full name of its class.
+    // `javap` prints constructors with the fully qualified class name.
     (!name.contains('.') && !inherited.contains(&name)).then(|| name.to_owned())
 }
 
-/// What a command prints.
 fn stdout_of(command: &mut Command) -> Result<String, String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.stdin(Stdio::null()).output().map_err(|error| {
-        format!("`{program}` does not run ({error}): install `default-jdk-headless`")
+        format!("failed to run `{program}`: {error}; install `default-jdk-headless`")
     })?;
     if output.status.success() {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
         Err(format!(
-            "{program}: {}",
+            "`{program}` failed: {}",
             String::from_utf8_lossy(&output.stderr)
         ))
     }
 }
 
-/// Options that make a short-lived Java process start fast and stay small.
+/// JVM flags that reduce the startup time and memory use of a short-lived process.
 pub const FAST_STARTUP_FLAGS: [&str; 4] = [
     "-Xshare:auto",
     "-XX:TieredStopAtLevel=1",

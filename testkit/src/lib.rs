@@ -1,29 +1,29 @@
-//! What the tests of every crate of this workspace share. It is never published.
+//! Test utilities shared by all crates in the workspace. Not published.
 //!
-//! Of the workspace's crates it depends on `zk-proto` alone. The tests of the server and the tests of the client both use it,
-//! so neither crate's code takes part in testing the other. What needs the server or the client (which server to test against,
-//! simulated time, histories on two servers) is in the library of the package `tests`.
+//! The only workspace dependency is `zk-proto`, so client and server tests can both use this crate
+//! without relying on each other's code. Helpers that need the client or the server (server
+//! selection, simulated time, differential testing) are in the library of the `tests` package.
 //!
-//! | to | take |
-//! |---|---|
-//! | wait for a condition or a future, with a deadline | [`wait`] |
-//! | drop a future at each of its await points | [`cancel`] |
-//! | test a client against a small server that fails on command | [`fake`] |
-//! | shorten a long test outside CI | [`scaled`] |
-//! | seed a randomised test | [`seed()`] |
-//! | send what a correct client never would | [`raw`] |
-//! | delay, hold or lose what a client and a server send each other | [`proxy`] |
-//! | cut the power of a process, or fill its disk | [`lossy_disk`] |
-//! | put TLS in front of a server, or make certificates | `tls`, with the feature of that name |
-//! | run `zk-server` or [Apache ZooKeeper](apache) as processes | [`process`], with the settings of [`options`] |
-//! | find a port for a process | [`ports`] |
-//! | run many Apache ZooKeepers in a row in one JVM | [`server_launcher`] |
-//! | let clients of Apache Curator take and release locks and leaderships | [`curator`] |
-//! | read all that a server holds, and compare two servers by it | [`dump`] |
-//! | run a process that takes commands line by line | [`line_process`] |
-//! | find Java, and compile the programs of `testkit/java` | [`java`] |
-//! | find a Python that has kazoo | [`python`] |
-//! | read what the code under test logs | [`log`] |
+//! * [`wait`]: wait for a condition or a future, with a deadline.
+//! * [`cancel`]: drop a future at each of its await points.
+//! * [`fake`]: test a client against an in-memory server with fault injection.
+//! * [`scaled`]: shorten a long test outside CI.
+//! * [`seed()`]: seed a randomized test.
+//! * [`raw`]: send arbitrary bytes to a server, including invalid requests.
+//! * [`proxy`]: delay, stall or drop traffic between a client and a server.
+//! * [`lossy_disk`]: simulate power loss or a full disk for a child process.
+//! * `tls` (requires the `tls` feature): generate certificates, or terminate TLS in front of a
+//!   server.
+//! * [`process`]: run `zk-server` or [Apache ZooKeeper](apache) as a child process, configured
+//!   through [`options`].
+//! * [`ports`]: reserve a port for a child process.
+//! * [`server_launcher`]: run many Apache ZooKeeper servers in sequence in one JVM.
+//! * [`curator`]: drive Apache Curator recipes, such as locks and leader elections.
+//! * [`dump`]: dump a server's data tree and compare it with another.
+//! * [`line_process`]: control a child process through a line-based protocol.
+//! * [`java`]: locate Java and compile the programs in `testkit/java`.
+//! * [`python`]: locate a Python interpreter with kazoo installed.
+//! * [`log`]: capture the log output of the code under test.
 
 pub mod apache;
 pub mod cancel;

@@ -1,7 +1,6 @@
-//! A child process that takes commands on its standard input and answers on its standard output, line by line.
+//! A child process controlled through a line-based protocol on stdin and stdout.
 //!
-//! A thread reads its output, so a test can wait for an answer with a deadline. The process is killed when the value is
-//! dropped.
+//! A background thread reads the output, so tests can wait for a reply with a timeout.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -10,7 +9,7 @@ use std::time::Duration;
 
 use crate::wait::WAIT_TIMEOUT;
 
-/// A running program.
+/// A handle to the child process. Dropping it kills the process.
 #[derive(Debug)]
 pub struct LineProcess {
     name: String,
@@ -20,21 +19,22 @@ pub struct LineProcess {
 }
 
 impl LineProcess {
-    /// Starts `command`; `name` is for messages. What it writes to standard error goes where the test's goes.
+    /// Spawns `command`, which inherits the test's stderr by default. `name` is used in error
+    /// messages.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// If the process cannot be spawned.
     pub fn start(name: &str, command: &mut Command) -> Result<Self, String> {
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .map_err(|error| format!("{name}: {error}"))?;
+            .map_err(|error| format!("failed to spawn {name}: {error}"))?;
         let (Some(commands), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
-            return Err(format!("{name}: no pipes"));
+            return Err(format!("failed to open the stdin and stdout of {name}"));
         };
         let (sender, lines) = channel();
-        // Ends with the process: its output closes.
+        // The thread stops at EOF, when the process exits.
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines() {
                 let Ok(line) = line else { return };
@@ -51,56 +51,56 @@ impl LineProcess {
         })
     }
 
-    /// Sends one command and does not wait.
+    /// Sends a command without waiting for a reply.
     ///
     /// # Panics
-    /// When the program has ended.
+    /// If the process has exited.
     #[track_caller]
     pub fn send(&mut self, command: &str) {
         if let Err(error) = writeln!(self.commands, "{command}") {
-            panic!("{} does not take `{command}`: {error}", self.name);
+            panic!("failed to send `{command}` to {}: {error}", self.name);
         }
     }
 
-    /// The next line, if one comes in time.
+    /// Returns the next line of output, or `None` after `timeout`.
     ///
     /// # Panics
-    /// When the program has ended.
+    /// If the process has exited.
     #[track_caller]
     pub fn recv_timeout(&mut self, timeout: Duration) -> Option<String> {
         match self.lines.recv_timeout(timeout) {
             Ok(line) => Some(line),
             Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => panic!("{} has ended", self.name),
+            Err(RecvTimeoutError::Disconnected) => panic!("{} exited unexpectedly", self.name),
         }
     }
 
-    /// The next line.
+    /// Returns the next line of output.
     ///
     /// # Panics
-    /// When none comes.
+    /// If the process has exited or prints nothing within [`WAIT_TIMEOUT`].
     #[track_caller]
     pub fn recv(&mut self) -> String {
         match self.recv_timeout(WAIT_TIMEOUT) {
             Some(line) => line,
-            None => panic!("{} said nothing within {WAIT_TIMEOUT:?}", self.name),
+            None => panic!("no output from {} within {WAIT_TIMEOUT:?}", self.name),
         }
     }
 
-    /// Sends a command and expects an answer that begins with `prefix`; returns the rest of it.
+    /// Sends a command, asserts that the reply starts with `prefix` and returns the remainder.
     ///
     /// # Panics
-    /// When the answer is another one, or none comes.
+    /// If the reply does not match or does not arrive in time.
     #[track_caller]
     pub fn call(&mut self, command: &str, prefix: &str) -> String {
         self.send(command);
         self.expect(prefix)
     }
 
-    /// Expects the next line to begin with `prefix`; returns the rest of it.
+    /// Asserts that the next line starts with `prefix` and returns the remainder.
     ///
     /// # Panics
-    /// When it is another one, or none comes.
+    /// If the line does not match or does not arrive in time.
     #[track_caller]
     pub fn expect(&mut self, prefix: &str) -> String {
         let line = self.recv();
@@ -113,7 +113,7 @@ impl LineProcess {
 
 impl Drop for LineProcess {
     fn drop(&mut self) {
-        // Errors mean that it has ended by itself.
+        // These fail only if the process has already exited.
         drop(self.child.kill());
         drop(self.child.wait());
     }

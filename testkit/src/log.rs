@@ -1,4 +1,4 @@
-//! What the code under test logs, for tests that read it, and for whoever looks for the cause of a failure.
+//! Capture of `tracing` output, for assertions on log lines and for debugging failed tests.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -10,36 +10,40 @@ use tracing_subscriber::fmt::format::FmtSpan;
 
 pub use tracing::Level;
 
-/// Names the variable that says from which level on [`init_from_env`] shows the log.
+/// The environment variable that sets the log level for [`init_from_env`].
 pub const LOG_LEVEL_VAR: &str = "ZK_TEST_LOG";
 
-/// Writes what all threads log to standard error, if the environment asks for it.
+/// Logs events from all threads to stderr if `ZK_TEST_LOG` is set.
 ///
 /// # Panics
-/// When the environment names no level.
+/// If the variable is not a valid log level.
 pub fn init_from_env() {
     let Ok(level) = std::env::var(LOG_LEVEL_VAR) else {
         return;
     };
     let level: Level = level.parse().unwrap_or_else(|_| {
-        panic!("{LOG_LEVEL_VAR}={level}: there are error, warn, info, debug and trace")
+        panic!("invalid {LOG_LEVEL_VAR}={level}: expected error, warn, info, debug or trace")
     });
     let subscriber = tracing_subscriber::fmt().with_max_level(level);
-    // Whoever was first has done it.
+    // This fails if another test has already installed the subscriber.
     let _ = subscriber.with_writer(std::io::stderr).try_init();
 }
 
-/// The log of the thread that began it.
+/// The captured log output of one thread.
 #[derive(Clone, Debug, Default)]
 pub struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
 impl LogCapture {
-    /// Collects what this thread logs at this level and the graver ones, until the guard is dropped. What tasks log counts only if they
-    /// run on this thread, as all do in a plain `#[tokio::test]`.
+    /// Captures this thread's events at `level` or more severe, until the guard is dropped.
+    ///
+    /// Events from tasks are captured only if the tasks run on this thread, as they do in a default
+    /// `#[tokio::test]`.
     #[must_use]
     pub fn start(level: Level) -> (Self, DefaultGuard) {
-        // While there is one subscriber alone, `tracing` asks the thread that logs a line first whether anybody wants it, and keeps the answer for
-        // all threads. That may be a thread of another test, which has none.
+        // While only one dispatcher exists, `tracing` computes a callsite's interest on the first
+        // thread that hits it and caches the result globally. If that thread belongs to another
+        // test and has no subscriber, the callsite stays disabled. A second dispatcher prevents
+        // this.
         static SECOND_DISPATCH: OnceLock<Dispatch> = OnceLock::new();
         SECOND_DISPATCH.get_or_init(|| {
             let silent = tracing_subscriber::fmt().with_max_level(LevelFilter::OFF);
@@ -56,14 +60,14 @@ impl LogCapture {
         (log, tracing::subscriber::set_default(subscriber))
     }
 
-    /// All of it so far.
+    /// Returns the output captured so far.
     #[must_use]
     pub fn text(&self) -> String {
         let bytes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// The lines that contain this.
+    /// Returns the captured lines that contain `needle`.
     #[must_use]
     pub fn lines_with(&self, needle: &str) -> Vec<String> {
         let text = self.text();
@@ -89,7 +93,7 @@ mod tests {
     use super::*;
 
     fn log_warning() {
-        tracing::warn!("somebody else is first");
+        tracing::warn!("shared callsite");
     }
 
     #[test]
@@ -97,6 +101,6 @@ mod tests {
         let (log, _guard) = LogCapture::start(Level::WARN);
         std::thread::spawn(log_warning).join().unwrap();
         log_warning();
-        assert_eq!(log.lines_with("somebody else is first").len(), 1);
+        assert_eq!(log.lines_with("shared callsite").len(), 1);
     }
 }

@@ -1,8 +1,13 @@
-//! `LossyDisk`: what is left of a process's files when the power is cut, and a disk that is full. Linux only.
+//! Simulated power loss and disk-full errors for a child process. Linux only.
 //!
-//! A library of C, `testkit/c/lossy_disk.c`, is compiled and preloaded into the process. It notes what is changed and not forced. While the process
-//! does not run, [`LossyDisk::power_loss`] undoes that. The rules are those of the server's disk in memory: written bytes are safe when their file was forced,
-//! and a new, changed or removed name when its directory was. Without a cut everything stays, as after SIGKILL, and can still be lost by a later one.
+//! [`LossyDisk`] compiles `testkit/c/lossy_disk.c` and preloads it into the process, where it
+//! journals every change that has not been fsynced. Once the process has exited,
+//! [`LossyDisk::power_loss`] rolls those changes back.
+//!
+//! The durability rules match those of the server's in-memory disk: written data is durable once
+//! its file is fsynced, and a create, rename or unlink is durable once its directory is. Without a
+//! power loss, unsynced changes survive, as they do after SIGKILL, but a later power loss can still
+//! discard them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -11,19 +16,21 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The unit that arrives on the disk whole or not at all.
+/// The unit of atomic disk writes.
 const SECTOR_BYTES: u64 = 512;
 
-/// What a power cut does to changes that were not forced.
+/// The effect of a power loss on changes that were not fsynced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
-    /// All are lost.
+    /// All unsynced changes are lost.
     All,
-    /// Some have reached the disk, as this seed decides: each sector has the changes up to some time, and names are as they were at one moment.
+    /// A random subset survives, determined by this seed.
+    ///
+    /// Each sector keeps a prefix of its writes, and each directory keeps a prefix of its changes.
     Some(u64),
 }
 
-/// A disk below one process at a time.
+/// A simulated disk, used by one process at a time.
 #[derive(Debug)]
 pub struct LossyDisk {
     library: PathBuf,
@@ -31,29 +38,31 @@ pub struct LossyDisk {
     journal_dir: PathBuf,
 }
 
-/// A change of a file, as it is noted.
+/// The journal entry for one change to a file's contents.
 #[derive(Debug)]
 struct UndoRecord {
     offset: u64,
     length: u64,
-    /// That of the file before.
+    /// The file size before the change.
     size: u64,
-    /// What was there of it.
+    /// The overwritten bytes. Shorter than `length` if the change extended the file.
     bytes: Vec<u8>,
 }
 
 impl LossyDisk {
-    /// A disk with all files below `directory`, which the process has to name by absolute paths. `notes` is a directory outside of it, on the same file
-    /// system, and for this disk alone.
+    /// Creates a disk that covers all files under `directory`.
+    ///
+    /// The process must access these files by absolute path. `journal_dir` must be outside
+    /// `directory`, on the same file system, and not shared with another disk.
     ///
     /// # Errors
-    /// When `notes` cannot be made, or the library cannot be compiled.
+    /// If `journal_dir` cannot be created or the preload library fails to compile.
     pub fn new(directory: &Path, journal_dir: &Path) -> Result<Self, String> {
         if !cfg!(target_os = "linux") {
-            return Err("a library is preloaded so on Linux alone".to_owned());
+            return Err("LossyDisk is only supported on Linux".to_owned());
         }
         let created = fs::create_dir_all(journal_dir);
-        created.map_err(|error| format!("{}: {error}", journal_dir.display()))?;
+        created.map_err(|error| format!("failed to create {}: {error}", journal_dir.display()))?;
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("c/lossy_disk.c");
         let library = journal_dir.join("library.so");
         let mut cc = Command::new("cc");
@@ -62,10 +71,10 @@ impl LossyDisk {
         ]);
         let output = cc.arg(&library).arg(&source).output();
         let output =
-            output.map_err(|error| format!("`cc`, a compiler for C, does not run: {error}"))?;
+            output.map_err(|error| format!("failed to run the C compiler `cc`: {error}"))?;
         if !output.status.success() {
             let stderr = String::from_utf8_lossy(&output.stderr);
-            return Err(format!("cc {}: {stderr}", source.display()));
+            return Err(format!("failed to compile {}: {stderr}", source.display()));
         }
         Ok(Self {
             library,
@@ -74,12 +83,13 @@ impl LossyDisk {
         })
     }
 
-    /// Lets a process that is about to start use this disk.
+    /// Configures `command` to run on this disk.
     ///
     /// # Errors
-    /// When the notes cannot be read.
+    /// If the journal cannot be read or repaired.
     pub fn attach(&self, command: &mut Command) -> io::Result<()> {
-        // The last process may have been killed while it wrote a note. It has not made that change.
+        // The previous process may have been killed while writing a journal record. It never made
+        // the corresponding change, so discard the partial record.
         for (path, _) in self.journal_files("bytes-")? {
             let (_, valid_len) = parse_undo_records(&fs::read(&path)?);
             File::options()
@@ -102,10 +112,10 @@ impl LossyDisk {
         Ok(())
     }
 
-    /// Whether files can no longer grow.
+    /// Sets whether the disk is full. While it is, files cannot grow.
     ///
     /// # Errors
-    /// When the process cannot be told.
+    /// If the marker file cannot be created or removed.
     pub fn set_full(&self, is_full: bool) -> io::Result<()> {
         let path = self.journal_dir.join("full");
         match is_full {
@@ -114,13 +124,15 @@ impl LossyDisk {
         }
     }
 
-    /// Cuts the power. The process must have ended.
+    /// Simulates a power loss by rolling back unsynced changes. The process must have exited.
     ///
     /// # Errors
-    /// When files cannot be changed, or no process has ever used the disk: its program may be linked statically.
+    /// If the rollback fails, or if no process has loaded the preload library, for example because
+    /// the binary is statically linked.
     pub fn power_loss(&self, loss: Loss) -> io::Result<()> {
         if !self.journal_dir.join("loaded-0").exists() {
-            let message = "the process has not loaded the library that notes what is lost";
+            let message =
+                "no process loaded the LossyDisk preload library; is the binary statically linked?";
             return Err(io::Error::other(message));
         }
         let mut rng = match loss {
@@ -154,7 +166,8 @@ impl LossyDisk {
         Ok(())
     }
 
-    /// The notes of one kind, each with the inode that it is about.
+    /// Returns the journal files whose names start with `kind`, each with the inode that it
+    /// describes.
     fn journal_files(&self, kind: &str) -> io::Result<BTreeMap<PathBuf, u64>> {
         let mut journals = BTreeMap::new();
         for entry in fs::read_dir(&self.journal_dir)? {
@@ -168,12 +181,14 @@ impl LossyDisk {
         Ok(journals)
     }
 
-    /// Each change was noted before it was made, so that the last one may not have been.
+    /// Reverts a create, unlink or rename.
+    ///
+    /// Changes are journaled before they are made, so the last one may never have happened.
     fn undo_dir_change(&self, change: &str) -> io::Result<()> {
         let restore = |inode: &str, path: &str| {
             let lost = self.journal_dir.join(format!("lost-{inode}"));
             if lost.exists() {
-                // It can have both names, and then it would keep them.
+                // `rename` does nothing if both paths are hard links to the same file.
                 remove_if_exists(Path::new(path))?;
                 fs::rename(lost, path)?;
             }
@@ -188,12 +203,13 @@ impl LossyDisk {
                 }
                 restore(inode, to)
             }
-            _ => Err(io::Error::other(format!("no note of a name: {change}"))),
+            _ => Err(io::Error::other(format!(
+                "invalid directory journal entry: {change}"
+            ))),
         }
     }
 }
 
-/// Removes a file that may not be there.
 fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -201,7 +217,7 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
     }
 }
 
-/// All files below a directory, by their inodes.
+/// Recursively adds the files under `directory` to `files`, keyed by inode.
 fn index_by_inode(directory: &Path, files: &mut HashMap<u64, PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let (path, metadata) = entry.and_then(|entry| Ok((entry.path(), entry.metadata()?)))?;
@@ -213,13 +229,13 @@ fn index_by_inode(directory: &Path, files: &mut HashMap<u64, PathBuf>) -> io::Re
     Ok(())
 }
 
-/// The changes of a file in their order, and the length of the notes that are whole.
+/// Returns the complete records in a journal, oldest first, and their total length in bytes.
 fn parse_undo_records(journal: &[u8]) -> (Vec<UndoRecord>, u64) {
     let (mut changes, mut rest) = (Vec::new(), journal);
     while let Some((head, tail)) = rest.split_first_chunk::<24>() {
         let read_u64 = |pos: usize| {
             let bytes = head[pos..pos + 8].try_into();
-            u64::from_ne_bytes(bytes.expect("eight bytes"))
+            u64::from_ne_bytes(bytes.expect("slice is 8 bytes long"))
         };
         let (offset, length, size) = (read_u64(0), read_u64(8), read_u64(16));
         let overwritten_len = length.min(size.saturating_sub(offset)) as usize;
@@ -238,7 +254,7 @@ fn parse_undo_records(journal: &[u8]) -> (Vec<UndoRecord>, u64) {
     (changes, (journal.len() - rest.len()) as u64)
 }
 
-/// Leaves of these changes what has reached the disk; without `rng` nothing has.
+/// Rolls back a random subset of `changes`, or all of them if `rng` is `None`.
 fn undo(file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) -> io::Result<()> {
     let mut sectors = BTreeMap::new();
     let mut persisted_changes: Box<dyn FnMut(u64) -> usize> = match rng {
@@ -253,7 +269,7 @@ fn undo(file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) ->
             })
         }
     };
-    // The size arrives like a sector.
+    // The file size is persisted independently, like an extra sector.
     let size = changes
         .get(persisted_changes(u64::MAX))
         .map(|change| change.size);
@@ -278,7 +294,8 @@ fn undo(file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) ->
 mod tests {
     use super::*;
 
-    /// A file with `0` written twice over, which had 600 bytes before.
+    /// Returns a 600-byte file of 1s after two overlapping writes (2s, then 3s), and its undo
+    /// records.
     fn overwritten_file() -> (tempfile::NamedTempFile, Vec<UndoRecord>) {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().write_all_at(&[3; 2000], 0).unwrap();
@@ -319,7 +336,8 @@ mod tests {
                 seen.insert((index, byte_runs));
             }
         }
-        // The first sector: before, after the first change, after the second.
+        // The first sector has three possible states: original, after the first write, after the
+        // second.
         let first = seen.iter().filter(|(at, _)| *at == 0).count();
         assert_eq!(first, 3, "{seen:?}");
     }

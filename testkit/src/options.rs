@@ -1,16 +1,19 @@
-//! The settings of a test server. They are the same for every kind of server.
+//! Test server configuration, shared by all server implementations.
 
 use std::collections::BTreeMap;
 
-/// The settings of a test server, as keys of `zoo.cfg`, the same for every kind.
+/// The `zoo.cfg` settings of a test server.
 #[derive(Debug, Clone)]
 pub struct Options {
     settings: BTreeMap<String, String>,
 }
 
 impl Default for Options {
-    /// Short ticks, any session timeout from two of them to ten minutes, no limit on connections, small log files,
-    /// TTL nodes enabled, no container sweep within a test.
+    /// Returns settings suited to tests.
+    ///
+    /// These are a 200 ms tick, session timeouts from two ticks to ten minutes, no connection
+    /// limit, small log preallocation, TTL nodes enabled, and a container check interval longer
+    /// than any test.
     fn default() -> Self {
         let mut options = Self::empty();
         for (key, value) in [
@@ -30,7 +33,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns no settings, which leaves the server's defaults.
+    /// Returns an empty set of options, which leaves the server's defaults in effect.
     #[must_use]
     pub fn empty() -> Self {
         Self {
@@ -45,7 +48,9 @@ impl Options {
     #[must_use]
     pub fn with_lines(mut self, lines: &str) -> Self {
         for line in lines.lines() {
-            let (key, value) = line.split_once('=').expect("key=value");
+            let (key, value) = line
+                .split_once('=')
+                .expect("each line has the form key=value");
             self.put(key, value);
         }
         self
@@ -62,7 +67,7 @@ impl Options {
         self.settings.insert(key.to_owned(), value.to_string());
     }
 
-    /// All keys, in order.
+    /// Returns the settings, sorted by key.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.settings
             .iter()

@@ -1,20 +1,23 @@
-//! Ports for servers that are processes of their own, and are started again on the port that they had.
+//! Port reservation for child servers, which must be able to restart on the same port.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Where [`reserve_loopback_port`] looks: below the ports that the system gives to connections, from 32768 on.
+/// The start of the search range, which ends below the kernel's ephemeral ports (32768 and up).
 const FIRST_PORT: u16 = 12_000;
 const PORT_COUNT: usize = 20_000;
 
-/// A port on the loopback that nobody listens on. No test is given it as long as this process runs, and no connection.
+/// Reserves a free TCP port on the loopback interface for the lifetime of this process.
+///
+/// The port is not handed to another test or used as the source port of a connection.
 ///
 /// # Errors
-/// When there is none.
+/// If no port is available.
 pub fn reserve_loopback_port() -> std::io::Result<SocketAddr> {
     static TRIED: AtomicUsize = AtomicUsize::new(0);
-    // Servers here do not use UDP: to have that port says to the tests of other processes that this one is taken.
+    // The servers do not use UDP, so binding the UDP port with the same number serves as a lock
+    // between test processes.
     static RESERVATIONS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     let start = std::process::id() as usize * 97;
     for _ in 0..PORT_COUNT {
@@ -43,8 +46,11 @@ mod tests {
         let ports: BTreeSet<_> = (0..50).map(|_| reserve_loopback_port().unwrap()).collect();
         assert_eq!(ports.len(), 50);
         for port in ports {
-            assert!(UdpSocket::bind(port).is_err(), "another process takes it");
-            assert!(TcpListener::bind(port).is_ok(), "a server has no place");
+            assert!(UdpSocket::bind(port).is_err(), "reservation is not held");
+            assert!(
+                TcpListener::bind(port).is_ok(),
+                "reserved port is not bindable"
+            );
         }
     }
 }

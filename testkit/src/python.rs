@@ -1,14 +1,14 @@
-//! Finds a Python that has kazoo, the Python client for ZooKeeper.
+//! Discovery of a Python interpreter with kazoo, the Python ZooKeeper client.
 
 use std::process::{Command, Stdio};
 
-/// Names the variable that chooses the Python; by default it is `python3`.
+/// The environment variable that selects the Python interpreter. Defaults to `python3`.
 pub const PYTHON_VAR: &str = "ZK_TEST_PYTHON";
 
-/// The Python to run.
+/// Returns the Python interpreter to use, after checking that it can import kazoo.
 ///
 /// # Errors
-/// When it does not run, or has no kazoo.
+/// If the interpreter cannot be run or kazoo is not installed.
 pub fn with_kazoo() -> Result<String, String> {
     let python = std::env::var(PYTHON_VAR).unwrap_or_else(|_| "python3".to_owned());
     let status = Command::new(&python)
@@ -16,12 +16,12 @@ pub fn with_kazoo() -> Result<String, String> {
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .status()
-        .map_err(|error| format!("`{python}` does not run: {error}"))?;
+        .map_err(|error| format!("failed to run `{python}`: {error}"))?;
     if status.success() {
         Ok(python)
     } else {
         Err(format!(
-            "`{python}` has no kazoo ({PYTHON_VAR} names another Python)"
+            "`{python}` cannot import kazoo; install it or set {PYTHON_VAR} to another interpreter"
         ))
     }
 }

@@ -1,9 +1,11 @@
-//! A connection that sends and receives exactly what the test says.
+//! A low-level blocking client that gives tests full control over the wire protocol.
 //!
-//! It blocks, with a deadline for every read. It answers nothing by itself, so a test can send what a correct client never
-//! would, and it never reads ahead, so a test may use the socket directly at any time. Whatever can fail because of the server
-//! or the network returns an error; the short forms for nodes ([`RawConnection::create`] and its like) are for servers that must
-//! answer, and panic.
+//! The connection sends nothing automatically and validates nothing, so tests can violate the
+//! protocol. It never reads ahead, so tests can use the socket directly at any time. Every read has
+//! a timeout.
+//!
+//! Low-level methods return server and network failures as errors. Convenience methods such as
+//! [`RawConnection::create`] expect a reply and panic without one.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -20,47 +22,47 @@ use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Xid, Zxid};
 
 use crate::wait::{WAIT_TIMEOUT, wait_until};
 
-/// Reply frames are not limited by servers; this only stops a broken one.
+/// Servers do not limit the size of replies; this only guards against a corrupt length prefix.
 const MAX_FRAME_BYTES: usize = 64 << 20;
 
-/// How long a connection must be quiet to be called silent.
+/// How long [`RawConnection::is_silent`] waits for data.
 const QUIET_PERIOD: Duration = Duration::from_millis(50);
 
-/// What came next on the connection.
+/// The result of [`RawConnection::receive`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Received {
-    /// A whole frame, without its length.
+    /// A complete frame, without its length prefix.
     Frame(Bytes),
     /// The peer closed or reset the connection.
     Closed,
-    /// Nothing came before the deadline.
+    /// No complete frame arrived before the timeout.
     TimedOut,
 }
 
-/// A reply's header, and what came behind it.
+/// A reply or watch event, with its body still encoded.
 #[derive(Debug, Clone)]
 pub struct Reply {
-    /// Which request it answers, and how.
+    /// The xid, zxid and error code.
     pub header: ReplyHeader,
     /// The rest of the frame.
     pub body: Bytes,
 }
 
-/// One TCP connection.
+/// A blocking TCP connection to a server.
 #[derive(Debug)]
 pub struct RawConnection {
-    /// The socket.
+    /// The underlying socket.
     pub stream: TcpStream,
-    /// What has come of the next frame, with its length.
+    /// The bytes of the next frame received so far, including its length prefix.
     partial: Vec<u8>,
     last_xid: i32,
 }
 
 impl RawConnection {
-    /// Connects and sends nothing.
+    /// Opens a TCP connection without sending a handshake.
     ///
     /// # Errors
-    /// When nobody listens.
+    /// If the connection cannot be established.
     pub fn open(addr: SocketAddr) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&addr, WAIT_TIMEOUT)?;
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
@@ -75,34 +77,37 @@ impl RawConnection {
     /// Connects and opens a new session.
     ///
     /// # Errors
-    /// When the server cannot be reached, or does not answer with a session.
+    /// If the server is unreachable or does not grant a session.
     pub fn session(addr: SocketAddr, timeout_ms: i32) -> io::Result<(Self, ConnectResponse)> {
         let mut connection = Self::open(addr)?;
         match connection.attach(timeout_ms, SessionId(0), Password::zero().as_bytes())? {
             Some(session) => Ok((connection, session)),
-            None => Err(io::Error::other("the server gives no session")),
+            None => Err(io::Error::other("server refused to create a session")),
         }
     }
 
-    /// Asks for the session with this id, or for a new one if that is 0; `None` when the server refuses it.
+    /// Resumes the given session, or opens a new one if `session_id` is 0.
+    ///
+    /// Returns `None` if the server refuses the session.
     ///
     /// # Errors
-    /// As [`connect`](Self::connect).
+    /// Same as [`connect`](Self::connect).
     pub fn attach(
         &mut self,
         timeout_ms: i32,
         session_id: SessionId,
         passwd: &[u8],
     ) -> io::Result<Option<ConnectResponse>> {
-        // A server that refuses may have closed already; what it said before is still to be read.
+        // Ignore write errors: the server may have closed the connection with a response still
+        // unread.
         drop(self.send_attach(timeout_ms, session_id, passwd));
         self.recv_attach()
     }
 
-    /// Asks as [`attach`](Self::attach) does, and does not wait.
+    /// Sends the connect request of [`attach`](Self::attach) without waiting for the response.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// If the connection is closed.
     pub fn send_attach(
         &mut self,
         timeout_ms: i32,
@@ -119,21 +124,26 @@ impl RawConnection {
         }))
     }
 
-    /// The answer to [`send_attach`](Self::send_attach); `None` when the server refuses the session.
+    /// Reads the response to [`send_attach`](Self::send_attach).
+    ///
+    /// Returns `None` if the server refuses the session.
     ///
     /// # Errors
-    /// When nothing comes in time, or what comes is no connect response.
+    /// If the read times out or the frame is not a valid connect response.
     pub fn recv_attach(&mut self) -> io::Result<Option<ConnectResponse>> {
         let response = self.connect_response()?;
         Ok(response.filter(|response| response.timeout > 0))
     }
 
-    /// Sends a connect request and reads its answer; `None` when the server closed without one.
+    /// Sends a connect request and reads the response.
+    ///
+    /// Returns `None` if the server closes the connection without responding.
     ///
     /// # Errors
-    /// When nothing comes in time, or what comes is no connect response.
+    /// If the read times out or the frame is not a valid connect response.
     pub fn connect(&mut self, request: &ConnectRequest) -> io::Result<Option<ConnectResponse>> {
-        // A server that refuses may have closed already; what it said before is still to be read.
+        // Ignore write errors: the server may have closed the connection with a response still
+        // unread.
         drop(self.send_bytes(&frame(request)));
         self.connect_response()
     }
@@ -141,7 +151,10 @@ impl RawConnection {
     fn connect_response(&mut self) -> io::Result<Option<ConnectResponse>> {
         match self.receive(WAIT_TIMEOUT) {
             Received::Closed => Ok(None),
-            Received::TimedOut => Err(io::Error::new(ErrorKind::TimedOut, "no connect response")),
+            Received::TimedOut => Err(io::Error::new(
+                ErrorKind::TimedOut,
+                "timed out waiting for the connect response",
+            )),
             Received::Frame(frame) => {
                 ConnectResponse::decode(&mut Reader::new(&frame, "ConnectResponse"))
                     .map(Some)
@@ -150,18 +163,18 @@ impl RawConnection {
         }
     }
 
-    /// Sends bytes as they are.
+    /// Writes `bytes` to the socket without framing.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// If the connection is closed.
     pub fn send_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes)
     }
 
-    /// Sends one request and does not wait; returns its xid, one more than the last.
+    /// Sends a request without waiting for the reply, and returns its xid. Xids are sequential.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// If the connection is closed.
     pub fn send(&mut self, op: OpCode, body: &impl Encode) -> io::Result<Xid> {
         self.last_xid += 1;
         let xid = Xid(self.last_xid);
@@ -169,49 +182,56 @@ impl RawConnection {
         Ok(xid)
     }
 
-    /// Sends one request and reads until its reply, passing over events.
+    /// Sends a request and waits for its reply, skipping watch events.
     ///
     /// # Errors
-    /// When the connection ends, nothing comes in time, or another request is answered.
+    /// If the connection closes, the read times out, or the next reply has a different xid.
     pub fn call(&mut self, op: OpCode, body: &impl Encode) -> io::Result<Reply> {
         let xid = self.send(op, body)?;
         self.reply_to(xid)
     }
 
-    /// Reads until the reply to a request that was [sent](Self::send), passing over events. Requests are answered in their order.
+    /// Waits for the reply to a request made with [`send`](Self::send), skipping watch events.
+    ///
+    /// Replies must be read in request order.
     ///
     /// # Errors
-    /// As [`call`](Self::call).
+    /// Same as [`call`](Self::call).
     pub fn reply_to(&mut self, xid: Xid) -> io::Result<Reply> {
         loop {
             let reply = match self.receive(WAIT_TIMEOUT) {
                 Received::Frame(frame) => Reply::decode(&frame).map_err(io::Error::other)?,
                 Received::Closed => {
-                    let message = "closed before the reply";
+                    let message = "connection closed before the reply arrived";
                     return Err(io::Error::new(ErrorKind::ConnectionReset, message));
                 }
-                Received::TimedOut => return Err(io::Error::new(ErrorKind::TimedOut, "no reply")),
+                Received::TimedOut => {
+                    return Err(io::Error::new(
+                        ErrorKind::TimedOut,
+                        "timed out waiting for a reply",
+                    ));
+                }
             };
             if reply.header.xid == xid {
                 return Ok(reply);
             }
             if reply.header.xid != Xid::NOTIFICATION {
-                let message = format!("{:?} was asked, {:?} is answered", xid, reply.header);
+                let message = format!("expected a reply to {:?}, got {:?}", xid, reply.header);
                 return Err(io::Error::other(message));
             }
         }
     }
 
-    /// Reads what comes next.
+    /// Waits up to `timeout` for the next frame.
     pub fn receive(&mut self, timeout: Duration) -> Received {
         let deadline = Instant::now() + timeout;
         loop {
-            // Never more than this frame: what follows is for whoever reads the socket next.
+            // Never read past this frame, because the test may use the socket directly afterwards.
             let needed = match self.partial.first_chunk() {
                 None => 4,
                 Some(length) => match u32::from_be_bytes(*length) as usize {
                     length @ 0..=MAX_FRAME_BYTES => 4 + length,
-                    // A length that no frame can have is the end of what can be understood.
+                    // The stream cannot be resynchronized after an invalid length.
                     _ => return Received::Closed,
                 },
             };
@@ -242,23 +262,25 @@ impl RawConnection {
         }
     }
 
-    /// The next reply or event; `None` when the server has ended the connection.
+    /// Returns the next reply or watch event, or `None` if the server has closed the connection.
     ///
     /// # Panics
-    /// When nothing comes, or something else.
+    /// If the read times out or the frame has no valid reply header.
     #[track_caller]
     pub fn reply(&mut self) -> Option<Reply> {
         match self.receive(WAIT_TIMEOUT) {
-            Received::Frame(frame) => Some(Reply::decode(&frame).expect("a reply")),
+            Received::Frame(frame) => {
+                Some(Reply::decode(&frame).expect("frame starts with a reply header"))
+            }
             Received::Closed => None,
             Received::TimedOut => panic!("no reply within {WAIT_TIMEOUT:?}"),
         }
     }
 
-    /// Whether nothing comes for a moment, nor the end of the connection.
+    /// Returns whether the connection stays open and receives no data for a short period.
     ///
     /// # Errors
-    /// When the socket is broken.
+    /// If the read timeout cannot be set.
     pub fn is_silent(&self) -> io::Result<bool> {
         self.stream.set_read_timeout(Some(QUIET_PERIOD))?;
         let peeked = self.stream.peek(&mut [0]);
@@ -266,29 +288,29 @@ impl RawConnection {
         Ok(peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock))
     }
 
-    /// Reads until the server ends the connection.
+    /// Discards incoming data until the server closes the connection.
     ///
     /// # Panics
-    /// When it does not.
+    /// If the connection is still open after [`WAIT_TIMEOUT`].
     #[track_caller]
     pub fn expect_closed(&mut self) {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut rest = [0; 4096];
         self.stream
             .set_read_timeout(Some(WAIT_TIMEOUT))
-            .expect("a socket");
+            .expect("failed to set the read timeout");
         while Instant::now() < deadline {
             match self.stream.read(&mut rest) {
                 Ok(0) => return,
                 Ok(_) => {}
                 Err(error) if is_disconnect(&error) => return,
-                Err(error) => panic!("still open: {error}"),
+                Err(error) => panic!("server did not close the connection: {error}"),
             }
         }
-        panic!("still open, and the server says more and more");
+        panic!("server kept sending data instead of closing the connection");
     }
 
-    /// Closes the connection without a word.
+    /// Closes the connection without closing the session.
     pub fn close(self) {
         // The peer may have closed it first.
         drop(self.stream.shutdown(Shutdown::Both));
@@ -298,24 +320,24 @@ impl RawConnection {
     fn expect_reply(&mut self, op: OpCode, body: &impl Encode) -> Reply {
         match self.call(op, body) {
             Ok(reply) => reply,
-            Err(error) => panic!("{op:?}: {error}"),
+            Err(error) => panic!("{op:?} failed: {error}"),
         }
     }
 
-    /// Creates a node that everybody may use.
+    /// Creates a node with the open ACL and returns the reply's error code.
     ///
     /// # Panics
-    /// When the server does not answer.
+    /// If the server does not reply.
     #[track_caller]
     pub fn create(&mut self, path: &str, data: &[u8], flags: i32) -> ErrorCode {
         let body = create(path, data, flags);
         self.expect_reply(OpCode::CREATE, &body).header.err
     }
 
-    /// Sets the data of a node, whatever its version.
+    /// Sets a node's data regardless of its version and returns the reply's error code.
     ///
     /// # Panics
-    /// When the server does not answer.
+    /// If the server does not reply.
     #[track_caller]
     pub fn set(&mut self, path: &str, data: &[u8]) -> ErrorCode {
         let body = SetDataRequest {
@@ -326,10 +348,10 @@ impl RawConnection {
         self.expect_reply(OpCode::SET_DATA, &body).header.err
     }
 
-    /// Deletes a node, whatever its version.
+    /// Deletes a node regardless of its version and returns the reply's error code.
     ///
     /// # Panics
-    /// When the server does not answer.
+    /// If the server does not reply.
     #[track_caller]
     pub fn delete(&mut self, path: &str) -> ErrorCode {
         let body = DeleteRequest {
@@ -339,28 +361,29 @@ impl RawConnection {
         self.expect_reply(OpCode::DELETE, &body).header.err
     }
 
-    /// The data of a node; `None` when there is no such node.
+    /// Returns a node's data, or `None` if the node does not exist.
     ///
     /// # Panics
-    /// When the server does not answer, or with another error.
+    /// If the server does not reply, or returns an error other than `NoNode`.
     #[track_caller]
     pub fn get(&mut self, path: &str) -> Option<Bytes> {
         let reply = self.expect_reply(OpCode::GET_DATA, &read(path, false));
         match reply.header.err {
             ErrorCode::OK => {
                 let mut reader = Reader::new(&reply.body, "GetDataResponse");
-                let response = GetDataResponse::decode(&mut reader).expect("a node");
+                let response =
+                    GetDataResponse::decode(&mut reader).expect("reply body is a GetDataResponse");
                 Some(response.data.unwrap_or_default())
             }
             ErrorCode::NO_NODE => None,
-            other => panic!("getData {path}: {other:?}"),
+            other => panic!("getData {path} failed: {other:?}"),
         }
     }
 
-    /// Asks whether a node is there, and watches it if told to.
+    /// Sends an `exists` request, optionally setting a watch, and returns the reply's error code.
     ///
     /// # Panics
-    /// When the server does not answer.
+    /// If the server does not reply.
     #[track_caller]
     pub fn exists(&mut self, path: &str, watch: bool) -> ErrorCode {
         self.expect_reply(OpCode::EXISTS, &read(path, watch))
@@ -368,14 +391,17 @@ impl RawConnection {
             .err
     }
 
-    /// Sends a ping and takes its answer.
+    /// Sends a ping and waits for its reply.
     ///
     /// # Panics
-    /// When something else comes, or nothing.
+    /// If no frame arrives, or the next one is not the ping reply.
     #[track_caller]
     pub fn ping(&mut self) {
-        self.send_bytes(&ping()).expect("a connection");
-        assert_eq!(self.reply().expect("an answer").header.xid, Xid::PING);
+        self.send_bytes(&ping()).expect("failed to send a ping");
+        assert_eq!(
+            self.reply().expect("connection is open").header.xid,
+            Xid::PING
+        );
     }
 }
 
@@ -399,7 +425,7 @@ fn is_disconnect(error: &io::Error) -> bool {
     )
 }
 
-/// A record with its length before it.
+/// Encodes a record as a length-prefixed frame.
 #[must_use]
 pub fn frame(record: &impl Encode) -> BytesMut {
     let mut out = BytesMut::new();
@@ -409,7 +435,7 @@ pub fn frame(record: &impl Encode) -> BytesMut {
     out
 }
 
-/// A whole request, with its length.
+/// Encodes a request header and body as a length-prefixed frame.
 #[must_use]
 pub fn request(xid: Xid, op: OpCode, body: &impl Encode) -> BytesMut {
     let mut out = BytesMut::new();
@@ -420,13 +446,13 @@ pub fn request(xid: Xid, op: OpCode, body: &impl Encode) -> BytesMut {
     out
 }
 
-/// A whole ping.
+/// Encodes a ping request as a length-prefixed frame.
 #[must_use]
 pub fn ping() -> BytesMut {
     request(Xid::PING, OpCode::PING, &Request::Empty)
 }
 
-/// The body of a request for a node that everybody may use.
+/// Returns the body of a create request with the open ACL.
 #[must_use]
 pub fn create<'a>(path: &'a str, data: &[u8], flags: i32) -> CreateRequest<'a> {
     CreateRequest {
@@ -437,7 +463,7 @@ pub fn create<'a>(path: &'a str, data: &[u8], flags: i32) -> CreateRequest<'a> {
     }
 }
 
-/// The body of a read.
+/// Returns the body of an `exists`, `getData` or `getChildren` request.
 #[must_use]
 pub fn read(path: &str, watch: bool) -> PathWatchRequest<'_> {
     PathWatchRequest {
@@ -446,7 +472,7 @@ pub fn read(path: &str, watch: bool) -> PathWatchRequest<'_> {
     }
 }
 
-/// The body of a request given as bytes, for what no record can express.
+/// A request body of raw bytes, for payloads that no record type can represent.
 #[derive(Debug, Clone)]
 pub struct Body<T>(pub T);
 
@@ -456,11 +482,12 @@ impl<T: AsRef<[u8]>> Encode for Body<T> {
     }
 }
 
-/// Takes a session over from another connection and closes it, as Curator's tests do. Returns once
-/// the server has confirmed that the session is gone.
+/// Takes over a session from another connection and closes it, as Curator's tests do.
+///
+/// Returns once the server has confirmed that the session is gone.
 ///
 /// # Errors
-/// If the server is unreachable, or does not reply.
+/// If the server is unreachable or does not reply.
 ///
 /// # Panics
 /// If the server keeps dropping the connection.
@@ -489,16 +516,18 @@ pub fn kill_session(addr: SocketAddr, session_id: SessionId, passwd: &[u8]) -> i
     result.map(drop)
 }
 
-/// What a server says to a four-letter word; nothing if it turns the connection away, which resets it when the word was
-/// already under way.
+/// Sends a four-letter word and returns the server's response.
+///
+/// The response is empty if the server rejects the connection, which shows up as a reset if the
+/// command was already in flight.
 ///
 /// # Errors
-/// When the server cannot be reached, or does not finish its answer.
+/// If the server is unreachable or does not finish its response in time.
 pub fn four_letter(addr: SocketAddr, command: &str) -> io::Result<String> {
     four_letter_with_timeout(addr, command, WAIT_TIMEOUT)
 }
 
-/// As [`four_letter`], with another limit for each step.
+/// Like [`four_letter`], with a custom timeout for connecting and for each read.
 fn four_letter_with_timeout(
     addr: SocketAddr,
     command: &str,
@@ -514,8 +543,10 @@ fn four_letter_with_timeout(
     }
 }
 
-/// Whether the server at `addr` serves clients now. One that is starting may accept a connection and never answer, so this does
-/// not wait for long.
+/// Returns whether the server at `addr` is serving clients.
+///
+/// Uses a short timeout, because a server that is starting up may accept a connection and never
+/// respond.
 pub(crate) fn is_serving(addr: SocketAddr) -> bool {
     four_letter_with_timeout(addr, "srvr", Duration::from_secs(2))
         .is_ok_and(|reply| reply.contains("Mode: "))

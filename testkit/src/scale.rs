@@ -1,4 +1,4 @@
-//! The size of tests that can run for any length of time.
+//! Workload scaling for long-running tests.
 
 /// Returns `full` if `ZK_TEST_FULL` is set, as in CI's `full` step, and `quick` otherwise.
 ///

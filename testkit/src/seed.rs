@@ -1,16 +1,15 @@
-//! The seed of randomised tests.
+//! Seeding for randomized tests.
 
-/// The variable that overrides the seed. `.ci/run soak` sets it to random values.
+/// The environment variable that overrides the seed. `.ci/run soak` sets it to random values.
 const SEED_VAR: &str = "ZK_TEST_SEED";
 
-/// The seed that gates changes.
+/// Fixed so that regular CI runs are reproducible.
 const DEFAULT_SEED: u64 = 1;
 
-/// Returns `ZK_TEST_SEED`, or a fixed seed if it is not set, and prints it so that a failing test
-/// shows how to replay it.
+/// Returns the seed from `ZK_TEST_SEED`, or a fixed default if the variable is not set.
 ///
-/// Also seeds this thread's `fastrand` generator, which the client and the recipes use for jitter
-/// and load balancing.
+/// Prints the seed so that a failure can be reproduced. Also seeds this thread's `fastrand`
+/// generator, which the client and the recipes use for jitter and load balancing.
 ///
 /// # Panics
 /// If the variable is not a `u64`.

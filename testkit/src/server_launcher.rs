@@ -1,5 +1,7 @@
-//! Starts hundreds of Apache ZooKeepers, one after the other in one JVM (`testkit/java/ManyServers.java`). The search for
-//! the smallest failing history needs this, because a process for each attempt takes too long.
+//! A launcher that runs many Apache ZooKeeper servers in sequence in one JVM.
+//!
+//! Shrinking a failing history needs hundreds of fresh servers, and starting a JVM for each would
+//! be too slow. The Java side is `testkit/java/ManyServers.java`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,22 +19,22 @@ use crate::process::{system_properties, write_apache_config};
 use crate::raw::is_serving;
 use crate::wait::WAIT_TIMEOUT;
 
-/// The JVM, and the server that runs in it.
+/// A JVM that runs one Apache ZooKeeper server at a time.
 #[derive(Debug)]
 pub struct ServerLauncher {
     process: LineProcess,
     options: Options,
-    /// Where each server listens.
+    /// The client address, reused by every server.
     addr: SocketAddr,
     current: Option<TempDir>,
     _classes: TempDir,
 }
 
 impl ServerLauncher {
-    /// Starts the JVM, without a server.
+    /// Starts the JVM without starting a server.
     ///
     /// # Errors
-    /// When there is no compiler, or the JVM does not start.
+    /// If the launcher cannot be compiled or the JVM fails to start.
     pub fn start(distribution: &Distribution, options: &Options) -> Result<Self, String> {
         let classes = TempDir::new().map_err(|error| error.to_string())?;
         let jars = [distribution.class_path.clone().into()];
@@ -58,41 +60,41 @@ impl ServerLauncher {
         })
     }
 
-    /// Ends the server there was and starts an empty one; returns when it serves.
+    /// Stops the current server, if any, starts an empty one and blocks until it is serving.
     ///
     /// # Errors
-    /// When it does not.
+    /// If the server fails to start.
     pub fn start_fresh(&mut self) -> Result<(), String> {
         let scratch = TempDir::new().map_err(|error| error.to_string())?;
         let config = write_apache_config(scratch.path(), self.addr, &self.options)?;
         self.run(&config)?;
-        // The one before has ended: its directory may go.
+        // The previous server has stopped, so its directory can be deleted.
         self.current = Some(scratch);
         Ok(())
     }
 
-    /// Where the server listens, if one runs.
+    /// Returns the client address, which is the same for every server.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Ends the server in order, not as a crash would, and starts it again on its data.
+    /// Shuts the server down gracefully and restarts it with the same data.
     ///
     /// # Errors
-    /// When there is none, or it does not come up.
+    /// If no server has been started, or the restart fails.
     pub fn restart(&mut self) -> Result<(), String> {
         let config = match &self.current {
             Some(scratch) => scratch.path().join("zoo.cfg"),
-            None => return Err("there is no server".to_owned()),
+            None => return Err("no server to restart; call `start_fresh` first".to_owned()),
         };
         self.run(&config)
     }
 
-    /// Ends the server there was, runs one on `config` and waits until it serves.
+    /// Stops the current server, starts one with `config` and blocks until it is serving.
     fn run(&mut self, config: &Path) -> Result<(), String> {
         self.process.send(&format!("start {}", config.display()));
-        // Some distributions log to the standard output.
+        // Skip other lines: some distributions log to stdout.
         loop {
             let line = self.process.recv();
             if line == "started" {
@@ -110,7 +112,7 @@ impl ServerLauncher {
             }
             if std::time::Instant::now() > deadline {
                 return Err(format!(
-                    "nobody serves at {} within {WAIT_TIMEOUT:?}",
+                    "server at {} not serving after {WAIT_TIMEOUT:?}",
                     self.addr
                 ));
             }

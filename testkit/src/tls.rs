@@ -1,4 +1,4 @@
-//! Certificates for tests, and TLS in front of a server that has none.
+//! Test certificates and a TLS-terminating proxy.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -17,12 +17,15 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-/// The DER of `basicConstraints: CA:TRUE`. As a serial number it fools code that searches for it.
+/// The DER encoding of `basicConstraints: CA:TRUE`.
+///
+/// Used as a serial number to catch code that searches for these bytes instead of parsing the
+/// certificate.
 const CA_TRUE_EXTENSION: [u8; 12] = [
     0x06, 0x03, 0x55, 0x1d, 0x13, 0x04, 0x05, 0x30, 0x03, 0x01, 0x01, 0xff,
 ];
 
-/// An authority, and what it has certified, as files in the PEM format. They are gone with this value.
+/// A test CA and a set of certificates, stored as PEM files that are deleted on drop.
 #[derive(Debug)]
 pub struct Certificates(TempDir);
 
@@ -33,7 +36,7 @@ impl Certificates {
     /// If the files cannot be written.
     #[must_use]
     pub fn generate() -> Self {
-        let this = Self(tempfile::tempdir().expect("a temporary directory"));
+        let this = Self(tempfile::tempdir().expect("failed to create a temporary directory"));
         let (ca, leaf) = (
             IsCa::Ca(BasicConstraints::Unconstrained),
             IsCa::ExplicitNoCa,
@@ -49,7 +52,8 @@ impl Certificates {
         this
     }
 
-    /// Writes `NAME.pem` with a certificate, and `NAME-both.pem` with its key as well.
+    /// Issues a certificate and writes it to `NAME.pem`, and together with its key to
+    /// `NAME-both.pem`.
     fn issue(
         &self,
         name: &str,
@@ -57,9 +61,9 @@ impl Certificates {
         hosts: &[&str],
         issuer: Option<&Issuer<'_, KeyPair>>,
     ) -> Issuer<'static, KeyPair> {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate().expect("failed to generate a key pair");
         let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
-        let mut params = CertificateParams::new(hosts).expect("valid host names");
+        let mut params = CertificateParams::new(hosts).expect("host names are valid");
         params.is_ca = is_ca;
         if name == "elsewhere" {
             params.serial_number = Some(CA_TRUE_EXTENSION.to_vec().into());
@@ -70,11 +74,11 @@ impl Certificates {
             Some(issuer) => params.signed_by(&key, issuer),
             None => params.self_signed(&key),
         };
-        let certificate = certificate.expect("a certificate").pem();
+        let certificate = certificate.expect("failed to sign the certificate").pem();
         let both = key.serialize_pem() + &certificate;
         for (suffix, text) in [("", certificate), ("-both", both)] {
             let written = std::fs::write(self.file(&format!("{name}{suffix}.pem")), text);
-            written.expect("a writable directory");
+            written.expect("failed to write the PEM file");
         }
         Issuer::new(params, key)
     }
@@ -83,44 +87,47 @@ impl Certificates {
         self.0.path().join(name)
     }
 
-    /// The certificate by which the others are trusted.
+    /// Returns the path of the CA certificate.
     #[must_use]
     pub fn ca(&self) -> PathBuf {
         self.file("authority.pem")
     }
 
-    /// Key and certificate of a server at `localhost`.
+    /// Returns the path of a server key and certificate for `localhost` and `127.0.0.1`.
     #[must_use]
     pub fn server(&self) -> PathBuf {
         self.file("server-both.pem")
     }
 
-    /// Returns the key and certificate of a server that names `localhost` but no IP address.
+    /// Returns the path of a server key and certificate for `localhost`, without an IP address.
     #[must_use]
     pub fn server_without_ip(&self) -> PathBuf {
         self.file("localhost-both.pem")
     }
 
-    /// Those of a server with another name. The certificate is `CA:FALSE`, and its serial number
-    /// looks like the extension `CA:TRUE`.
+    /// Returns the path of a server key and certificate for a different host name.
+    ///
+    /// The certificate is `CA:FALSE`, but its serial number contains the encoding of `CA:TRUE`.
     #[must_use]
     pub fn server_wrong_host(&self) -> PathBuf {
         self.file("elsewhere-both.pem")
     }
 
-    /// Those of a server at `localhost`, certified with the key of the server with another name.
+    /// Returns the path of a server key and certificate for `localhost` that a non-CA has signed.
+    ///
+    /// The issuer is the [`server_wrong_host`](Self::server_wrong_host) certificate.
     #[must_use]
     pub fn server_forged(&self) -> PathBuf {
         self.file("forged-both.pem")
     }
 
-    /// Key and certificate of the authority, which some servers have as their own.
+    /// Returns the path of the CA's key and certificate, which some servers present as their own.
     #[must_use]
     pub fn ca_as_server(&self) -> PathBuf {
         self.file("authority-both.pem")
     }
 
-    /// Key and certificate of a client.
+    /// Returns the path of a client key and certificate.
     #[must_use]
     pub fn client(&self) -> PathBuf {
         self.file("client-both.pem")
@@ -128,26 +135,26 @@ impl Certificates {
 }
 
 impl Certificates {
-    /// What a client needs that has its certificate and trusts the authority.
+    /// Returns a client configuration that trusts the CA and presents the client certificate.
     ///
     /// # Panics
-    /// When a file is missing.
+    /// If a PEM file is missing.
     #[must_use]
     pub fn client_config(&self) -> ClientConfig {
         let config = ClientConfig::builder_with_provider(provider());
         let config = config.with_safe_default_protocol_versions();
-        let config = config.expect("the versions of the provider");
+        let config = config.expect("provider supports the default TLS versions");
         let config = config.with_root_certificates(self.root_store());
         let (chain, key) = chain_and_key(&self.client());
         let config = config.with_client_auth_cert(chain, key);
-        config.expect("a certificate and its key")
+        config.expect("key matches the certificate")
     }
 
     fn root_store(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
         let ca = CertificateDer::from_pem_file(self.ca());
-        let added = roots.add(ca.expect("a certificate"));
-        added.expect("a certificate");
+        let added = roots.add(ca.expect("failed to read the CA certificate"));
+        added.expect("CA certificate is a valid trust anchor");
         roots
     }
 }
@@ -161,12 +168,14 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn chain_and_key(file: &Path) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
-    let certificate = CertificateDer::from_pem_file(file).expect("a certificate");
-    let key = PrivateKeyDer::from_pem_file(file).expect("a key");
+    let certificate = CertificateDer::from_pem_file(file).expect("PEM file contains a certificate");
+    let key = PrivateKeyDer::from_pem_file(file).expect("PEM file contains a private key");
     (vec![certificate], key)
 }
 
-/// Takes connections with TLS from clients that have a certificate, and passes on what they say. Ends when it is dropped.
+/// A proxy that terminates mutual TLS in front of a plaintext server.
+///
+/// Dropping it stops the listener.
 #[derive(Debug)]
 pub struct TlsProxy {
     addr: SocketAddr,
@@ -174,13 +183,14 @@ pub struct TlsProxy {
 }
 
 impl TlsProxy {
-    /// Listens in front of `server`, with the certificate and the key in the file `key_store`.
+    /// Starts a proxy for `server` that presents the key and certificate in the PEM file
+    /// `key_store`.
     ///
     /// # Panics
-    /// When there is no port, or a file is missing.
+    /// If no port is available or a PEM file is missing.
     ///
     /// # Cancellation
-    /// Nothing is left.
+    /// Cancel safe.
     pub async fn start(certificates: &Certificates, key_store: &Path, server: SocketAddr) -> Self {
         let provider = provider();
         let roots = Arc::new(certificates.root_store());
@@ -189,18 +199,19 @@ impl TlsProxy {
         let config = ServerConfig::builder_with_provider(provider);
         let config = config.with_safe_default_protocol_versions();
         let config = config
-            .expect("the versions of the provider")
-            .with_client_cert_verifier(verifier.build().expect("an authority"))
+            .expect("provider supports the default TLS versions")
+            .with_client_cert_verifier(verifier.build().expect("root store is not empty"))
             .with_single_cert(chain, key);
-        let acceptor = TlsAcceptor::from(Arc::new(config.expect("a certificate and its key")));
+        let acceptor = TlsAcceptor::from(Arc::new(config.expect("key matches the certificate")));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
-        let listener = listener.expect("a port");
-        let addr = listener.local_addr().expect("it listens");
+        let listener = listener.expect("failed to bind a loopback port");
+        let addr = listener.local_addr().expect("listener is bound");
         let task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
-                    // Whoever fails at the handshake is told so, and a connection that ends has no more to say.
+                    // Errors are ignored: the client sees a failed handshake or a closed connection
+                    // itself.
                     let mut client = acceptor.accept(stream).await?;
                     let mut server = TcpStream::connect(server).await?;
                     tokio::io::copy_bidirectional(&mut client, &mut server).await
@@ -210,7 +221,7 @@ impl TlsProxy {
         Self { addr, task }
     }
 
-    /// Where it listens.
+    /// Returns the address that clients connect to.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr

@@ -1,39 +1,41 @@
-//! Waits for a condition, or for a future, with a deadline. Tests wait for real events in no other way.
+//! Helpers that wait for a condition or a future, with a deadline.
 //!
-//! When the time is up, each function panics and says what did not happen.
+//! Tests should use these instead of sleeping. On timeout, each helper panics with a description of
+//! what it was waiting for.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-/// Long enough for a loaded two-core machine; a test that needs all of it has failed.
+/// The default timeout for waits in tests.
+///
+/// It is long enough for a loaded two-core machine, so reaching it means that the test has failed.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a condition is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Blocks until `condition` holds.
+/// Blocks until `condition` returns `true`.
 ///
 /// # Panics
-/// When it does not within [`WAIT_TIMEOUT`], naming `what`.
+/// After [`WAIT_TIMEOUT`], with `what` in the message.
 #[track_caller]
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
         assert!(
             Instant::now() < deadline,
-            "not within {WAIT_TIMEOUT:?}: {what}"
+            "condition not met within {WAIT_TIMEOUT:?}: {what}"
         );
         sleep_poll_interval();
     }
 }
 
-/// Waits until `condition` yields a value, on the runtime's clock.
+/// Polls `condition` until it returns `Some`, and returns the value. Uses tokio's clock.
 ///
 /// # Panics
-/// When it does not within `timeout`, naming `what`.
+/// After `timeout`, with `what` in the message.
 ///
 /// # Cancellation
-/// Nothing is held between two looks at the condition.
+/// Cancel safe if `condition` is.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(
     what: &str,
     timeout: Duration,
@@ -46,19 +48,21 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
         }
         assert!(
             tokio::time::Instant::now() < deadline,
-            "not within {timeout:?}: {what}"
+            "condition not met within {timeout:?}: {what}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Looks until the value has been the same twenty times in a row, and returns it: what was under way has come to rest.
+/// Polls `sample` until its value is unchanged 20 times in a row, and returns that value.
+///
+/// Use this to wait for in-flight activity to settle.
 ///
 /// # Panics
-/// When it goes on changing for [`WAIT_TIMEOUT`], naming `what`.
+/// If the value is still changing after [`WAIT_TIMEOUT`], with `what` in the message.
 ///
 /// # Cancellation
-/// Nothing is held between two looks.
+/// Cancel safe if `sample` is.
 pub async fn wait_stable<T: PartialEq>(what: &str, mut sample: impl AsyncFnMut() -> T) -> T {
     const STABLE_SAMPLES: usize = 20;
     let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
@@ -66,7 +70,7 @@ pub async fn wait_stable<T: PartialEq>(what: &str, mut sample: impl AsyncFnMut()
     while unchanged < STABLE_SAMPLES {
         assert!(
             tokio::time::Instant::now() < deadline,
-            "not the same for a while within {WAIT_TIMEOUT:?}: {what}"
+            "value did not stabilize within {WAIT_TIMEOUT:?}: {what}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
         let current = sample().await;
@@ -76,37 +80,36 @@ pub async fn wait_stable<T: PartialEq>(what: &str, mut sample: impl AsyncFnMut()
     last
 }
 
-/// The output of `future`, on the runtime's clock.
+/// Awaits `future` for at most [`WAIT_TIMEOUT`] on tokio's clock.
 ///
 /// # Panics
-/// When it is not ready within [`WAIT_TIMEOUT`].
+/// If the timeout elapses.
 ///
 /// # Cancellation
-/// `future` is dropped.
+/// Drops `future`.
 pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(WAIT_TIMEOUT, future).await {
         Ok(output) => output,
-        Err(_) => panic!("a future is not ready within {WAIT_TIMEOUT:?}"),
+        Err(_) => panic!("future did not complete within {WAIT_TIMEOUT:?}"),
     }
 }
 
-/// Runs work that blocks on a thread of its own, while the runtime goes on.
+/// Runs `work` on tokio's blocking pool, so that it does not stall the runtime.
 ///
 /// # Panics
-/// When the work does.
+/// If `work` panics.
 ///
 /// # Cancellation
-/// The work goes on.
+/// `work` keeps running.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work)
         .await
-        .expect("the work does not panic")
+        .expect("blocking task panicked")
 }
 
-/// Gives up the processor between two looks at a condition.
 #[expect(
     clippy::disallowed_methods,
-    reason = "the pause between two looks at a condition that has a deadline"
+    reason = "sleeps between polls of a condition that has a deadline"
 )]
 pub(crate) fn sleep_poll_interval() {
     std::thread::sleep(POLL_INTERVAL);

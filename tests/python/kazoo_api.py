@@ -1,4 +1,4 @@
-"""What users of kazoo can call: a line for each class, function and constant, with the names of its methods and attributes."""
+"""Prints kazoo's public API: one line per class, function or constant, with its member names."""
 
 import importlib
 import inspect
@@ -16,7 +16,7 @@ for name in MODULES:
             continue
         members = []
         if inspect.isclass(value) and not issubclass(value, Exception):
-            # With what it has from other classes of kazoo.
+            # Include members inherited from other kazoo classes.
             for owner in value.__mro__:
                 if owner.__module__.startswith("kazoo."):
                     members += [member for member in vars(owner) if not member.startswith("_")]

@@ -1,9 +1,9 @@
-"""kazoo, the Python client, drives a ZooKeeper server and says what it found.
+"""Conformance checks that run kazoo, the Python client, against a ZooKeeper server.
 
 usage: kazoo_judge.py HOST:PORT
 
-Every check is a function; a check that fails names itself and ends the run with status 1. Waiting is for conditions, with
-a deadline. Works the same on Apache ZooKeeper and on our server, since both must pass it.
+Prints the result of each check and exits with status 1 if any failed. The checks must pass on both
+Apache ZooKeeper and zk-server-lite.
 """
 
 import sys
@@ -24,38 +24,38 @@ from kazoo.protocol.states import EventType
 from kazoo.recipe.lock import Lock
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 
-PATIENCE = 30
+TIMEOUT_SECS = 30
 HOSTS = sys.argv[1]
 
 
 def client(**options):
-    made = KazooClient(hosts=HOSTS, timeout=20, **options)
-    made.start(timeout=PATIENCE)
-    return made
+    zk = KazooClient(hosts=HOSTS, timeout=20, **options)
+    zk.start(timeout=TIMEOUT_SECS)
+    return zk
 
 
-def stopped(*clients):
+def close_all(*clients):
     for each in clients:
         each.stop()
         each.close()
 
 
 class Seen:
-    """Watch events in the order they came."""
+    """Records watch events in arrival order."""
 
     def __init__(self):
         self.events = []
-        self.more = threading.Condition()
+        self.changed = threading.Condition()
 
     def __call__(self, event):
-        with self.more:
+        with self.changed:
             self.events.append((event.type, event.path))
-            self.more.notify_all()
+            self.changed.notify_all()
 
     def wait_for(self, *events):
-        with self.more:
-            if not self.more.wait_for(lambda: len(self.events) >= len(events), PATIENCE):
-                raise AssertionError(f"only {self.events} came, not {events}")
+        with self.changed:
+            if not self.changed.wait_for(lambda: len(self.events) >= len(events), TIMEOUT_SECS):
+                raise AssertionError(f"timed out waiting for {events}; received {self.events}")
             assert self.events == list(events), (self.events, events)
 
 
@@ -64,7 +64,7 @@ def raises(error, call, *args, **kwargs):
         result = call(*args, **kwargs)
     except error:
         return
-    raise AssertionError(f"{call.__name__} gave {result!r}, not {error.__name__}")
+    raise AssertionError(f"{call.__name__} returned {result!r} instead of raising {error.__name__}")
 
 
 def check_nodes(zk):
@@ -113,21 +113,21 @@ def check_watches(zk):
     other.delete("/kz-watch/x")
     children.wait_for((EventType.CHILD, "/kz-watch"))
     deleted.wait_for((EventType.DELETED, "/kz-watch/x"))
-    # The one-shot watch of before saw nothing of the third change.
+    # The one-shot watch already fired, so the third write must not trigger it.
     assert len(seen.events) == 1, seen.events
 
     values = []
-    more = threading.Condition()
+    changed = threading.Condition()
 
     @zk.DataWatch("/kz-watch/y")
     def on_change(data, stat):
-        with more:
+        with changed:
             values.append(data)
-            more.notify_all()
+            changed.notify_all()
 
     def await_value(value):
-        with more:
-            assert more.wait_for(lambda: values and values[-1] == value, PATIENCE), values
+        with changed:
+            assert changed.wait_for(lambda: values and values[-1] == value, TIMEOUT_SECS), values
 
     await_value(None)
     other.create("/kz-watch/y", b"a")
@@ -136,7 +136,7 @@ def check_watches(zk):
     await_value(b"b")
     other.delete("/kz-watch/y")
     await_value(None)
-    stopped(other)
+    close_all(other)
 
 
 def check_ephemerals(zk):
@@ -148,7 +148,7 @@ def check_ephemerals(zk):
     name = owner.create("/kz-eph/s-", b"", ephemeral=True, sequence=True)
     seen = Seen()
     zk.exists("/kz-eph/e", watch=seen)
-    stopped(owner)
+    close_all(owner)
     seen.wait_for((EventType.DELETED, "/kz-eph/e"))
     assert zk.exists(name) is None
     assert zk.get_children("/kz-eph") == []
@@ -174,34 +174,34 @@ def check_transactions(zk):
     results = transaction.commit()
     assert isinstance(results[0], RolledBackError), results
     assert isinstance(results[1], BadVersionError), results
-    # kazoo has no class of its own for the code -2 in some versions; it is an error in all.
+    # Some kazoo versions have no exception class for error -2 (RuntimeInconsistency).
     assert isinstance(results[2], Exception), results
     assert zk.get_children("/kz-txn") == ["a"]
 
 
 def check_acl(zk):
     owner = client(auth_data=[("digest", "kz:secret")])
-    stranger = client()
+    anonymous = client()
     acl = [make_digest_acl("kz", "secret", all=True), make_acl("world", "anyone", read=True)]
     owner.create("/kz-acl", b"mine", acl=acl)
-    assert stranger.get("/kz-acl")[0] == b"mine"
-    raises(NoAuthError, stranger.set, "/kz-acl", b"theirs")
-    raises(NoAuthError, stranger.create, "/kz-acl/x")
+    assert anonymous.get("/kz-acl")[0] == b"mine"
+    raises(NoAuthError, anonymous.set, "/kz-acl", b"theirs")
+    raises(NoAuthError, anonymous.create, "/kz-acl/x")
     owner.set("/kz-acl", b"still mine")
     assert sorted(entry.id.scheme for entry in owner.get_acls("/kz-acl")[0]) == ["digest", "world"]
     owner.set_acls("/kz-acl", [make_digest_acl("kz", "secret", all=True)])
-    raises(NoAuthError, stranger.get, "/kz-acl")
-    raises(InvalidACLError, stranger.create, "/kz-acl2", b"", acl=[make_acl("nonsense", "x", all=True)])
-    stranger.add_auth("digest", "kz:secret")
-    assert stranger.get("/kz-acl")[0] == b"still mine"
+    raises(NoAuthError, anonymous.get, "/kz-acl")
+    raises(InvalidACLError, anonymous.create, "/kz-acl2", b"", acl=[make_acl("nonsense", "x", all=True)])
+    anonymous.add_auth("digest", "kz:secret")
+    assert anonymous.get("/kz-acl")[0] == b"still mine"
     owner.set_acls("/kz-acl", OPEN_ACL_UNSAFE)
     owner.delete("/kz-acl")
-    stopped(owner, stranger)
+    close_all(owner, anonymous)
 
 
 def check_lock(_zk):
     count = 4
-    inside = []
+    holders = []
     order = []
     overlaps = []
     guard = threading.Lock()
@@ -212,37 +212,37 @@ def check_lock(_zk):
         for _ in range(5):
             with lock:
                 with guard:
-                    inside.append(name)
-                    if len(inside) > 1:
-                        overlaps.append(list(inside))
+                    holders.append(name)
+                    if len(holders) > 1:
+                        overlaps.append(list(holders))
                     order.append(name)
                 zk.get("/kz-lock")
                 with guard:
-                    inside.remove(name)
+                    holders.remove(name)
 
     threads = [threading.Thread(target=contend, args=(zk, f"c{at}")) for at, zk in enumerate(clients)]
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(PATIENCE)
-        assert not thread.is_alive(), "a contender is stuck"
+        thread.join(TIMEOUT_SECS)
+        assert not thread.is_alive(), "timed out waiting for a lock contender"
     assert not overlaps, overlaps
     assert len(order) == count * 5, order
 
     holder = Lock(clients[0], "/kz-lock", identifier="holder")
     waiter = Lock(clients[1], "/kz-lock", identifier="waiter")
-    assert holder.acquire(timeout=PATIENCE)
+    assert holder.acquire(timeout=TIMEOUT_SECS)
     assert not waiter.acquire(blocking=False)
     raises(Exception, waiter.acquire, timeout=0.5)
     assert holder.contenders() == ["holder"], holder.contenders()
-    # The session's end frees the lock.
+    # Closing the session releases the lock.
     taken = []
-    thread = threading.Thread(target=lambda: taken.append(waiter.acquire(timeout=PATIENCE)))
+    thread = threading.Thread(target=lambda: taken.append(waiter.acquire(timeout=TIMEOUT_SECS)))
     thread.start()
     clients[0].stop()
-    thread.join(PATIENCE)
+    thread.join(TIMEOUT_SECS)
     assert taken == [True], taken
-    stopped(*clients)
+    close_all(*clients)
 
 
 CHECKS = [check_nodes, check_watches, check_ephemerals, check_transactions, check_acl, check_lock]
@@ -261,7 +261,7 @@ def main():
             failed += 1
             print("FAILED", check.__name__, flush=True)
             traceback.print_exc(file=sys.stdout)
-    stopped(zk)
+    close_all(zk)
     print(f"{len(CHECKS) - failed} of {len(CHECKS)} checks passed", flush=True)
     sys.exit(1 if failed else 0)
 

@@ -42,7 +42,9 @@ impl Backend {
         match Self::simulated(&options) {
             Some(simulated) => simulated,
             None => Self::real(Arc::new(
-                Target::start_async(options).await.expect("a server"),
+                Target::start_async(options)
+                    .await
+                    .expect("the server should start"),
             )),
         }
     }
@@ -60,8 +62,8 @@ impl Backend {
         }
         testkit::log::init_from_env();
         pause_clock();
-        let config =
-            embedded::parse_config(options, Path::new("/in-memory")).expect("valid options");
+        let config = embedded::parse_config(options, Path::new("/in-memory"))
+            .expect("the options should be valid");
         Some(Self::Simulated(SimulatedServer::with_config(
             (&config).into(),
         )))
@@ -114,7 +116,7 @@ impl Backend {
     /// If it cannot connect.
     pub async fn client(&self, session_timeout: Duration) -> Client {
         let client = self.builder(session_timeout).connect().await;
-        client.expect("a session")
+        client.expect("the client should connect")
     }
 
     /// Starts a proxy in front of the server. Clients connect with [`Connect`].
@@ -124,7 +126,9 @@ impl Backend {
     pub async fn proxy(&self) -> Proxy {
         match self {
             Self::Simulated(server) => server.proxy(),
-            Self::Real { .. } => Proxy::start(self.addr()).await.expect("a port"),
+            Self::Real { .. } => Proxy::start(self.addr())
+                .await
+                .expect("a port should be available"),
         }
     }
 
@@ -133,7 +137,9 @@ impl Backend {
     /// # Panics
     /// If the client has no session, or the server is unreachable.
     pub async fn kill_session(&self, client: &Client) {
-        let (session_id, password) = client.session_credentials().expect("a session");
+        let (session_id, password) = client
+            .session_credentials()
+            .expect("the client should have a session");
         let addrs = match self {
             Self::Simulated(server) => return server.kill_session(session_id, &password),
             Self::Real { target, .. } => target.addrs(),
@@ -148,7 +154,7 @@ impl Backend {
             let member = addrs.iter().copied().find(has_session);
             kill_session(member.unwrap_or(addrs[0]), session_id, password.as_bytes())
         });
-        killed.await.expect("the session is closed");
+        killed.await.expect("closing the session should succeed");
     }
 
     /// Returns the number of watches that `wchp` lists for paths with this prefix, on all members.
@@ -163,7 +169,7 @@ impl Backend {
         let reports = addrs.into_iter().map(|addr| four_letter(addr, "wchp"));
         let reports: Result<String, _> = blocking(move || reports.collect()).await;
         let (mut count, mut matches) = (0, false);
-        for line in reports.expect("a reply to wchp").lines() {
+        for line in reports.expect("every member should reply to wchp").lines() {
             if line.starts_with('/') {
                 matches = line.starts_with(prefix);
             } else if matches && !line.trim().is_empty() {
@@ -184,7 +190,7 @@ pub trait Connect {
     /// Connects a client through the proxy, and panics if that fails.
     fn client(&self, session_timeout: Duration) -> impl Future<Output = Client> + Send {
         let builder = self.builder(session_timeout);
-        async { builder.connect().await.expect("a session") }
+        async { builder.connect().await.expect("the client should connect") }
     }
 }
 
@@ -195,7 +201,7 @@ impl Connect for Proxy {
         }
         let proxy = self.clone();
         Client::builder("simulated")
-            .expect("a valid host")
+            .expect("the host name is valid")
             .session_timeout(session_timeout)
             .reconnect_jitter(Duration::ZERO)
             .seed(fastrand::u64(..))
@@ -207,11 +213,14 @@ impl Connect for Proxy {
 }
 
 pub(crate) fn tcp_builder(addr: SocketAddr, session_timeout: Duration) -> ClientBuilder {
-    let builder = Client::builder(addr.to_string()).expect("a valid address");
+    let builder =
+        Client::builder(addr.to_string()).expect("a socket address is a valid connect string");
     builder.session_timeout(session_timeout)
 }
 
-/// Pauses tokio's clock, unless it already is: tokio panics on a second pause, and has no query.
+/// Pauses tokio's clock unless it is already paused.
+///
+/// Tokio panics on a second pause and offers no way to query the state.
 fn pause_clock() {
     let before = tokio::time::Instant::now();
     let system = std::time::Instant::now();

@@ -1,4 +1,4 @@
-//! What tests of caches share: the truth, which another client reads, and a reader that applies all it is told.
+//! Helpers that compare a cache and its change stream with the server's data tree.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use testkit::wait::with_timeout;
 use zk_client::Client;
 use zk_recipes::{CacheChange, CacheChanges, CacheSnapshot, CachedNode};
 
-/// Nodes by path: what created them, what wrote them last, and their data.
+/// The `czxid`, `mzxid` and data of each node, keyed by path.
 pub type Nodes = BTreeMap<String, (i64, i64, Vec<u8>)>;
 
 fn node_state(node: &CachedNode) -> (i64, i64, Vec<u8>) {
@@ -14,12 +14,12 @@ fn node_state(node: &CachedNode) -> (i64, i64, Vec<u8>) {
     (stat.czxid.0, stat.mzxid.0, node.data().to_vec())
 }
 
-/// What the server has at `root` and below, read node by node.
+/// Reads the subtree at `root` from the server, one node at a time.
 ///
 /// # Panics
-/// When the server cannot be asked.
+/// If a request fails.
 pub async fn server_nodes(client: &Client, root: &str) -> Nodes {
-    client.sync(root).await.expect("an answer");
+    client.sync(root).await.expect("sync should succeed");
     let (mut nodes, mut pending) = (Nodes::new(), vec![root.to_owned()]);
     while let Some(path) = pending.pop() {
         let node = match client.get_data(&path).await {
@@ -27,7 +27,10 @@ pub async fn server_nodes(client: &Client, root: &str) -> Nodes {
             Err(error) if error.is_no_node() => continue,
             Err(error) => panic!("{error}"),
         };
-        let children = client.get_children(&path).await.expect("an answer");
+        let children = client
+            .get_children(&path)
+            .await
+            .expect("get_children should succeed");
         let names = children.names.into_iter();
         pending.extend(names.map(|name| format!("{path}/{name}")));
         let stat = node.stat;
@@ -36,7 +39,7 @@ pub async fn server_nodes(client: &Client, root: &str) -> Nodes {
     nodes
 }
 
-/// What a snapshot has.
+/// Returns the nodes in a cache snapshot.
 #[must_use]
 pub fn snapshot_nodes(snapshot: &CacheSnapshot) -> Nodes {
     let nodes = snapshot.iter();
@@ -45,20 +48,20 @@ pub fn snapshot_nodes(snapshot: &CacheSnapshot) -> Nodes {
         .collect()
 }
 
-/// Somebody who knows only what a stream has told him.
+/// A copy of a cache's contents, rebuilt only from its change stream.
 #[derive(Debug)]
 pub struct ChangeReplayer {
     changes: CacheChanges,
-    /// What he knows.
+    /// The nodes that result from the changes applied so far.
     pub nodes: Nodes,
-    /// Whether that is all, as he was told.
+    /// Whether the stream has reported `Live` and has not reported `Stale` since.
     pub is_live: bool,
-    /// What he was told, in words.
+    /// One line per applied change, such as `+ /a`, `= /a`, `- /a`, `stale` or `live`.
     pub events: Vec<String>,
 }
 
 impl ChangeReplayer {
-    /// Reads a stream from its beginning.
+    /// Creates an empty replayer for a stream that has not been read yet.
     #[must_use]
     pub fn new(changes: CacheChanges) -> Self {
         Self {
@@ -69,13 +72,15 @@ impl ChangeReplayer {
         }
     }
 
-    /// Applies the next change.
+    /// Waits for the next change and applies it.
     ///
     /// # Panics
-    /// When it does not fit what is known, or when there is none in time.
+    /// If the change is inconsistent with earlier ones, or on timeout.
     pub async fn apply_next(&mut self) {
         let change = with_timeout(self.changes.next()).await;
-        let change = change.expect("a change").expect("no error");
+        let change = change
+            .expect("the change stream should not end")
+            .expect("the cache should not fail");
         let path = |node: &CachedNode| node.path().to_string();
         self.events.push(match &change {
             CacheChange::Created(node) => {
@@ -94,20 +99,23 @@ impl ChangeReplayer {
                 format!("- {}", path(node))
             }
             CacheChange::Stale => {
-                assert!(std::mem::take(&mut self.is_live), "it is said once");
+                assert!(
+                    std::mem::take(&mut self.is_live),
+                    "received Stale while the cache was not live"
+                );
                 "stale".to_owned()
             }
             CacheChange::Live => {
                 assert!(
                     !std::mem::replace(&mut self.is_live, true),
-                    "it is said once"
+                    "received Live while the cache was already live"
                 );
                 "live".to_owned()
             }
         });
     }
 
-    /// Reads until everything was told; returns what was said.
+    /// Applies changes until the cache is live, then drains and returns the recorded events.
     pub async fn wait_live(&mut self) -> Vec<String> {
         while !self.is_live {
             self.apply_next().await;
@@ -115,7 +123,8 @@ impl ChangeReplayer {
         std::mem::take(&mut self.events)
     }
 
-    /// Reads until he knows these.
+    /// Applies changes until the cache is live and matches `nodes`, then drains and returns the
+    /// recorded events.
     pub async fn wait_for_nodes(&mut self, nodes: &Nodes) -> Vec<String> {
         while self.nodes != *nodes || !self.is_live {
             self.apply_next().await;

@@ -1,5 +1,7 @@
-//! Nodes that look as if billions of children had been created below them, or as if they had been written billions of times. They are written into the log of a server that
-//! does not run, ours or Apache ZooKeeper, because creating them takes days.
+//! Helpers that fast-forward a node's version counters, for overflow tests.
+//!
+//! Billions of real writes would take days, so these helpers append forged transactions to the log
+//! of a stopped server (`zk-server-lite` or Apache ZooKeeper).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,14 +15,15 @@ use zk_server_lite::storage::{
     DataDir, LogOptions, RealDisk, RecoverOptions, StorageError, TxnLog, recover,
 };
 
-/// Why the files could not be changed.
+/// An error from reading or modifying a data directory.
 pub type BoxError = Box<dyn error::Error + Send + Sync>;
 
-/// Makes `parent` count `cversion` children: the number that its next sequential child gets. On an ensemble, all members then have the
-/// data of the one that knew most.
+/// Sets the `cversion` of `parent`, which is the sequence number of its next sequential child.
+///
+/// On an ensemble, this modifies the most up-to-date member and copies its data to the others.
 ///
 /// # Errors
-/// When the directory of a server or of a member cannot be read or written.
+/// If a data directory cannot be read or written.
 pub fn set_cversion(directory: &Path, parent: &str, cversion: i32) -> Result<(), BoxError> {
     let path = format!("{parent}/the-last-of-many");
     let create = Txn::Create(CreateTxn {
@@ -35,10 +38,12 @@ pub fn set_cversion(directory: &Path, parent: &str, cversion: i32) -> Result<(),
     append(directory, &[create, delete])
 }
 
-/// Writes `bytes` into the node `path`, which has this version then. On an ensemble as [`set_cversion`].
+/// Sets the data and version of the node at `path`.
+///
+/// Ensembles are handled as in [`set_cversion`].
 ///
 /// # Errors
-/// When the directory of a server or of a member cannot be read or written.
+/// If a data directory cannot be read or written.
 pub fn set_version(
     directory: &Path,
     path: &str,
@@ -53,7 +58,7 @@ pub fn set_version(
     append(directory, &[set])
 }
 
-/// Adds to the history of a server or of an ensemble.
+/// Appends `txns` to the log of a standalone server, or of every member of an ensemble.
 fn append(directory: &Path, txns: &[Txn<'_>]) -> Result<(), BoxError> {
     let data = directory.join("data");
     if data.join("version-2").exists() {
@@ -65,7 +70,10 @@ fn append(directory: &Path, txns: &[Txn<'_>]) -> Result<(), BoxError> {
     for member in &members {
         last_zxids.push((last_zxid(member)?, member));
     }
-    let (last, newest) = last_zxids.into_iter().max().ok_or("there is no member")?;
+    let (last, newest) = last_zxids
+        .into_iter()
+        .max()
+        .ok_or("no member directories found")?;
     append_to_log(newest, last, txns)?;
     for member in members.iter().filter(|member| *member != newest) {
         fs::remove_dir_all(member)?;

@@ -1,7 +1,7 @@
-//! Starts `zk-server-lite` in this process, with the same `zoo.cfg` text as Apache ZooKeeper.
+//! An in-process `zk-server-lite`, configured from the same `zoo.cfg` text as Apache ZooKeeper.
 //!
-//! The functions block, so that tests with and without a runtime can use them. The server and its start have threads of
-//! their own; so the functions can be called inside a runtime.
+//! The functions block, so tests without a runtime can use them. Startup and the server run on
+//! dedicated threads, so they are also safe to call inside a runtime.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use zk_server_lite::{ServerConfig, StoppedServer, ZkServer, ZkServerBuilder, zoo
 
 use testkit::options::Options;
 
-/// A server that runs, or has been ended and can be started again.
+/// A standalone server that can be killed and restarted.
 #[derive(Debug)]
 pub struct Server {
     addr: SocketAddr,
@@ -22,33 +22,33 @@ pub struct Server {
 enum State {
     Running(ZkServer),
     Stopped(Box<StoppedServer>),
-    /// A start failed; there is nothing to start again.
+    /// A restart failed, so the server cannot be started again.
     Failed,
 }
 
 impl Server {
-    /// Starts a server whose data lie in `directory`, on a free port.
+    /// Starts a server on a free port, with its data in `directory`.
     ///
     /// # Errors
-    /// When a setting is refused or only warned about, or the server does not start.
+    /// If an option causes an error or a warning, or the server fails to start.
     pub fn start(options: &Options, directory: &Path) -> Result<Self, String> {
         let config = parse_config(options, &directory.join("data"))?;
         let server = block_on(async { ZkServerBuilder::from_config(config).start().await })?;
         let server = server.map_err(|error| error.to_string())?;
-        let addr = server.addr().ok_or("the server has no port")?;
+        let addr = server.addr().ok_or("the server has no client port")?;
         Ok(Self {
             addr,
             state: State::Running(server),
         })
     }
 
-    /// Where it listens.
+    /// Returns the client address.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// The server itself, for the faults that it can be asked for; `None` while it does not run.
+    /// Returns the underlying server for fault injection, or `None` if it is not running.
     #[must_use]
     pub fn server(&self) -> Option<&ZkServer> {
         match &self.state {
@@ -57,10 +57,10 @@ impl Server {
         }
     }
 
-    /// Ends it as a crash would.
+    /// Crashes the server.
     ///
     /// # Errors
-    /// When there is no thread to be had.
+    /// If the helper thread or its runtime fails.
     pub fn kill(&mut self) -> Result<(), String> {
         match std::mem::replace(&mut self.state, State::Failed) {
             State::Running(server) => {
@@ -71,14 +71,14 @@ impl Server {
         Ok(())
     }
 
-    /// Starts it again on the same data and port.
+    /// Crashes the server if it is running, then restarts it with the same data and port.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If the server fails to start.
     pub fn restart(&mut self) -> Result<(), String> {
         self.kill()?;
         let State::Stopped(stopped) = std::mem::replace(&mut self.state, State::Failed) else {
-            return Err("an earlier start failed".to_owned());
+            return Err("cannot restart the server: an earlier restart failed".to_owned());
         };
         let server =
             block_on(async { stopped.restart().await })?.map_err(|error| error.to_string())?;
@@ -87,7 +87,7 @@ impl Server {
     }
 }
 
-/// The settings of a test as our server reads them.
+/// Parses test options as `zoo.cfg` text, treating warnings as errors.
 pub(crate) fn parse_config(options: &Options, data: &Path) -> Result<ServerConfig, String> {
     let mut text = format!(
         "dataDir={}\nclientPortAddress=127.0.0.1\nclientPort=0\n",
@@ -99,14 +99,14 @@ pub(crate) fn parse_config(options: &Options, data: &Path) -> Result<ServerConfi
     let parsed = zoo_cfg::parse(&text);
     if !parsed.warnings.is_empty() {
         return Err(format!(
-            "settings of a test that the server does not take: {:?}",
+            "test options caused configuration warnings: {:?}",
             parsed.warnings
         ));
     }
     parsed.config.map_err(|error| error.to_string())
 }
 
-/// Runs a future to its end on a thread and a runtime of its own.
+/// Runs a future to completion on a dedicated thread and runtime.
 pub(crate) fn block_on<T: Send>(future: impl Future<Output = T> + Send) -> Result<T, String> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
@@ -116,8 +116,8 @@ pub(crate) fn block_on<T: Send>(future: impl Future<Output = T> + Send) -> Resul
             runtime.map(|runtime| runtime.block_on(future))
         });
         match thread.join() {
-            Ok(result) => result.map_err(|error| format!("no runtime: {error}")),
-            Err(_) => Err("the server's start panicked".to_owned()),
+            Ok(result) => result.map_err(|error| format!("failed to create a runtime: {error}")),
+            Err(_) => Err("the thread that starts or stops the server panicked".to_owned()),
         }
     })
 }

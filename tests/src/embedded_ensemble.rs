@@ -1,6 +1,7 @@
-//! An ensemble of ours in this process, from the same settings as a single server, and a thread that kills its leaders.
+//! An in-process `zk-server-lite` ensemble, optionally with a thread that keeps killing the leader.
 //!
-//! The functions block, as those of [`embedded`](crate::embedded).
+//! It takes the same options as the server in [`embedded`](crate::embedded), and its functions also
+//! block.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,36 +16,37 @@ use zk_server_lite::{StartError, ZkEnsemble};
 
 use crate::embedded::{block_on, parse_config};
 
-/// How many members vote.
 const VOTERS: usize = 3;
-/// How many members serve the clients while leaders are killed.
+/// The number of observers that serve clients during leader churn.
 const OBSERVERS: usize = 2;
-/// After so many transactions of its own a leader is killed.
+/// A leader is killed once its epoch has this many transactions.
 const TXNS_PER_TERM: u32 = 50;
-/// Every so many leaders one lives at least for [`LONG_TERM`]. Each new leader gives all sessions their whole time again: under ever new ones
-/// those of silent clients would never end.
+/// One in this many leaders survives for at least [`LONG_TERM`].
+///
+/// Each new leader resets all session timeouts, so under constant churn no session would ever
+/// expire.
 const LONG_TERM_EVERY: usize = 4;
-/// Longer than the sessions whose end tests wait for.
+/// Longer than any session timeout that tests wait for.
 const LONG_TERM: Duration = Duration::from_secs(4);
-/// How often the thread looks whether that is so.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Where members keep what they have written.
+/// The storage used by the members.
 #[derive(Debug, Clone, Copy)]
 pub enum Disks<'a> {
-    /// Each has a disk of its own. On the machine's one, all would wait for each other.
+    /// One simulated disk per member, which avoids contention on the machine's real disk.
     Simulated,
-    /// In files that a test can look at and change: `data/1` below this directory has those of the first member.
+    /// Real files that a test can inspect and modify. The first member uses `data/1` in this
+    /// directory.
     Directory(&'a Path),
 }
 
-/// An ensemble that runs, or whose members have been ended and can be started again.
+/// An ensemble whose members can be killed and restarted together.
 #[derive(Debug)]
 pub struct EmbeddedEnsemble {
     ensemble: Arc<Mutex<Ensemble>>,
-    /// Those of the members that clients connect to.
+    /// The addresses of the members that serve clients.
     addrs: Vec<SocketAddr>,
-    /// Counts who was told an address.
+    /// Round-robin index into `addrs`.
     next_addr: AtomicUsize,
     killer: Option<LeaderKiller>,
 }
@@ -52,27 +54,29 @@ pub struct EmbeddedEnsemble {
 #[derive(Debug)]
 struct Ensemble {
     members: ZkEnsemble,
-    /// Whether the test has ended all members.
+    /// Whether the test has killed all members. Suspends leader churn.
     is_down: bool,
     killed: usize,
-    /// When the last leader was killed.
+    /// When a leader was last killed.
     last_kill: Instant,
 }
 
 impl EmbeddedEnsemble {
-    /// Starts three members, each on a free port.
+    /// Starts three voters on free ports.
     ///
     /// # Errors
-    /// When a setting is refused or only warned about, or a member does not start.
+    /// If an option causes an error or a warning, or a member fails to start.
     pub fn start(options: &Options, disks: Disks<'_>) -> Result<Self, String> {
         Self::start_with(options, disks, 0)
     }
 
-    /// Starts three members that vote, and kills each leader after some transactions, again and again. Clients connect to two observers,
-    /// which are not killed. So they lose no connection, and must notice nothing but that some answers take longer.
+    /// Starts three voters and two observers, and kills each leader after a few transactions.
+    ///
+    /// Clients connect only to the observers, which are never killed. They must keep their
+    /// connections and notice nothing except slower replies.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// Same as [`start`](Self::start).
     pub fn start_with_leader_churn(options: &Options, disks: Disks<'_>) -> Result<Self, String> {
         let mut members = Self::start_with(options, disks, OBSERVERS)?;
         members.killer = Some(LeaderKiller::start(Arc::clone(&members.ensemble))?);
@@ -87,7 +91,7 @@ impl EmbeddedEnsemble {
             builder = builder.data_dir(&data);
         }
         let mut config = parse_config(options, &data)?;
-        // Each member has its own.
+        // The builder assigns a separate data directory to each member.
         config.data_dir = None;
         let builder = builder
             .members(VOTERS)
@@ -109,30 +113,30 @@ impl EmbeddedEnsemble {
         })
     }
 
-    /// Where a member listens, another one each time: so clients are spread over all.
+    /// Returns the next client address in round-robin order, to spread clients across members.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         let index = self.next_addr.fetch_add(1, Ordering::Relaxed);
         self.addrs[index % self.addrs.len()]
     }
 
-    /// Where all members listen that have clients.
+    /// Returns the addresses of all members that serve clients.
     #[must_use]
     pub fn addrs(&self) -> &[SocketAddr] {
         &self.addrs
     }
 
-    /// How many leaders have been killed.
+    /// Returns the number of leaders killed so far.
     #[must_use]
     pub fn leaders_killed(&self) -> usize {
         let killer = self.killer.as_ref();
         killer.map_or(0, |killer| killer.killed.load(Ordering::Relaxed))
     }
 
-    /// Pauses all members, or lets them go on.
+    /// Pauses or resumes all members.
     ///
     /// # Errors
-    /// When there is no thread to be had.
+    /// If the helper thread or its runtime fails.
     pub fn set_paused(&self, paused: bool) -> Result<(), String> {
         block_on(async {
             let members = &self.ensemble.lock().await.members;
@@ -146,18 +150,18 @@ impl EmbeddedEnsemble {
         })
     }
 
-    /// Ends all members as a crash would.
+    /// Crashes all members.
     ///
     /// # Errors
-    /// When there is no thread to be had.
+    /// If the helper thread or its runtime fails.
     pub fn kill(&mut self) -> Result<(), String> {
         block_on(async { self.ensemble.lock().await.kill_all().await })
     }
 
-    /// Starts all again on the same data and ports, and waits until they serve.
+    /// Restarts all members with the same data and ports, and waits until they are serving.
     ///
     /// # Errors
-    /// When one does not start.
+    /// If a member fails to start.
     pub fn restart(&mut self) -> Result<(), String> {
         let started = block_on(async {
             let mut ensemble = self.ensemble.lock().await;
@@ -181,7 +185,9 @@ impl Ensemble {
         }
     }
 
-    /// Kills the leader if it is time, or starts the last one again if there is another. True if it has killed one.
+    /// Restarts the previous leader once it has a successor, or kills the current leader when due.
+    ///
+    /// Returns whether a leader was killed.
     async fn churn_step(&mut self) -> Result<bool, StartError> {
         let Some(leader) = self.members.leader().filter(|_| !self.is_down) else {
             return Ok(false);
@@ -190,7 +196,7 @@ impl Ensemble {
             self.members.restart(dead).await?;
             return Ok(false);
         }
-        // With one more that does not serve, nobody could lead.
+        // Kill the leader only while all members are serving; otherwise the quorum would be lost.
         let served = tokio::time::timeout(Duration::ZERO, self.members.wait_until_serving()).await;
         let last = self.members.member(leader).map(|leader| leader.last_zxid());
         let may_kill = !(self.killed + 1).is_multiple_of(LONG_TERM_EVERY)
@@ -206,7 +212,7 @@ impl Ensemble {
     }
 }
 
-/// The thread that kills leaders.
+/// A background thread that kills leaders until it is dropped.
 #[derive(Debug)]
 struct LeaderKiller {
     stop: Arc<AtomicBool>,
@@ -220,14 +226,14 @@ impl LeaderKiller {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|error| format!("no runtime: {error}"))?;
+            .map_err(|error| format!("failed to create a runtime: {error}"))?;
         let run = {
             let (stop, killed): (Arc<AtomicBool>, Arc<AtomicUsize>) =
                 (Arc::clone(&stop), Arc::clone(&killed));
             async move {
                 while !stop.load(Ordering::Relaxed) {
                     let has_killed = ensemble.lock().await.churn_step().await;
-                    let has_killed = has_killed.expect("a member that was killed starts again");
+                    let has_killed = has_killed.expect("the killed leader should restart");
                     killed.fetch_add(usize::from(has_killed), Ordering::Relaxed);
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
@@ -246,7 +252,9 @@ impl Drop for LeaderKiller {
         self.stop.store(true, Ordering::Relaxed);
         let joined = self.thread.take().map(JoinHandle::join);
         if !std::thread::panicking() {
-            joined.transpose().expect("leaders were killed to the end");
+            joined
+                .transpose()
+                .expect("the leader killer thread should not panic");
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Scenarios in which a session's requests must stay ordered across connections. They run on any
-//! mix of our members and Apache ZooKeeper's; the last member leads.
+//! Scenarios in which a session's requests must stay ordered across connections.
+//!
+//! They run on any mix of `zk-server-lite` and Apache ZooKeeper members. The last member is the
+//! leader.
 
 use std::net::SocketAddr;
 
@@ -14,7 +16,10 @@ use crate::mixed::{Kind, MixedEnsemble};
 const SESSION_TIMEOUT_MS: i32 = 20_000;
 
 fn addr(ensemble: &MixedEnsemble, member: usize) -> SocketAddr {
-    ensemble.addr(member).parse().expect("a socket address")
+    ensemble
+        .addr(member)
+        .parse()
+        .expect("the member address is a socket address")
 }
 
 /// Attaches `session` to a member.
@@ -38,16 +43,16 @@ fn set_data<'a>(path: &'a str, data: &[u8]) -> SetDataRequest<'a> {
     }
 }
 
-/// A session moves from member 0 to member 1. Then the leader is killed, and a delayed write
-/// arrives on the old connection.
+/// Moves a session from member 0 to member 1, kills the leader, and then sends a delayed write on
+/// the old connection.
 ///
 /// # Panics
-/// If that write commits.
+/// If the delayed write commits.
 pub async fn delayed_write_after_leader_change(ensemble: &mut MixedEnsemble) {
     let (first, second) = (addr(ensemble, 0), addr(ensemble, 1));
     let (mut old, session) = blocking(move || {
         let (mut old, session) =
-            RawConnection::session(first, SESSION_TIMEOUT_MS).expect("a session");
+            RawConnection::session(first, SESSION_TIMEOUT_MS).expect("the session should open");
         assert_eq!(old.create("/moved", b"", 0), ErrorCode::OK);
         (old, session)
     })
@@ -56,7 +61,7 @@ pub async fn delayed_write_after_leader_change(ensemble: &mut MixedEnsemble) {
     blocking(move || assert_eq!(new.set("/moved", b"new"), ErrorCode::OK)).await;
 
     ensemble.kill(2).await;
-    eventually("a new leader", WAIT_TIMEOUT, async || {
+    eventually("a new leader is elected", WAIT_TIMEOUT, async || {
         let modes = [ensemble.mode(0).await?, ensemble.mode(1).await?];
         modes.contains(&"leader".to_owned()).then_some(())
     })
@@ -64,14 +69,15 @@ pub async fn delayed_write_after_leader_change(ensemble: &mut MixedEnsemble) {
     let data = blocking(move || {
         let reply = old.call(OpCode::SET_DATA, &set_data("/moved", b"old"));
         assert!(!reply.is_ok_and(|reply| reply.header.err == ErrorCode::OK));
-        let (mut reader, _) = RawConnection::session(first, SESSION_TIMEOUT_MS).expect("a session");
+        let (mut reader, _) =
+            RawConnection::session(first, SESSION_TIMEOUT_MS).expect("the session should open");
         reader.get("/moved")
     });
     assert_eq!(data.await.as_deref(), Some(&b"new"[..]));
 }
 
-/// A client reconnects from member 0 to member `to` while its create is in flight, and checks
-/// whether the node exists, as Curator's protected create does.
+/// Reconnects from member 0 to member `to` with a create in flight, then checks whether the node
+/// exists, as Curator's protected create does.
 ///
 /// # Panics
 /// If the node appears after that check.
@@ -79,26 +85,34 @@ pub async fn reconnect_with_write_in_flight(ensemble: &MixedEnsemble, to: usize)
     let (first, second) = (addr(ensemble, 0), addr(ensemble, to));
     for round in 0..10 {
         let path = format!("/in-flight-{to}-{round}");
-        let open = move || RawConnection::session(first, SESSION_TIMEOUT_MS).expect("a session");
+        let open = move || {
+            RawConnection::session(first, SESSION_TIMEOUT_MS).expect("the session should open")
+        };
         let (mut old, session) = blocking(open).await;
-        // The leader then finds the create and the revalidation back to back.
+        // Pause the leader so that it receives the create and the revalidation back to back.
         ensemble.set_paused(2, true);
         old.send(OpCode::CREATE, &raw::create(&path, b"", 0))
-            .expect("an open connection");
-        let mut new = RawConnection::open(second).expect("a connection");
+            .expect("the connection should be open");
+        let mut new = RawConnection::open(second).expect("the member should accept the connection");
         new.send_attach(
             SESSION_TIMEOUT_MS,
             session.session_id,
             session.passwd.as_bytes(),
         )
-        .expect("an open connection");
+        .expect("the connection should be open");
         ensemble.set_paused(2, false);
         blocking(move || {
-            let attached = new.recv_attach().expect("a connect response");
-            assert!(attached.is_some(), "the session is alive");
+            let attached = new
+                .recv_attach()
+                .expect("the member should send a connect response");
+            assert!(attached.is_some(), "the session expired unexpectedly");
             let before = new.exists(&path, false);
             assert_eq!(new.set("/", b""), ErrorCode::OK);
-            assert_eq!(new.exists(&path, false), before, "{path} appeared late");
+            assert_eq!(
+                new.exists(&path, false),
+                before,
+                "{path} was created after the existence check"
+            );
         })
         .await;
     }
@@ -109,9 +123,9 @@ async fn session_with_node(addr: SocketAddr, path: &str) -> (ConnectResponse, Zx
     let path = path.to_owned();
     blocking(move || {
         let (mut old, session) =
-            RawConnection::session(addr, SESSION_TIMEOUT_MS).expect("a session");
+            RawConnection::session(addr, SESSION_TIMEOUT_MS).expect("the session should open");
         let reply = old.call(OpCode::CREATE, &raw::create(&path, b"", 0));
-        (session, reply.expect("a reply").header.zxid)
+        (session, reply.expect("the member should reply").header.zxid)
     })
     .await
 }
@@ -136,21 +150,31 @@ fn handshake_with_write(
 }
 
 fn open_and_send(addr: SocketAddr, bytes: &[u8]) -> RawConnection {
-    let mut connection = RawConnection::open(addr).expect("a connection");
-    connection.send_bytes(bytes).expect("an open connection");
+    let mut connection =
+        RawConnection::open(addr).expect("the member should accept the connection");
+    connection
+        .send_bytes(bytes)
+        .expect("the connection should be open");
     connection
 }
 
 /// Waits for the connect response, sends the rest of the write, and returns its reply.
 fn finish_write(connection: &mut RawConnection, rest: &[u8]) -> ReplyHeader {
-    let attached = connection.recv_attach().expect("a connect response");
-    assert!(attached.is_some(), "the session is alive");
-    connection.send_bytes(rest).expect("an open connection");
-    connection.reply_to(Xid(1)).expect("a reply").header
+    let attached = connection
+        .recv_attach()
+        .expect("the member should send a connect response");
+    assert!(attached.is_some(), "the session expired unexpectedly");
+    connection
+        .send_bytes(rest)
+        .expect("the connection should be open");
+    connection
+        .reply_to(Xid(1))
+        .expect("the member should reply")
+        .header
 }
 
-/// A handshake with a pipelined write reaches member 0 after the client has abandoned it, attached
-/// to member `to`, and written there.
+/// Delivers an abandoned handshake with a pipelined write to member 0, after the client has
+/// attached to member `to` and written there.
 ///
 /// # Panics
 /// If the pipelined write commits, or a client that keeps pipelining cannot reconnect.
@@ -174,7 +198,7 @@ pub async fn delayed_handshake_with_pipelined_write(ensemble: &MixedEnsemble, to
             assert_eq!(rejected.err, ErrorCode::CONNECTION_LOSS);
             stale.expect_closed();
             let (mut reader, _) =
-                RawConnection::session(first, SESSION_TIMEOUT_MS).expect("a session");
+                RawConnection::session(first, SESSION_TIMEOUT_MS).expect("the session should open");
             assert_eq!(reader.get(&path).as_deref(), Some(&b"new"[..]));
             assert_eq!(reconnect(rejected.zxid, b'r').0.err, ErrorCode::OK);
         })
@@ -182,32 +206,35 @@ pub async fn delayed_handshake_with_pipelined_write(ensemble: &MixedEnsemble, to
     }
 }
 
-/// A delayed handshake reaches a member that has the session's move only as part of a snapshot.
+/// Delivers a delayed handshake to a member that learned of the session's move only through a SNAP
+/// sync.
 ///
 /// # Panics
-/// If its pipelined write commits.
+/// If the pipelined write commits.
 pub async fn delayed_handshake_after_snap_sync(ensemble: &mut MixedEnsemble) {
     let (first, second) = (addr(ensemble, 0), addr(ensemble, 1));
     let (session, seen) = session_with_node(first, "/snap").await;
     ensemble.kill(0).await;
     ensemble.wipe(0);
     let mut new = attach(second, &session).await;
-    // The leader sends a snapshot when that is smaller than the log that a learner lacks.
+    // Force a SNAP sync: the leader chooses it when the snapshot is smaller than the missing log.
     blocking(move || {
         (0..700).for_each(|_| assert_eq!(new.set("/snap", &[7; 16_000]), ErrorCode::OK));
     })
     .await;
     ensemble.start_member(0, Kind::Ours).await;
     let leader = addr(ensemble, ensemble.wait_all_serving().await);
-    let metrics = blocking(move || raw::four_letter(leader, "mntr").expect("a reply")).await;
+    let metrics =
+        blocking(move || raw::four_letter(leader, "mntr").expect("the member should reply")).await;
     assert!(!metrics.contains("zk_snap_count\t0\n"), "{metrics}");
     let bytes = handshake_with_write(&session, seen, "/snap", b"old");
     let reply = blocking(move || finish_write(&mut open_and_send(first, &bytes), &[])).await;
     assert_eq!(reply.err, ErrorCode::CONNECTION_LOSS);
 }
 
-/// The current handshake and then an abandoned one wait at member 0 for the paused leader. The
-/// start of the abandoned one's write arrives separately.
+/// Queues the current handshake and then an abandoned one at member 0 while the leader is paused.
+///
+/// The first bytes of the abandoned connection's write arrive separately.
 ///
 /// # Panics
 /// If that write commits.
@@ -215,7 +242,11 @@ pub async fn delayed_handshake_overtaken_at_one_member(ensemble: &MixedEnsemble)
     let first = addr(ensemble, 0);
     let (session, seen) = session_with_node(first, "/overtaken").await;
     let bytes = handshake_with_write(&session, seen, "/overtaken", b"old");
-    let length = u32::from_be_bytes(*bytes.first_chunk().expect("a frame"));
+    let length = u32::from_be_bytes(
+        *bytes
+            .first_chunk()
+            .expect("the frame starts with a length prefix"),
+    );
     let (handshake, write) = bytes.split_at(4 + length as usize);
     let revalidations = async |count: u32| {
         let line = format!("zk_connection_revalidate_count\t{count}\n");
@@ -231,7 +262,9 @@ pub async fn delayed_handshake_overtaken_at_one_member(ensemble: &MixedEnsemble)
     revalidations(1).await;
     let mut stale = open_and_send(first, handshake);
     revalidations(2).await;
-    stale.send_bytes(&write[..8]).expect("an open connection");
+    stale
+        .send_bytes(&write[..8])
+        .expect("the connection should be open");
     // The member's single poller reads those bytes before it replies here.
     revalidations(2).await;
     ensemble.set_paused(2, false);

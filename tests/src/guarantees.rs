@@ -1,7 +1,8 @@
-//! What an ensemble promises that is led by a member of ours, whoever else belongs to it. Members of ours keep more than those of Apache ZooKeeper can:
-//! `docs/server.md`, "Better than there".
+//! Checks of the guarantees that a `zk-server-lite` leader provides beyond those of Apache
+//! ZooKeeper.
 //!
-//! Each function has an ensemble of these members. The last one leads, and most of them are ours.
+//! Each function starts an ensemble with one voter per entry in `kinds`. The last voter is the
+//! leader, and a majority must run `zk-server-lite`.
 
 use std::time::Duration;
 
@@ -11,13 +12,17 @@ use zk_client::{Client, SessionState};
 
 use crate::mixed::{Kind, MixedEnsemble};
 
-/// The members have one disk here, to which elections write, and a second can be too little for one.
+/// Elections write to disk and all members share one, so the default of one second can be too
+/// short.
 const LONG_LEADER_WAIT: &str = "zkServerLite.leaderWait=30000\n";
 
-/// Clients of members of ours keep their connection when the leader dies, and so do their requests. One observer of ours is among them.
+/// Checks that clients of `zk-server-lite` members keep their connections, and that their requests
+/// succeed, when the leader is killed.
+///
+/// One of the clients is connected to an observer.
 ///
 /// # Panics
-/// When the promise is broken.
+/// If the guarantee is violated.
 pub async fn clients_stay_connected_when_leader_is_killed(
     apache: Option<&Distribution>,
     kinds: &[Kind],
@@ -27,72 +32,84 @@ pub async fn clients_stay_connected_when_leader_is_killed(
     let mut clients = Vec::new();
     for member in (0..last).filter(|member| kinds[*member] != Kind::Apache) {
         let client = Client::connect(ensemble.addr(member)).await;
-        clients.push(client.expect("a session"));
+        clients.push(client.expect("the client should connect"));
     }
     let observer = Client::connect(ensemble.addr(kinds.len())).await;
-    clients.push(observer.expect("a session"));
+    clients.push(observer.expect("the client should connect"));
     let first = &clients[0];
-    first.create("/a", "").await.expect("it is created");
+    first.create("/a", "").await.expect("create should succeed");
     let states = clients.iter().map(Client::state_changes);
     let mut states: Vec<_> = states.collect();
     ensemble.kill(last).await;
     for client in &clients {
         let client = client.without_retries();
         let set = with_timeout(client.set_data("/a", "x").send()).await;
-        set.expect("an answer");
+        set.expect("set_data should succeed without a retry");
     }
     ensemble.wait_all_serving().await;
     for (client, states) in clients.iter().zip(&mut states) {
         let current = states.next().await;
         assert!(matches!(current, Some(SessionState::Connected { .. })));
-        assert_eq!(Some(client.state()), current, "it was never cut off");
-        client.sync("/a").await.expect("an answer");
-        let stat = client.exists("/a").await.expect("an answer");
-        let version = stat.expect("it is there").version;
+        assert_eq!(Some(client.state()), current, "the client was disconnected");
+        client.sync("/a").await.expect("sync should succeed");
+        let stat = client.exists("/a").await.expect("exists should succeed");
+        let version = stat.expect("the node should exist").version;
         assert_eq!(usize::try_from(version), Ok(clients.len()));
     }
 }
 
-/// A leader that keeps its connections and says nothing is replaced, and follows when it wakes up.
+/// Checks that a leader that stalls with its connections open is replaced, and rejoins as a
+/// follower when it resumes.
 ///
 /// # Panics
-/// When the promise is broken.
+/// If the guarantee is violated.
 pub async fn paused_leader_is_replaced(apache: Option<&Distribution>, kinds: &[Kind]) {
     let ensemble = MixedEnsemble::start_with(LONG_LEADER_WAIT, apache, kinds, 0).await;
     let last = kinds.len() - 1;
     let client = Client::connect(ensemble.addr(last - 1)).await;
-    let client = client.expect("a session");
+    let client = client.expect("the client should connect");
     ensemble.set_paused(last, true);
     let created = with_timeout(client.create("/a", "").send()).await;
-    created.expect("it is created");
+    created.expect("create should succeed");
     assert_eq!(ensemble.mode(last - 1).await.as_deref(), Some("leader"));
     ensemble.set_paused(last, false);
-    eventually("it follows", WAIT_TIMEOUT, async || {
-        (ensemble.mode(last).await? == "follower").then_some(())
-    })
+    eventually(
+        "the old leader becomes a follower",
+        WAIT_TIMEOUT,
+        async || (ensemble.mode(last).await? == "follower").then_some(()),
+    )
     .await;
     let client = Client::connect(ensemble.addr(last)).await;
-    let client = client.expect("a session");
-    client.sync("/a").await.expect("an answer");
-    let stat = client.exists("/a").await.expect("an answer");
-    assert!(stat.is_some(), "it has what was written meanwhile");
+    let client = client.expect("the client should connect");
+    client.sync("/a").await.expect("sync should succeed");
+    let stat = client.exists("/a").await.expect("exists should succeed");
+    assert!(
+        stat.is_some(),
+        "the old leader is missing the write made while it was paused"
+    );
 }
 
-/// A member that has lost its disk may have lost what it had acknowledged: those who lack that and the one that has lost it do not go on without it.
+/// Checks that a member with a wiped disk does not form a quorum with lagging members.
+///
+/// The wiped member may have lost writes that it acknowledged, so such a quorum could lose
+/// committed data.
 ///
 /// # Panics
-/// When the promise is broken.
+/// If the guarantee is violated.
 pub async fn wiped_member_does_not_form_quorum(apache: Option<&Distribution>, kinds: &[Kind]) {
     let mut ensemble = MixedEnsemble::start(apache, kinds, 0).await;
     let last = kinds.len() - 1;
     let client = Client::connect(ensemble.addr(last)).await;
-    let client = client.expect("a session");
-    // With the last one they are just enough to lead.
+    let client = client.expect("the client should connect");
+    // Together with the last member, these form a bare majority.
     let lagging = 0..kinds.len() / 2;
     for member in lagging.clone() {
         ensemble.kill(member).await;
     }
-    client.create("/a", "").await.expect("it is created");
+    client
+        .create("/a", "")
+        .await
+        .expect("create should succeed");
     drop(client);
     for member in lagging.end..=last {
         ensemble.kill(member).await;
@@ -101,16 +118,23 @@ pub async fn wiped_member_does_not_form_quorum(apache: Option<&Distribution>, ki
     for member in lagging.clone().chain([last]) {
         ensemble.start_member(member, kinds[member]).await;
     }
-    // They have heard each other, and each knows that.
-    let builder = Client::builder(ensemble.addr(last)).expect("an address");
+    // The running members can reach each other, but must not elect a leader.
+    let builder =
+        Client::builder(ensemble.addr(last)).expect("a socket address is a valid connect string");
     let builder = builder.connection_timeout(Duration::from_secs(3));
     assert!(
         builder.connect().await.is_err(),
-        "they lead without the write"
+        "a quorum formed without the committed write"
     );
     ensemble.start_member(lagging.end, kinds[lagging.end]).await;
     ensemble.wait_all_serving().await;
     let client = Client::connect(ensemble.addr(last)).await;
-    let stat = client.expect("a session").exists("/a").await;
-    assert!(stat.expect("an answer").is_some(), "the write is lost");
+    let stat = client
+        .expect("the client should connect")
+        .exists("/a")
+        .await;
+    assert!(
+        stat.expect("exists should succeed").is_some(),
+        "the committed write was lost"
+    );
 }

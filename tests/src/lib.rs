@@ -1,26 +1,26 @@
-//! What the integration tests share beyond [`testkit`], because it needs the client, the recipes or the server: servers to test
-//! against, fixtures with clients in them, simulated time, and the comparison of two servers.
+//! Integration test support that depends on the client, the recipes or the server.
+//!
+//! Helpers without those dependencies live in [`testkit`]. The integration tests themselves are in
+//! `tests/tests`.
 //!
 //! * [`backend`]: the server behind a fixture, simulated by default.
-//! * [`target`]: one server to test against, the embedded one or Apache ZooKeeper as a process; the environment chooses.
-//! * [`embedded`]: our server in this process, from the same settings.
-//! * [`embedded_ensemble`]: the same for an ensemble of ours, also with leaders that are killed again and again.
-//! * [`mixed`]: whole members on the network, of which each is ours or one of Apache ZooKeeper.
-//! * [`guarantees`]: what such an ensemble promises when a member of ours leads it.
-//! * [`fencing`]: a session's request order across connections, on such an ensemble.
-//! * [`partitions`]: lock holders during its partitions and elections.
-//! * [`chaos`]: three processes of `zk-server` that are killed, stopped, cut off from each other, and without power or room.
-//! * [`sim`]: whole members of an ensemble, their network, disks and clients in one thread, driven by one seed.
-//! * [`simulated`]: our server's engine and its networks in the test's own runtime, for tests about time.
-//! * [`counter_overflow`]: nodes that look as if billions of children had been created below them.
-//! * [`cache_checker`]: what the server has, and a reader of a cache who knows only what he is told.
-//! * [`recipe_fixture`]: one shared server, clients and faults for the tests of recipes.
-//! * [`recipe`]: what recipes must be able to do to be checked by the tests that all of them share.
-//! * [`queue_workload`]: work on the items of a queue, and a book of it that shows when a promise is broken.
-//! * [`session_fixture`]: one server, a faulty network, a client behind it and one past it.
-//! * [`differential`]: one seeded history of operations on two servers, compared step by step, shrunk on a mismatch.
-//!
-//! The crate holds no test; those are in `tests/tests`.
+//! * [`target`]: a real server (`zk-server-lite` or Apache ZooKeeper), selected by the environment.
+//! * [`embedded`]: an in-process standalone server.
+//! * [`embedded_ensemble`]: an in-process ensemble, optionally with leader churn.
+//! * [`mixed`]: an ensemble of `zk-server-lite` and Apache ZooKeeper members on real sockets.
+//! * [`guarantees`]: checks of the extra guarantees that a `zk-server-lite` leader provides.
+//! * [`fencing`]: checks that a session's requests stay ordered across connections.
+//! * [`partitions`]: checks of lock safety during partitions and elections.
+//! * [`chaos`]: fault injection against three `zk-server` processes.
+//! * [`sim`]: deterministic, single-threaded simulation of an ensemble and its clients.
+//! * [`simulated`]: the server engine on tokio's paused clock, for timing tests.
+//! * [`counter_overflow`]: helpers that fast-forward a node's version counters.
+//! * [`cache_checker`]: helpers that compare a cache and its change stream with the server.
+//! * [`recipe_fixture`]: the fixture for recipe tests.
+//! * [`recipe`]: traits that let one test suite cover every lock and election recipe.
+//! * [`queue_workload`]: a queue consumer and a ledger that checks delivery guarantees.
+//! * [`session_fixture`]: the fixture for session tests.
+//! * [`differential`]: differential testing of two servers with seeded histories and shrinking.
 
 pub mod backend;
 pub mod cache_checker;

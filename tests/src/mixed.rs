@@ -1,4 +1,6 @@
-//! An ensemble of whole members on the machine's network, of which each is ours or one of Apache ZooKeeper, on the same configuration and the same data.
+//! An ensemble on real sockets in which each member runs `zk-server-lite` or Apache ZooKeeper.
+//!
+//! Both implementations use the same configuration and data directories.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,17 +16,17 @@ use testkit::raw::four_letter;
 use testkit::wait::{blocking, eventually};
 use zk_server_lite::{ZkServer, ZkServerBuilder, zoo_cfg};
 
-/// How long members may take until they serve. Some are Java processes, which start at the same time.
+/// How long to wait for members to start serving. Allows for several JVMs starting at once.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Whose program a member runs.
+/// The server implementation that a member runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// `zk-server`, in this process.
+    /// `zk-server-lite`, embedded in the test process.
     Ours,
-    /// `zk-server`, as a process of its own.
+    /// `zk-server-lite`, as a separate `zk-server` process.
     Process,
-    /// That of Apache ZooKeeper.
+    /// Apache ZooKeeper, as a separate process.
     Apache,
 }
 
@@ -35,15 +37,16 @@ pub struct MixedEnsemble {
     /// The members that currently run as [`Kind::Ours`], by index.
     embedded: Vec<Option<ZkServer>>,
     apache: Option<Program>,
-    /// The two members that each proxy connects.
+    /// Each proxy, with the two members that it connects.
     proxies: Vec<([usize; 2], Proxy)>,
     /// Declared last, so that it is removed after the members have stopped.
     _directory: TempDir,
 }
 
 impl MixedEnsemble {
-    /// Prepares voters and observers without starting them. `settings` holds extra `zoo.cfg` lines,
-    /// and `apache` is needed for [`Kind::Apache`].
+    /// Prepares voters and observers without starting them.
+    ///
+    /// `settings` holds extra `zoo.cfg` lines. `apache` is required for [`Kind::Apache`] members.
     ///
     /// # Panics
     /// If ports or directories are not available.
@@ -62,10 +65,10 @@ impl MixedEnsemble {
             .set("preAllocSize", 64)
             .set("DigestAuthenticationProvider.superDigest", SUPER_DIGEST)
             .with_lines(settings);
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("a temporary directory should be available");
         let cluster = Cluster::new(&options, directory.path(), voters, observers);
         Self {
-            cluster: cluster.expect("a cluster"),
+            cluster: cluster.expect("cluster setup should succeed"),
             embedded: (0..voters + observers).map(|_| None).collect(),
             apache: apache.map(Distribution::program),
             proxies: Vec::new(),
@@ -79,7 +82,7 @@ impl MixedEnsemble {
     /// If ports are not available.
     pub async fn route_through_proxies(&mut self) {
         let proxies = self.cluster.route_through_proxies().await;
-        self.proxies = proxies.expect("proxies");
+        self.proxies = proxies.expect("the proxies should start");
         // A follower can connect before its new leader listens. Apache retries a refused connect
         // for four seconds, but a closed one fails the election and costs all of `initLimit`.
         if self.apache.is_some() {
@@ -89,7 +92,8 @@ impl MixedEnsemble {
         }
     }
 
-    /// Silently partitions one member from the others, or with `None` heals the partition.
+    /// Silently partitions one member from the others, or heals the partition if `member` is
+    /// `None`.
     pub fn isolate(&self, member: Option<usize>) {
         for (ends, proxy) in &self.proxies {
             let is_partitioned = member.is_some_and(|member| ends.contains(&member));
@@ -99,18 +103,20 @@ impl MixedEnsemble {
         }
     }
 
-    /// Starts these members, and then so many observers of ours, and waits until all serve, and the last of those that vote leads.
+    /// Starts one voter per entry in `kinds`, followed by `observers` embedded observers.
+    ///
+    /// Waits until all members are serving and the last voter is the leader.
     ///
     /// # Panics
-    /// When one does not start.
+    /// If a member fails to start.
     pub async fn start(apache: Option<&Distribution>, kinds: &[Kind], observers: usize) -> Self {
         Self::start_with("", apache, kinds, observers).await
     }
 
-    /// As [`start`](Self::start), with more lines in the configuration of each.
+    /// Like [`start`](Self::start), with extra `zoo.cfg` lines for every member.
     ///
     /// # Panics
-    /// When one does not start.
+    /// If a member fails to start.
     pub async fn start_with(
         settings: &str,
         apache: Option<&Distribution>,
@@ -120,11 +126,14 @@ impl MixedEnsemble {
         let mut mixed = Self::prepare(settings, apache, kinds.len(), observers);
         let ours = std::iter::repeat_n(&Kind::Ours, observers);
         for (member, kind) in kinds.iter().chain(ours).enumerate() {
-            // All begin with nothing, and none of them has lost it: so members of ours need not wait until the others have said that.
-            std::fs::write(mixed.data_dir(member).join("initialize"), "").expect("a file");
+            // The marker means that the member is new rather than wiped, so it can vote without
+            // waiting for the others to confirm that they are empty too.
+            std::fs::write(mixed.data_dir(member).join("initialize"), "")
+                .expect("the data directory should be writable");
             mixed.start_member(member, *kind).await;
         }
-        // Whoever was quick may have elected each other. Of two with the same history the greater number wins.
+        // Members that started early may have elected another leader. Kill leaders until the last
+        // voter wins: with equal histories, the highest sid does.
         loop {
             let leader = mixed.wait_all_serving().await;
             if leader + 1 == kinds.len() {
@@ -136,62 +145,75 @@ impl MixedEnsemble {
         }
     }
 
-    /// A member of ours that runs.
+    /// Returns the embedded server of a [`Kind::Ours`] member.
     ///
     /// # Panics
-    /// When it is none.
+    /// If the member is not running in this process.
     #[must_use]
     pub fn ours(&self, member: usize) -> &ZkServer {
         let server = self.embedded[member].as_ref();
-        server.expect("the member runs in this process")
+        server.expect("the member should be running in this process")
     }
 
-    /// Where learners and voters connect to a member.
+    /// Returns a member's quorum and election addresses.
     #[must_use]
     pub fn peer_addrs(&self, member: usize) -> [SocketAddr; 2] {
         self.cluster.peer_addrs(member)
     }
 
-    /// Where clients of a member connect.
+    /// Returns a member's client address.
     #[must_use]
     pub fn addr(&self, member: usize) -> String {
         self.cluster.members[member].addr().to_string()
     }
 
-    /// Where clients of all members connect.
+    /// Returns a connect string that lists all members.
     #[must_use]
     pub fn connect_string(&self) -> String {
         self.cluster.connect_string()
     }
 
-    /// Where a member has its files.
+    /// Returns a member's data directory.
     #[must_use]
     pub fn data_dir(&self, member: usize) -> PathBuf {
         self.cluster.members[member].data_dir()
     }
 
-    /// Starts a member that does not run, on the data that it has.
+    /// Starts a stopped member on its existing data.
     ///
     /// # Panics
-    /// When it does not start.
+    /// If the member fails to start.
     pub async fn start_member(&mut self, member: usize, kind: Kind) {
         let server = &mut self.cluster.members[member];
         let program = match kind {
-            Kind::Apache => self.apache.clone().expect("a distribution was passed"),
-            Kind::Process => Program::built().expect("zk-server"),
+            Kind::Apache => self
+                .apache
+                .clone()
+                .expect("an Apache member requires a distribution"),
+            Kind::Process => Program::built().expect("zk-server should be built"),
             Kind::Ours => {
-                let file = server.write_config().expect("a writable directory");
-                let config = zoo_cfg::read(&file).expect("a file").config;
-                let builder = ZkServerBuilder::from_config(config.expect("a configuration"));
-                self.embedded[member] = Some(builder.start().await.expect("a member"));
+                let file = server
+                    .write_config()
+                    .expect("the member directory should be writable");
+                let config = zoo_cfg::read(&file)
+                    .expect("zoo.cfg should be readable")
+                    .config;
+                let builder =
+                    ZkServerBuilder::from_config(config.expect("zoo.cfg should be valid"));
+                self.embedded[member] =
+                    Some(builder.start().await.expect("the member should start"));
                 return;
             }
         };
-        let command = server.command(&program).expect("a writable directory");
-        server.spawn(command).expect("a process");
+        let command = server
+            .command(&program)
+            .expect("the member directory should be writable");
+        server
+            .spawn(command)
+            .expect("the member process should start");
     }
 
-    /// Ends a member as SIGKILL does.
+    /// Kills a member with SIGKILL, or simulates a crash if it is embedded.
     pub async fn kill(&mut self, member: usize) {
         self.cluster.members[member].kill();
         if let Some(server) = self.embedded[member].take() {
@@ -199,10 +221,10 @@ impl MixedEnsemble {
         }
     }
 
-    /// Makes a member stand still, with its connections open, or lets it go on.
+    /// Pauses or resumes a member. Its connections stay open while it is paused.
     ///
     /// # Panics
-    /// When none runs there.
+    /// If the member is not running.
     pub fn set_paused(&self, member: usize, paused: bool) {
         match (&self.embedded[member], paused) {
             (Some(server), true) => drop(server.pause()),
@@ -212,37 +234,39 @@ impl MixedEnsemble {
         }
     }
 
-    /// What a member that is a process has said since it was started last.
+    /// Returns the log output of a member process since its last start.
     ///
     /// # Panics
-    /// When it was never started.
+    /// If the member was never started as a process.
     #[must_use]
     pub fn log(&self, member: usize) -> String {
         self.cluster.members[member].log()
     }
 
-    /// Whether these bytes are in the files that a member has written.
+    /// Returns whether any of a member's data files contains `bytes`.
     ///
     /// # Panics
-    /// When they cannot be read.
+    /// If the data directory cannot be read.
     #[must_use]
     pub fn has_written(&self, member: usize, bytes: &[u8]) -> bool {
-        let files = std::fs::read_dir(self.data_dir(member).join("version-2")).expect("files");
+        let files = std::fs::read_dir(self.data_dir(member).join("version-2"))
+            .expect("the data directory should be readable");
         files.flatten().any(|file| {
             let written = std::fs::read(file.path()).unwrap_or_default();
             written.windows(bytes.len()).any(|window| window == bytes)
         })
     }
 
-    /// Takes away what a member that does not run has written.
+    /// Deletes the data files of a stopped member.
     ///
     /// # Panics
-    /// When it cannot be removed.
+    /// If the files cannot be removed.
     pub fn wipe(&self, member: usize) {
-        std::fs::remove_dir_all(self.data_dir(member).join("version-2")).expect("files");
+        std::fs::remove_dir_all(self.data_dir(member).join("version-2"))
+            .expect("the data files should be removable");
     }
 
-    /// What a member says that it is, if it serves.
+    /// Returns the mode that a member reports in `srvr`, or `None` if it is not serving.
     pub async fn mode(&self, member: usize) -> Option<String> {
         let addr = self.cluster.members[member].addr();
         let reply = blocking(move || four_letter(addr, "srvr")).await.ok()?;
@@ -250,12 +274,12 @@ impl MixedEnsemble {
         mode.map(str::to_owned)
     }
 
-    /// Waits until all members that run serve, and returns the one that leads.
+    /// Waits until all running members are serving, and returns the leader's index.
     ///
     /// # Panics
-    /// When that takes too long.
+    /// On timeout.
     pub async fn wait_all_serving(&self) -> usize {
-        eventually("all members serve", START_TIMEOUT, async || {
+        eventually("all members are serving", START_TIMEOUT, async || {
             let mut leader = None;
             for (member, server) in self.cluster.members.iter().enumerate() {
                 let is_running = server.pid().is_some() || self.embedded[member].is_some();

@@ -1,4 +1,4 @@
-//! Lock holders during partitions and elections, on any kind of ensemble.
+//! Checks of lock safety during partitions and elections, for any kind of ensemble.
 
 use std::time::{Duration, Instant};
 
@@ -11,25 +11,29 @@ use zk_recipes::{Error, GuardWatcher, InterProcessMutex};
 use crate::mixed::{Kind, MixedEnsemble};
 
 async fn connect(hosts: String, timeout: Duration) -> Client {
-    let builder = Client::builder(hosts).expect("valid hosts");
+    let builder = Client::builder(hosts).expect("the connect string should be valid");
     let client = builder.session_timeout(timeout).connect().await;
-    client.expect("a session")
+    client.expect("the client should connect")
 }
 
-/// Acquires a lock and works under it forever.
+/// Acquires a lock and spawns a task that runs until the guard stops it.
 async fn hold(client: &Client, path: &str) -> (GuardWatcher, JoinHandle<Result<(), Error>>) {
-    let mutex = InterProcessMutex::new(client, path).expect("a valid path");
-    let guard = with_timeout(mutex.acquire()).await.expect("the lock");
+    let mutex = InterProcessMutex::new(client, path).expect("the path should be valid");
+    let guard = with_timeout(mutex.acquire())
+        .await
+        .expect("acquire should succeed");
     let watcher = guard.watcher();
     let work = async move { guard.run(std::future::pending()).await };
     (watcher, tokio::spawn(work))
 }
 
-/// Silently partitions a follower, the observer and the leader in turn, each with lock holders
-/// whose session timeouts start at the minimum of two ticks.
+/// Silently partitions a follower, the observer and the leader in turn, while their clients hold
+/// locks.
+///
+/// The holders' session timeouts go down to the minimum of two ticks.
 ///
 /// # Panics
-/// If another client acquires a lock while its holder still works.
+/// If another client acquires a lock while its holder is still working.
 pub async fn isolated_holders_stop_in_time(
     apache: Option<&Distribution>,
     kind: Kind,
@@ -58,11 +62,12 @@ pub async fn isolated_holders_stop_in_time(
             holders.push(holder);
             let next = connect(ensemble.addr((leader + 2) % 3), tick * 20).await;
             contenders.spawn(async move {
-                let mutex = InterProcessMutex::new(&next, &path).expect("a valid path");
-                let _guard = mutex.acquire().await.expect("the lock");
-                // `run` checks this before each poll, so it holds even if the task is yet to wake.
+                let mutex = InterProcessMutex::new(&next, &path).expect("the path should be valid");
+                let _guard = mutex.acquire().await.expect("acquire should succeed");
+                // `run` checks this before each poll, so the work cannot continue even if its task
+                // has not woken up yet.
                 assert!(watcher.safe_for().is_zero(), "{path} has two holders");
-                assert!(work.await.expect("the task does not panic").is_err());
+                assert!(work.await.expect("the task should not panic").is_err());
             });
         }
         outlive_first_deadline(&holders[1]).await;
@@ -75,10 +80,10 @@ pub async fn isolated_holders_stop_in_time(
     }
 }
 
-/// Holds a lock through a rolling restart, and then kills the quorum.
+/// Holds a lock through a rolling restart, and then kills a majority of the members.
 ///
 /// # Panics
-/// If the restart stops the work, or the lost quorum does not.
+/// If the restart stops the work, or losing the quorum does not.
 pub async fn work_survives_rolling_restart_but_not_quorum_loss(
     apache: Option<&Distribution>,
     kind: Kind,
@@ -97,11 +102,11 @@ pub async fn work_survives_rolling_restart_but_not_quorum_loss(
 
     ensemble.kill(0).await;
     ensemble.kill(1).await;
-    let stopped = with_timeout(work).await.expect("the task does not panic");
+    let stopped = with_timeout(work).await.expect("the task should not panic");
     assert!(stopped.is_err_and(|error| error.is_in_doubt()));
 }
 
-/// Waits until the safety deadline rests on heartbeats rather than on the session's creation.
+/// Waits until the safety deadline is derived from heartbeats rather than from session creation.
 async fn outlive_first_deadline(client: &Client) {
     let first = Instant::now() + client.safe_for();
     // Far more than the time between reading the two clocks, and less than any extension.

@@ -1,5 +1,7 @@
-//! Work on the items of a queue, and a book of it that shows when a promise is broken: nobody works on an item beside somebody else whose
-//! session lives, no item is done twice, and none is lost.
+//! A queue consumer workload, and a ledger that checks the queue's delivery guarantees.
+//!
+//! No two live sessions may process an item at the same time, no item may be acknowledged twice,
+//! and none may be lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,23 +10,25 @@ use std::time::Duration;
 use zk_client::SessionId;
 use zk_recipes::{Delivery, QueueConsumer};
 
-/// What became of each item. Each has another text.
+/// The state of each item, keyed by its unique text.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// With the session that has the item.
+    /// Items being processed, with the session that claimed each.
     working: BTreeMap<String, SessionId>,
-    /// Sessions that were ended behind the back of their clients, who may work on for a moment.
+    /// Sessions killed from outside. Their clients may keep working briefly before they notice.
     killed: BTreeSet<SessionId>,
-    /// The answer to the acknowledgement is on its way.
+    /// Items whose ack is in flight.
     acking: BTreeSet<String>,
-    /// Acknowledged.
+    /// Items whose ack succeeded.
     pub acked: BTreeSet<String>,
-    /// Acknowledged by somebody whose session ended before the answer came, or who did not wait for it: done, or delivered again.
+    /// Items whose ack has an unknown outcome, so they may be redelivered.
+    ///
+    /// Either the session ended before the reply arrived, or the ack was canceled.
     pub in_doubt: BTreeSet<String>,
 }
 
 impl Ledger {
-    /// Whether somebody has done this item, if it is not in the queue any more.
+    /// Returns whether an ack could explain the item's removal from the queue.
     #[must_use]
     pub fn may_be_acked(&self, item: &str) -> bool {
         [&self.acked, &self.in_doubt, &self.acking]
@@ -33,71 +37,83 @@ impl Ledger {
     }
 }
 
-/// A book that everybody at work writes into.
+/// A [`Ledger`] shared by all consumers.
 #[derive(Clone, Debug, Default)]
 pub struct SharedLedger(Arc<Mutex<Ledger>>);
 
 impl SharedLedger {
-    /// The book as it is now.
+    /// Locks the ledger.
     pub fn lock(&self) -> MutexGuard<'_, Ledger> {
-        // After a panic elsewhere the test fails anyway.
+        // Ignore poisoning: the panic that caused it fails the test anyway.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This session is about to be ended, and its client may not hear of it before others have its items.
+    /// Records that `session` is about to be killed.
+    ///
+    /// Its items may be redelivered before its client notices.
     pub fn mark_killed(&self, session: SessionId) {
         self.lock().killed.insert(session);
     }
 
     fn start_work(&self, item: &str, session: SessionId) -> WorkGuard<'_> {
         let mut ledger = self.lock();
-        // Whoever does not know yet that the session was ended may have got the item before.
+        // A killed session may have received the item before another consumer acknowledged it.
         assert!(
             !ledger.acked.contains(item) || ledger.killed.contains(&session),
-            "{item} comes again after it was acknowledged"
+            "{item} was redelivered after it was acknowledged"
         );
         let other = ledger.working.get(item).copied();
-        assert_ne!(other, Some(session), "one session works on {item} twice");
-        // A killed session may begin after its successor, and must not hide the successor's claim.
+        assert_ne!(
+            other,
+            Some(session),
+            "one session is processing {item} twice"
+        );
+        // A killed session may start after its successor, and must not overwrite the successor's
+        // claim.
         if other.is_none_or(|other| ledger.killed.contains(&other)) {
             ledger.working.insert(item.to_owned(), session);
         } else {
-            assert!(ledger.killed.contains(&session), "two work on {item}");
+            assert!(
+                ledger.killed.contains(&session),
+                "two live sessions are processing {item}"
+            );
         }
         WorkGuard(item.to_owned(), session, self)
     }
 }
 
-/// Somebody at work: gone with the work, however that ends.
+/// Marks an item as being processed until the work completes or is canceled.
 struct WorkGuard<'b>(String, SessionId, &'b SharedLedger);
 
 impl Drop for WorkGuard<'_> {
     fn drop(&mut self) {
         let mut ledger = self.2.lock();
-        // Unless it is another one's by now.
+        // Another session may have taken over the item.
         if ledger.working.get(&self.0) == Some(&self.1) {
             ledger.working.remove(&self.0);
         }
     }
 }
 
-/// The text of an item.
+/// Returns a delivery's payload as text.
 ///
 /// # Panics
-/// When it is none.
+/// If the payload is not UTF-8.
 #[must_use]
 pub fn item_text(delivery: &Delivery) -> String {
-    String::from_utf8(delivery.data().to_vec()).expect("a text")
+    String::from_utf8(delivery.data().to_vec()).expect("the payload should be UTF-8")
 }
 
-/// Takes items and works on each for up to `max_work_time`, until the stream ends. Some are given back, some put back, and some acknowledged without
-/// waiting for the answer.
+/// Consumes items until the stream ends, working on each for up to `max_work_time`.
+///
+/// Most items are acknowledged. At random, some are dropped or requeued instead, and some acks are
+/// canceled before the reply arrives.
 ///
 /// # Panics
-/// When a promise is broken, or the stream tells an error.
+/// If a delivery guarantee is violated, or the stream yields an error.
 ///
 /// # Cancellation
-/// The item is delivered again.
+/// The current item is redelivered.
 pub async fn run_consumer(
     mut consumer: QueueConsumer,
     ledger: SharedLedger,
@@ -105,10 +121,13 @@ pub async fn run_consumer(
     max_work_time: Duration,
 ) {
     while let Some(delivery) = consumer.next().await {
-        let delivery = delivery.expect("an item");
+        let delivery = delivery.expect("the consumer should not fail");
         let item = item_text(&delivery);
         let time = max_work_time.mul_f64(rng.f64());
-        let session = delivery.watcher().expect("a claim").session_id();
+        let session = delivery
+            .watcher()
+            .expect("the delivery should hold a claim")
+            .session_id();
         let work = async {
             let _work = ledger.start_work(&item, session);
             tokio::time::sleep(time).await;
@@ -119,7 +138,7 @@ pub async fn run_consumer(
         match rng.u8(..12) {
             0 => drop(delivery),
             1 => {
-                // Where it fails the item keeps its place.
+                // If the requeue fails, the item keeps its position.
                 let _ = delivery.requeue().await;
             }
             2 => {
@@ -132,7 +151,10 @@ pub async fn run_consumer(
                 let mut ledger = ledger.lock();
                 ledger.acking.remove(&item);
                 match acknowledged {
-                    Ok(()) => assert!(ledger.acked.insert(item.clone()), "{item} is done twice"),
+                    Ok(()) => assert!(
+                        ledger.acked.insert(item.clone()),
+                        "{item} was acknowledged twice"
+                    ),
                     Err(error) if error.is_lost() => {}
                     Err(_) => {
                         ledger.in_doubt.insert(item);

@@ -1,6 +1,8 @@
-//! What a recipe must be able to do so that the tests that all recipes share can check it: take something, and say who is in the
-//! queue. Each recipe with a queue implements [`LockRecipe`] here, for the tests of `conformance/queueing.rs`, and [`ExclusiveRecipe`] if
-//! one client holds at a time, for those of `conformance/one_at_a_time.rs`. Those that hand out guards are also [`TimedRecipe`].
+//! Traits that let one test suite cover every lock and election recipe.
+//!
+//! Every recipe with a wait queue implements [`LockRecipe`], for `conformance/queueing.rs`. Recipes
+//! with a single holder also implement [`ExclusiveRecipe`], for `conformance/one_at_a_time.rs`, and
+//! recipes that return guards implement [`TimedRecipe`].
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,57 +20,59 @@ use zk_recipes::{
 
 use crate::recipe_fixture::{RecipeFixture, synced_stat};
 
-/// A recipe whose clients queue for something that they hold then.
+/// A recipe whose clients queue to acquire a lock, a lease or leadership.
 pub trait LockRecipe: Clone + Send + Sync + 'static {
-    /// What is held.
+    /// The handle returned by a successful acquire.
     type Held: Held;
 
-    /// For paths and messages.
+    /// The recipe's name, used in paths and messages.
     const NAME: &'static str;
 
-    /// An instance of its own on a path.
+    /// Creates an independent instance of the recipe at `path`.
     #[must_use]
     fn on(client: &Client, path: &str) -> Self;
 
-    /// Waits for as long as it takes.
+    /// Acquires the recipe, waiting indefinitely.
     fn acquire(&self) -> impl Future<Output = Result<Self::Held, Error>> + Send;
 
-    /// All who hold or wait, first come first.
+    /// Returns all holders and waiters, in queue order.
     fn participants(&self) -> impl Future<Output = Result<Vec<Participant>, Error>> + Send;
 
-    /// The nodes whose children are those of the recipe.
+    /// Returns the paths under which the recipe creates its nodes.
     #[must_use]
     fn parents(path: &str) -> Vec<String>;
 }
 
-/// What somebody has whose turn it is. Dropped, it is let go in the background.
+/// An acquired lock, lease or leadership term. Dropping it releases it in the background.
 pub trait Held: Send + Sync + 'static {
-    /// What is known of it.
+    /// Returns a watcher for the hold state.
     fn watcher(&self) -> GuardWatcher;
 
-    /// Lets go, and waits until that is done.
+    /// Releases the hold and waits for the release to complete.
     fn release(self) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// Whether this is held, as far as is known.
+    /// Returns whether the hold is still valid, as far as the client knows.
     fn is_held(&self) -> bool {
         self.watcher().is_held()
     }
 
-    /// Grows with each grant.
+    /// Returns the fencing token, which increases with each acquisition.
     fn fencing_token(&self) -> FencingToken {
         self.watcher().fencing_token()
     }
 
-    /// The session that holds.
+    /// Returns the id of the holder's session.
     fn session_id(&self) -> SessionId {
         self.watcher().session_id()
     }
 
-    /// Asserts that the server has the node of this session.
+    /// Asserts that the holder's node exists and is owned by the holder's session.
     fn assert_node_exists(&self, client: &Client) -> impl Future<Output = ()> + Send {
         let (client, held) = (client.clone(), self.watcher());
         async move {
-            let node = synced_stat(&client, held.path()).await.expect("a node");
+            let node = synced_stat(&client, held.path())
+                .await
+                .expect("the holder's node should exist");
             assert_eq!(node.ephemeral_owner, held.session_id());
         }
     }
@@ -84,53 +88,57 @@ impl Held for Guard {
     }
 }
 
-/// A recipe that hands out guards, and that can be told how long to wait.
+/// A recipe that returns guards and supports acquiring with a timeout.
 pub trait TimedRecipe: LockRecipe<Held = Guard> {
-    /// Waits for a limited time.
+    /// Acquires the recipe, or returns `None` on timeout.
     fn acquire_timeout(
         &self,
         timeout: Duration,
     ) -> impl Future<Output = Result<Option<Guard>, Error>> + Send;
 
-    /// Does not wait for others.
+    /// Acquires the recipe, or returns `None` if that would require waiting for another client.
     fn try_acquire(&self) -> impl Future<Output = Result<Option<Guard>, Error>> + Send;
 }
 
-/// A recipe that lets one client hold at a time, first come first served.
+/// A recipe with one holder at a time, granted in FIFO order.
 pub trait ExclusiveRecipe: LockRecipe {}
 
-/// The sessions of all who hold or wait, first come first.
+/// Returns the sessions of all holders and waiters, in queue order.
 ///
 /// # Panics
-/// When the server cannot be asked.
+/// If a request fails.
 pub async fn contender_sessions(recipe: &impl LockRecipe) -> Vec<SessionId> {
-    let participants = recipe.participants().await.expect("an answer").into_iter();
+    let participants = recipe
+        .participants()
+        .await
+        .expect("listing participants should succeed")
+        .into_iter();
     participants
         .map(|participant| participant.session)
         .collect()
 }
 
-/// As [`contender_sessions()`], with everything that was done before, also by clients of other members of an ensemble.
+/// Like [`contender_sessions()`], but syncs first to see writes made through other members.
 ///
 /// # Panics
-/// When the server cannot be asked.
+/// If a request fails.
 pub async fn synced_contender_sessions<R: LockRecipe>(
     client: &Client,
     path: &str,
 ) -> Vec<SessionId> {
-    client.sync(path).await.expect("an answer");
+    client.sync(path).await.expect("sync should succeed");
     contender_sessions(&R::on(client, path)).await
 }
 
-/// The server, and a path of this recipe and test.
+/// Returns a fixture whose path is unique to this recipe and test.
 pub async fn fixture<R: LockRecipe>(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("{}-{test}", R::NAME)).await
 }
 
-/// Starts to wait on a task, and returns when the place in the queue is certain.
+/// Spawns a task that acquires the recipe, and returns once it has joined the queue.
 ///
 /// # Panics
-/// When there is none in time.
+/// If the contender does not join the queue in time.
 pub async fn spawn_contender<R: LockRecipe>(
     client: &Client,
     path: &str,
@@ -138,20 +146,20 @@ pub async fn spawn_contender<R: LockRecipe>(
     let before = synced_contender_sessions::<R>(client, path).await.len();
     let recipe = R::on(client, path);
     let task = tokio::spawn(async move { recipe.acquire().await });
-    eventually("a place in the queue", WAIT_TIMEOUT, async || {
+    eventually("the contender joins the queue", WAIT_TIMEOUT, async || {
         (synced_contender_sessions::<R>(client, path).await.len() > before).then_some(())
     })
     .await;
     task
 }
 
-/// How many nodes the recipe has on a path.
+/// Returns the number of nodes that the recipe has under `path`.
 ///
 /// # Panics
-/// When the server cannot be asked.
+/// If a request fails.
 pub async fn node_count<R: LockRecipe>(client: &Client, path: &str) -> usize {
     let mut count = 0;
-    client.sync(path).await.expect("an answer");
+    client.sync(path).await.expect("sync should succeed");
     for parent in R::parents(path) {
         match client.get_children(&parent).await {
             Ok(children) => count += children.names.len(),
@@ -162,49 +170,61 @@ pub async fn node_count<R: LockRecipe>(client: &Client, path: &str) -> usize {
     count
 }
 
-/// Waits until so many hold or wait.
+/// Waits until there are exactly `count` holders and waiters in total.
 ///
 /// # Panics
-/// When they do not in time.
+/// On timeout.
 pub async fn wait_contenders<R: LockRecipe>(
     fixture: &RecipeFixture,
     client: &Client,
     count: usize,
 ) {
-    eventually(&format!("{count} in the queue"), WAIT_TIMEOUT, async || {
-        (synced_contender_sessions::<R>(client, &fixture.path)
-            .await
-            .len()
-            == count)
-            .then_some(())
-    })
+    eventually(
+        &format!("the queue has {count} contenders"),
+        WAIT_TIMEOUT,
+        async || {
+            (synced_contender_sessions::<R>(client, &fixture.path)
+                .await
+                .len()
+                == count)
+                .then_some(())
+        },
+    )
     .await;
 }
 
-/// Waits until nothing is left: no node, no watch.
+/// Waits until the recipe has no nodes or watches left.
 ///
 /// # Panics
-/// When something is left.
+/// On timeout.
 pub async fn wait_clean<R: LockRecipe>(fixture: &RecipeFixture, client: &Client) {
-    eventually("no nodes and no watches", WAIT_TIMEOUT, async || {
-        (node_count::<R>(client, &fixture.path).await == 0 && fixture.watches().await == 0)
-            .then_some(())
-    })
+    eventually(
+        "all nodes and watches are removed",
+        WAIT_TIMEOUT,
+        async || {
+            (node_count::<R>(client, &fixture.path).await == 0 && fixture.watches().await == 0)
+                .then_some(())
+        },
+    )
     .await;
 }
 
 impl ExclusiveRecipe for InterProcessMultiLock {}
 
-/// Two mutexes as one lock. Those who wait are in the queue of the first.
+/// A multi-lock of two mutexes. Waiters queue on the first one.
 impl LockRecipe for InterProcessMultiLock {
     type Held = Guard;
     const NAME: &'static str = "multi-lock";
 
     fn on(client: &Client, path: &str) -> Self {
-        let [first, second] = ["first", "second"]
-            .map(|name| InterProcessMutex::new(client, format!("{path}/{name}")).expect("a path"));
+        let [first, second] = ["first", "second"].map(|name| {
+            InterProcessMutex::new(client, format!("{path}/{name}"))
+                .expect("the path should be valid")
+        });
         let builder = Self::builder().lock(&first).lock(&second);
-        builder.build().expect("two locks")
+        builder
+            .build()
+            .expect("two distinct mutexes form a valid multi-lock")
     }
 
     async fn acquire(&self) -> Result<Guard, Error> {
@@ -232,12 +252,15 @@ impl TimedRecipe for InterProcessMultiLock {
 
 impl ExclusiveRecipe for LatchRecipe {}
 
-/// Each time a latch of its own, which is closed as soon as it leads: its guard goes on.
+/// A [`LockRecipe`] adapter for [`LeaderLatch`].
+///
+/// Each acquire starts a new latch and drops it once it is the leader. The guard outlives the
+/// latch.
 #[derive(Clone)]
 pub struct LatchRecipe {
     client: Client,
     path: String,
-    /// What was led before.
+    /// Watchers for previous leadership terms.
     terms: Arc<Mutex<Vec<GuardWatcher>>>,
 }
 
@@ -250,15 +273,22 @@ impl LatchRecipe {
         self.terms.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A latch does not know others of the same program: the node of a guard that was dropped just now would be ahead.
+    /// Waits until the nodes of finished terms are deleted.
+    ///
+    /// Latches in one process are independent, so the node of a guard that was just dropped could
+    /// still be ahead of a new latch.
     async fn wait_old_nodes_deleted(&self) {
         let is_finished = |term: &mut GuardWatcher| term.state().is_final();
         let finished: Vec<_> = self.terms().extract_if(.., is_finished).collect();
         for term in finished {
-            eventually("the last term's node is gone", WAIT_TIMEOUT, async || {
-                let stat = self.client.exists(term.path()).await;
-                stat.expect("an answer").is_none().then_some(())
-            })
+            eventually(
+                "the previous term's node is deleted",
+                WAIT_TIMEOUT,
+                async || {
+                    let stat = self.client.exists(term.path()).await;
+                    stat.expect("exists should succeed").is_none().then_some(())
+                },
+            )
             .await;
         }
     }
@@ -312,7 +342,7 @@ impl TimedRecipe for LatchRecipe {
 
     async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
         self.wait_old_nodes_deleted().await;
-        // Whoever wants it at once does not queue in vain.
+        // Do not join the queue if leadership is not available immediately.
         if !self.participants().await?.is_empty() {
             return Ok(None);
         }
@@ -322,7 +352,9 @@ impl TimedRecipe for LatchRecipe {
 
 impl ExclusiveRecipe for SelectorRecipe {}
 
-/// Each time a selector of its own, whose work lasts until it is released.
+/// A [`LockRecipe`] adapter for [`LeaderSelector`].
+///
+/// Each acquire starts a new selector, whose work runs until the term is released.
 #[derive(Clone, Debug)]
 pub struct SelectorRecipe {
     client: Client,
@@ -331,7 +363,10 @@ pub struct SelectorRecipe {
 
 type RunFuture = Pin<Box<dyn Future<Output = Result<Result<(), ()>, Error>> + Send>>;
 
-/// A term of a selector. Its run goes on in [`release`](Held::release) only: what is dropped here is dropped at its await point.
+/// A leadership term of a [`SelectorRecipe`].
+///
+/// Only [`release`](Held::release) resumes the selector's `run` future. Dropping the term cancels
+/// that future at its await point.
 pub struct SelectorTerm {
     term: GuardWatcher,
     done: oneshot::Sender<()>,
@@ -345,10 +380,10 @@ impl Held for SelectorTerm {
 
     async fn release(self) -> Result<(), Error> {
         let Self { done, run, .. } = self;
-        // The run may have ended without being asked.
+        // The run may already have stopped.
         let _ = done.send(());
         let run = run.into_inner().unwrap_or_else(PoisonError::into_inner);
-        run.await.map(|work| work.expect("it does not fail"))
+        run.await.map(|work| work.expect("the work never fails"))
     }
 }
 
@@ -369,9 +404,13 @@ impl LockRecipe for SelectorRecipe {
         let mut run: RunFuture = Box::pin(async move {
             let work = |term| {
                 let (done, done_rx) = oneshot::channel();
-                terms_tx.send((term, done)).expect("somebody waits");
+                terms_tx
+                    .send((term, done))
+                    .expect("acquire is waiting for the term");
                 async move {
-                    done_rx.await.expect("who drops this drops the run");
+                    done_rx
+                        .await
+                        .expect("the sender is only dropped together with the run");
                     Ok(())
                 }
             };
@@ -379,9 +418,10 @@ impl LockRecipe for SelectorRecipe {
         });
         tokio::select! {
             biased;
-            result = &mut run => Err(result.expect_err("the work did not end")),
+            result = &mut run => Err(result.expect_err("the work cannot finish before it is \
+                released")),
             term = terms.recv() => {
-                let (term, done) = term.expect("the run goes on");
+                let (term, done) = term.expect("the pending run holds the sender");
                 Ok(SelectorTerm { term, done, run: Mutex::new(run) })
             }
         }
@@ -404,7 +444,7 @@ macro_rules! impl_lock_recipe {
             const NAME: &'static str = $name;
 
             fn on(client: &Client, path: &str) -> Self {
-                ($new)(client, path).expect("a path")
+                ($new)(client, path).expect("the path should be valid")
             }
 
             async fn acquire(&self) -> Result<Guard, Error> {
@@ -470,7 +510,7 @@ impl_lock_recipe!(
     |lock: &Self| lock.clone(),
     [""]
 );
-// One lease of several.
+// Acquires one of three leases.
 impl_lock_recipe!(
     InterProcessSemaphoreV2,
     "semaphore",

@@ -15,14 +15,15 @@ use zk_recipes::{InterProcessMutex, Participant};
 use crate::backend::{Backend, Connect as _, tcp_builder};
 use crate::target::Target;
 
-/// A session timeout that no test waits for.
+/// A session timeout long enough that it never expires during a test.
 pub const LONG_SESSION: Duration = Duration::from_secs(30);
-/// A session timeout that tests wait for. On real servers it must allow for a busy machine.
+/// A session timeout for tests that wait for expiry. On real servers it must allow for a busy
+/// machine.
 pub const SHORT_SESSION: Duration = Duration::from_millis(1500);
 
-/// A server, and a path on it for one test.
+/// A server and a path reserved for one test.
 pub struct RecipeFixture {
-    /// The server. A real one is shared with other tests.
+    /// The server. Real servers are shared with other tests.
     pub server: Backend,
     /// A path that no other test uses.
     pub path: String,
@@ -44,7 +45,8 @@ impl RecipeFixture {
         let target = blocking(|| {
             let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
             shared.upgrade().unwrap_or_else(|| {
-                let target = Arc::new(Target::start(Options::default()).expect("a server"));
+                let target =
+                    Arc::new(Target::start(Options::default()).expect("the server should start"));
                 *shared = Arc::downgrade(&target);
                 target
             })
@@ -68,13 +70,13 @@ impl RecipeFixture {
         (proxy.client(session_timeout).await, proxy)
     }
 
-    /// The mutex on the path, an instance of its own.
+    /// Returns a new, independent mutex at this test's path.
     ///
     /// # Panics
-    /// Never: the path is well-formed.
+    /// If the fixture's name does not form a valid path.
     #[must_use]
     pub fn mutex(&self, client: &Client) -> InterProcessMutex {
-        InterProcessMutex::new(client, &self.path).expect("a path")
+        InterProcessMutex::new(client, &self.path).expect("the path should be valid")
     }
 
     /// Closes a client's session from another connection.
@@ -87,12 +89,12 @@ impl RecipeFixture {
         self.server.watches_below(&self.path).await
     }
 
-    /// The children of this test's path, whoever has made them.
+    /// Syncs, then returns all children of this test's path.
     ///
     /// # Panics
-    /// When the server cannot be asked.
+    /// If a request fails.
     pub async fn children(&self, client: &Client) -> Vec<String> {
-        client.sync(&self.path).await.expect("an answer");
+        client.sync(&self.path).await.expect("sync should succeed");
         match client.get_children(&self.path).await {
             Ok(children) => children.names,
             Err(error) if error.is_no_node() => Vec::new(),
@@ -100,68 +102,80 @@ impl RecipeFixture {
         }
     }
 
-    /// Waits until there are so many.
+    /// Waits until this test's path has exactly `count` children.
     pub async fn wait_children(&self, client: &Client, count: usize) {
-        eventually(&format!("{count} children"), WAIT_TIMEOUT, async || {
-            (self.children(client).await.len() == count).then_some(())
-        })
+        eventually(
+            &format!("the path has {count} children"),
+            WAIT_TIMEOUT,
+            async || (self.children(client).await.len() == count).then_some(()),
+        )
         .await;
     }
 
-    /// Nothing is left: no node, no watch.
+    /// Waits until this test's path has no children or watches left.
     pub async fn wait_clean(&self, client: &Client) {
         self.wait_children(client, 0).await;
-        eventually("no watches", WAIT_TIMEOUT, async || {
+        eventually("all watches are removed", WAIT_TIMEOUT, async || {
             (self.watches().await == 0).then_some(())
         })
         .await;
     }
 }
 
-/// The metadata of a node with everything that was done before, also by clients of other members of an ensemble; `None` if it does not exist.
+/// Returns a node's `Stat`, or `None` if the node does not exist.
+///
+/// Syncs first, to see writes made through other members.
 ///
 /// # Panics
-/// When the server cannot be asked.
+/// If a request fails.
 pub async fn synced_stat<'p>(client: &Client, path: impl IntoPath<'p>) -> Option<Stat> {
     let path = path.into_path();
-    client.sync(&*path).await.expect("an answer");
-    client.exists(&*path).await.expect("an answer")
+    client.sync(&*path).await.expect("sync should succeed");
+    client.exists(&*path).await.expect("exists should succeed")
 }
 
-/// The nodes of all who take part, first come first.
+/// Returns the node paths of a mutex's holder and waiters, in queue order.
 ///
 /// # Panics
-/// When the server cannot be asked.
+/// If a request fails.
 pub async fn participant_paths(mutex: &InterProcessMutex) -> Vec<ZPathBuf> {
-    let participants = mutex.participants().await.expect("an answer").into_iter();
+    let participants = mutex
+        .participants()
+        .await
+        .expect("listing participants should succeed")
+        .into_iter();
     participants.map(|participant| participant.path).collect()
 }
 
-/// Who holds.
+/// Returns the current holder of a mutex, if any.
 ///
 /// # Panics
-/// When the server cannot be asked.
+/// If a request fails.
 pub async fn holder(mutex: &InterProcessMutex) -> Option<Participant> {
-    let mut participants = mutex.participants().await.expect("an answer").into_iter();
+    let mut participants = mutex
+        .participants()
+        .await
+        .expect("listing participants should succeed")
+        .into_iter();
     participants.find(Participant::is_holder)
 }
 
-/// A client of `addr`.
+/// Connects a client to `addr` with the given session timeout.
 ///
 /// # Panics
-/// When it does not come up.
+/// If the client cannot connect.
 pub async fn connect(addr: SocketAddr, timeout: Duration) -> Client {
     let client = tcp_builder(addr, timeout).connect().await;
-    client.expect("a session")
+    client.expect("the client should connect")
 }
 
-/// Waits until the client's state is as wanted.
+/// Waits until the client's session state matches `predicate`.
 pub async fn wait_state(client: &Client, predicate: impl FnMut(&SessionState) -> bool) {
     let mut states = client.state_changes();
     tokio::time::timeout(WAIT_TIMEOUT, states.wait_for(predicate))
         .await
-        .expect("the state in time")
-        .expect("a client");
+        .expect("the session should reach the expected state in time")
+        .expect("the client should not be closed");
 }
 
 /// Waits until the client's recipes stop sending requests, and returns how many they have sent.
@@ -173,7 +187,10 @@ pub async fn wait_state(client: &Client, predicate: impl FnMut(&SessionState) ->
 pub async fn stable_request_count(client: &Client, proxy: &Proxy) -> usize {
     wait_stable("requests", async || {
         // No recipe reads ACLs.
-        client.get_acl("/").await.expect("a connection");
+        client
+            .get_acl("/")
+            .await
+            .expect("the client should stay connected");
         let mut requests = proxy.requests();
         requests.retain(|op| ![OpCode::PING, OpCode::GET_ACL].contains(op));
         requests.len()

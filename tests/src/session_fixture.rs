@@ -40,7 +40,10 @@ impl SessionFixture {
         let proxy = server.proxy().await;
         let client = proxy.client(session_timeout).await;
         let direct = server.client(LONG_SESSION).await;
-        direct.create("/a", "0").await.expect("a node to work on");
+        direct
+            .create("/a", "0")
+            .await
+            .expect("create should succeed");
         Self {
             server,
             proxy,
@@ -50,7 +53,7 @@ impl SessionFixture {
     }
 }
 
-/// A view of the client that repeats what may be repeated until it is done, as long as a test may take.
+/// Returns a client handle that retries retryable failures for up to [`WAIT_TIMEOUT`].
 #[must_use]
 pub fn retrying(client: &Client) -> Client {
     client
@@ -60,45 +63,48 @@ pub fn retrying(client: &Client) -> Client {
 /// Waits until the client is connected.
 ///
 /// # Panics
-/// When that takes too long.
+/// On timeout, or if the client is closed.
 ///
 /// # Cancellation
-/// Nothing is held.
+/// Cancel safe.
 pub async fn wait_connected(client: &Client) {
     let mut states = client.state_changes();
     let connected = states.wait_for(SessionState::is_connected);
     tokio::time::timeout(WAIT_TIMEOUT, connected)
         .await
-        .expect("connected in time")
-        .expect("the client has not ended");
+        .expect("the client should connect in time")
+        .expect("the client should not be closed");
 }
 
-/// The changes of the client's state from now on, without the present one.
+/// Subscribes to future session state changes, skipping the current state.
 ///
 /// # Panics
-/// When the client has ended.
+/// If the client is closed.
 ///
 /// # Cancellation
-/// Nothing is held.
+/// Cancel safe.
 pub async fn subscribe_state(client: &Client) -> StateChanges {
     let mut changes = client.state_changes();
-    changes.next().await.expect("the client has not ended");
+    changes
+        .next()
+        .await
+        .expect("the client should not be closed");
     changes
 }
 
-/// The next change that is `predicate`; the ones before it are passed over.
+/// Returns the next state that matches `predicate`, skipping any others.
 ///
 /// # Panics
-/// When that takes too long, or the client ends.
+/// On timeout, or if the client is closed.
 ///
 /// # Cancellation
-/// Changes that were passed over stay so.
+/// States that were already skipped stay consumed.
 pub async fn wait_for_change(
     changes: &mut StateChanges,
     predicate: impl Fn(&SessionState) -> bool,
 ) -> SessionState {
     tokio::time::timeout(WAIT_TIMEOUT, changes.wait_for(predicate))
         .await
-        .expect("the state changed in time")
-        .expect("the client has not ended")
+        .expect("the session should reach the expected state in time")
+        .expect("the client should not be closed")
 }

@@ -1,8 +1,8 @@
-//! The engine of `zk-server-lite` on the test's own runtime, with in-memory connections.
+//! The `zk-server-lite` engine on the test's runtime, with in-memory connections.
 //!
-//! There are no threads, sockets or files, so it works on tokio's paused clock: an hour passes at
-//! once, and a slow machine cannot cause a timeout. Transactions commit immediately and take no
-//! time. Tests of sockets, disks or Apache ZooKeeper use a [`Target`](crate::target::Target).
+//! There are no threads, sockets or files, so it works on tokio's paused clock: an hour passes
+//! instantly, and a slow machine cannot cause a timeout. Transactions commit immediately. Tests
+//! that need sockets, disks or Apache ZooKeeper use a [`Target`](crate::target::Target).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -45,10 +45,10 @@ struct State {
 }
 
 impl SimulatedServer {
-    /// Starts a server with this `tickTime`, which grants any session timeout.
+    /// Starts a server with the given `tickTime` and no limits on session timeouts.
     ///
     /// # Panics
-    /// Outside a runtime.
+    /// If called outside a tokio runtime.
     #[must_use]
     pub fn start(tick: Duration) -> Self {
         Self::with_config(EngineConfig {
@@ -60,10 +60,10 @@ impl SimulatedServer {
         })
     }
 
-    /// Starts a server with these settings.
+    /// Starts a server with the given configuration.
     ///
     /// # Panics
-    /// Outside a runtime.
+    /// If called outside a tokio runtime.
     #[must_use]
     pub fn with_config(config: EngineConfig) -> Self {
         // Seeds this thread's generators, from which the clients draw jitter and node names.
@@ -83,7 +83,7 @@ impl SimulatedServer {
         Self(server)
     }
 
-    /// Returns a new network path to this server, for one client or several.
+    /// Returns a new in-memory proxy to this server. Several clients can share it.
     #[must_use]
     pub fn proxy(&self) -> Proxy {
         let server = Arc::clone(&self.0);
@@ -187,7 +187,10 @@ impl Server {
         self.with_engine(|engine, now, wall_ms| {
             // Nothing is outstanding and all output is drained, so there is no backpressure.
             let accepted = engine.handle_frame(conn, frame, now, wall_ms);
-            assert!(accepted, "the engine paused {conn:?}");
+            assert!(
+                accepted,
+                "the engine unexpectedly applied backpressure to {conn:?}"
+            );
         });
     }
 

@@ -1,16 +1,16 @@
 //! A real server to test against, selected by `ZK_TEST_SERVER`.
 //!
-//! | value | server |
+//! | Value | Server |
 //! |---|---|
-//! | not set | ours in this process, with `forceSync=no`; [fixtures](crate::backend) simulate it |
-//! | `embedded` | ours in this process |
-//! | `ensemble` | three `zk-server-lite` members |
-//! | `leader-churn` | the same, with leaders that are killed repeatedly |
+//! | not set | Like `embedded`, with `forceSync=no`; [fixtures](crate::backend) simulate it |
+//! | `embedded` | An in-process `zk-server-lite` |
+//! | `ensemble` | Three in-process `zk-server-lite` members |
+//! | `leader-churn` | Like `ensemble`, but the leader is killed repeatedly |
 //! | `apache` | Apache ZooKeeper 3.8.0, from Debian's package |
 //! | `apache-3.9` | Apache ZooKeeper from the jars in `ZK_39_CLASSPATH` |
 //!
-//! On an ensemble, each client that asks for an address gets that of another member. So what one client has written may not be
-//! there yet when another one reads: a test that wants to see it waits for it, or says `sync`.
+//! On an ensemble, clients are assigned to members in round-robin order, so one client may not see
+//! another's write immediately. Tests must wait for the write or call `sync`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,7 +24,7 @@ use crate::differential::execute::Restartable;
 use crate::embedded;
 use crate::embedded_ensemble::{Disks, EmbeddedEnsemble};
 
-/// Names the variable that chooses the server.
+/// The environment variable that selects the server.
 pub const SERVER_VAR: &str = "ZK_TEST_SERVER";
 
 /// Returns whether the environment selects a server.
@@ -33,32 +33,32 @@ pub fn is_selected() -> bool {
     std::env::var_os(SERVER_VAR).is_some_and(|name| !name.is_empty())
 }
 
-/// Which server.
+/// The kind of server to test against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Ours, in this process, on a port.
+    /// An in-process standalone `zk-server-lite`, listening on a TCP port.
     Embedded,
-    /// Three of ours that are one service, in this process, each on a port.
+    /// An in-process ensemble of three `zk-server-lite` members, listening on TCP ports.
     Ensemble,
-    /// The same, with leaders that are killed after some transactions, and observers for the clients.
+    /// An ensemble whose leader is killed every few transactions. Clients connect to observers.
     LeaderChurn,
-    /// Apache ZooKeeper 3.8.0 as Debian packages it.
+    /// Apache ZooKeeper 3.8.0, from Debian's package.
     Apache,
-    /// Apache ZooKeeper 3.9, with jars that the environment names.
+    /// Apache ZooKeeper 3.9, from the jars in `ZK_39_CLASSPATH`.
     Apache39,
 }
 
 impl Kind {
-    /// Whether it is not Apache ZooKeeper.
+    /// Returns whether the server is `zk-server-lite` rather than Apache ZooKeeper.
     #[must_use]
     pub fn is_ours(self) -> bool {
         !matches!(self, Self::Apache | Self::Apache39)
     }
 
-    /// The one that the environment chooses.
+    /// Returns the kind selected by [`SERVER_VAR`].
     ///
     /// # Panics
-    /// When the variable names none.
+    /// If the variable has an unknown value.
     #[must_use]
     pub fn from_env() -> Self {
         match std::env::var(SERVER_VAR).as_deref() {
@@ -68,13 +68,14 @@ impl Kind {
             Ok("apache") => Self::Apache,
             Ok("apache-3.9") => Self::Apache39,
             Ok(other) => panic!(
-                "{SERVER_VAR}={other}: there are embedded, ensemble, leader-churn, apache and apache-3.9"
+                "invalid {SERVER_VAR}={other}: expected embedded, ensemble, leader-churn, apache \
+                 or apache-3.9"
             ),
         }
     }
 }
 
-/// A running server on a directory of its own. Dropping it ends it.
+/// A running server or ensemble with a dedicated directory. Dropping it stops the server.
 #[derive(Debug)]
 pub struct Target {
     kind: Kind,
@@ -90,40 +91,43 @@ enum Server {
 }
 
 impl Target {
-    /// Starts the server that the environment chooses, on a scratch directory, and waits until it serves. Blocks.
+    /// Starts the server selected by the environment in a temporary directory, and blocks until it
+    /// is serving.
     ///
     /// # Errors
-    /// When it cannot be had or does not come up.
+    /// If the server is not installed or fails to start.
     pub fn start(mut options: Options) -> Result<Self, String> {
         if !is_selected() {
             // A slow disk must not slow the default suite or cause timeouts in it.
             options = options.set("forceSync", "no");
         }
-        let scratch = TempDir::new().map_err(|error| format!("no scratch directory: {error}"))?;
+        let scratch = TempDir::new()
+            .map_err(|error| format!("failed to create a temporary directory: {error}"))?;
         let kind = Kind::from_env();
         let mut target = Self::start_on(kind, options, scratch.path(), Disks::Simulated)?;
         target._scratch = Some(scratch);
         Ok(target)
     }
 
-    /// As [`start`](Self::start), for a test on a runtime.
+    /// Like [`start`](Self::start), but does not block the runtime.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// Same as [`start`](Self::start).
     ///
     /// # Cancellation
-    /// The start goes on in the background; the server ends when it is up.
+    /// Startup continues in the background, and the server stops as soon as it is up.
     pub async fn start_async(options: Options) -> Result<Self, String> {
         tokio::task::spawn_blocking(move || Self::start(options))
             .await
             .map_err(|error| error.to_string())?
     }
 
-    /// Starts a server of a kind on a directory, which may hold the data of another one. The members of an ensemble have theirs in `data/1` and so
-    /// on.
+    /// Starts a server of the given kind in `directory`, which may hold another server's data.
+    ///
+    /// Ensemble members keep their data in `data/1`, `data/2` and so on.
     ///
     /// # Errors
-    /// When it cannot be had or does not come up.
+    /// If the server is not installed or fails to start.
     pub fn start_in(kind: Kind, options: Options, directory: &Path) -> Result<Self, String> {
         Self::start_on(kind, options, directory, Disks::Directory(directory))
     }
@@ -164,13 +168,13 @@ impl Target {
         }
     }
 
-    /// Which one runs.
+    /// Returns the kind of server.
     #[must_use]
     pub fn kind(&self) -> Kind {
         self.kind
     }
 
-    /// Where a client connects. On an ensemble, the next one connects to another member.
+    /// Returns a client address. On an ensemble, successive calls rotate through the members.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         match &self.server {
@@ -180,7 +184,7 @@ impl Target {
         }
     }
 
-    /// Where all members listen that have clients, or the only server.
+    /// Returns the addresses of all servers that accept clients.
     #[must_use]
     pub fn addrs(&self) -> Vec<SocketAddr> {
         match &self.server {
@@ -189,14 +193,14 @@ impl Target {
         }
     }
 
-    /// All of them as clients take them, with commas.
+    /// Returns [`addrs`](Self::addrs) as a comma-separated connect string.
     #[must_use]
     pub fn connect_string(&self) -> String {
         let addrs: Vec<_> = self.addrs().iter().map(ToString::to_string).collect();
         addrs.join(",")
     }
 
-    /// Our server itself, for the faults that only it can be asked for.
+    /// Returns the embedded standalone server for fault injection, if one is running.
     #[must_use]
     pub fn embedded(&self) -> Option<&zk_server_lite::ZkServer> {
         match &self.server {
@@ -205,10 +209,10 @@ impl Target {
         }
     }
 
-    /// Ends the server, or all members, as a crash would; its data and port stay its own.
+    /// Crashes the server or all members, keeping the data and ports for a restart.
     ///
     /// # Errors
-    /// When it cannot be ended.
+    /// If the server cannot be stopped.
     pub fn kill(&mut self) -> Result<(), String> {
         match &mut self.server {
             Server::Embedded(server) => server.kill(),
@@ -220,14 +224,14 @@ impl Target {
         }
     }
 
-    /// Lets the server fall silent without closing anything, or lets it go on.
+    /// Pauses or resumes the server. Its connections stay open while it is paused.
     ///
     /// # Errors
-    /// When it does not run.
+    /// If the server is not running.
     pub fn set_paused(&self, paused: bool) -> Result<(), String> {
         match &self.server {
             Server::Embedded(server) => {
-                let server = server.server().ok_or("not running")?;
+                let server = server.server().ok_or("the server is not running")?;
                 if paused {
                     server.pause();
                 } else {
@@ -247,10 +251,10 @@ impl Target {
         }
     }
 
-    /// Starts it again after [`kill`](Self::kill), on the same data and port.
+    /// Restarts the server after [`kill`](Self::kill), with the same data and port.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// If the server fails to start.
     pub fn restart(&mut self) -> Result<(), String> {
         match &mut self.server {
             Server::Embedded(server) => server.restart(),

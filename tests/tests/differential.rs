@@ -1,17 +1,20 @@
-//! Our server against Apache ZooKeeper: one seeded history of random operations, compared step by step.
+//! Differential test of our server against Apache ZooKeeper.
 //!
-//! | variable | meaning |
-//! |---|---|
-//! | `ZK_DIFF_SEED` | the seed of one history; without it the same few are played each time, so that a run repeats |
-//! | `ZK_DIFF_OPS` | how many operations, 4000 by default |
-//! | `ZK_DIFF_SHRINK_SECS` | how long a failing history may be shrunk, 120 by default |
-//! | `ZK_TEST_SERVER=apache-3.9` | judge by 3.9 (`ZK_39_CLASSPATH` names its jars) in place of Debian's 3.8.0 |
-//! | `ZK_DIFF_SUBJECT` | `apache` or `apache-3.9` in place of our server: what differs then is the test's own fault, or a
-//!   difference between the versions that is not named yet |
+//! Runs the same seeded history of random operations on both servers and compares the results step
+//! by step. These environment variables configure a run:
 //!
-//! The differences that are meant are named in `tests::differential::DEVIATIONS_38` and `HAZARDS`.
+//! * `ZK_DIFF_SEED`: the seed of a single history. By default a fixed set of seeds is used, so runs
+//!   are reproducible.
+//! * `ZK_DIFF_OPS`: the number of operations (default 4000).
+//! * `ZK_DIFF_SHRINK_SECS`: the time limit for shrinking a failing history (default 120).
+//! * `ZK_TEST_SERVER=apache-3.9`: use 3.9 as the reference instead of Debian's 3.8.0.
+//!   `ZK_39_CLASSPATH` must list its jars.
+//! * `ZK_DIFF_SUBJECT`: test `apache` or `apache-3.9` instead of our server. Any difference is then
+//!   either a bug in the test or a difference between the versions that is not listed yet.
+//!
+//! Intentional differences are listed in `tests::differential::DEVIATIONS_38` and `HAZARDS`.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+#![expect(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -38,14 +41,14 @@ fn env_u64(name: &str, default: u64) -> u64 {
 
 fn options() -> Options {
     Options::default()
-        // No session may expire while a history is played.
+        // Sessions must not expire while a history runs.
         .set("minSessionTimeout", 600_000)
         .set("maxSessionTimeout", 900_000)
         .set("enforceQuota", true)
         .set("DigestAuthenticationProvider.superDigest", SUPER_DIGEST)
 }
 
-/// Plays a history on a fresh server.
+/// Runs a history on a fresh server.
 fn run_on(kind: Kind, rules: Rules, steps: &[Step]) -> Trace {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Target::start_in(kind, options(), directory.path()).unwrap();
@@ -65,7 +68,7 @@ fn run_on_both(
 }
 
 #[test]
-#[ignore = "needs Apache ZooKeeper"]
+#[ignore = "requires Apache ZooKeeper"]
 fn seeded_history_matches_apache_zookeeper() {
     let (reference, version, discovered) = match Kind::from_env() {
         Kind::Apache39 => (
@@ -83,7 +86,7 @@ fn seeded_history_matches_apache_zookeeper() {
     let subject = match std::env::var("ZK_DIFF_SUBJECT").as_deref() {
         Ok("apache") => Kind::Apache,
         Ok("apache-3.9") => Kind::Apache39,
-        Ok(other) => panic!("ZK_DIFF_SUBJECT={other}: there are apache and apache-3.9"),
+        Ok(other) => panic!("invalid ZK_DIFF_SUBJECT={other}; expected apache or apache-3.9"),
         Err(_) => Kind::Embedded,
     };
     for seed in seeds {
@@ -131,7 +134,7 @@ fn compare(
             launcher.start_fresh().unwrap();
             execute(&mut *launcher, CLIENTS, rules, steps).unwrap()
         }
-        // No compiler: a process for each try.
+        // The launcher needs a Java compiler. Without one, start a new process for each run.
         Err(_) => reference(steps),
     };
     let smallest = shrink(steps.to_vec(), limit, |steps| {
@@ -140,7 +143,7 @@ fn compare(
     });
     let (expected, actual) = run_on_both(&smallest, reference, subject);
     panic!(
-        "seed {seed} (ZK_DIFF_SEED={seed} ZK_DIFF_OPS={count}): the smallest history found that differs:\n{}",
+        "seed {seed} (ZK_DIFF_SEED={seed} ZK_DIFF_OPS={count}): the servers differ on this shrunk history:\n{}",
         explain(&smallest, (&names.0, &expected), (&names.1, &actual))
     );
 }

@@ -1,6 +1,7 @@
-//! How does a service use settings without asking a server each time? It keeps them in a `CuratorCache`, and looks there for each request.
-//! An operator changes the limits of some customers while the service is at work, and its session is ended in the middle of that: the service
-//! is told which limits have changed, and ends with those that the operator has set last.
+//! How does a service use settings without asking a server each time? It keeps them in a
+//! `CuratorCache`, and looks there for each request. An operator changes the limits of some
+//! customers while the service is at work, and its session is ended in the middle of that: the
+//! service is told which limits have changed, and ends with those that the operator has set last.
 //!
 //! Without arguments it starts a server of its own inside this process.
 
@@ -73,7 +74,8 @@ fn text(data: &[u8]) -> String {
     String::from_utf8_lossy(data).into_owned()
 }
 
-/// Tells of each change. Returns what it was told when the last one has come, and everything before it.
+/// Tells of each change. Returns what it was told when the last one has come, and everything before
+/// it.
 async fn follow(limits: CuratorCache) -> Result<BTreeMap<String, String>, Failure> {
     let (mut changes, mut known) = (limits.changes(), BTreeMap::new());
     let mut is_all = false;

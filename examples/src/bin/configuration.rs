@@ -1,5 +1,6 @@
-//! How does a service take a new configuration without a restart? It follows one in ZooKeeper, and answers each request from the last good value.
-//! Customers ask all the time. Meanwhile an operator changes two keys together, writes one that is wrong, and mends it while the service has lost its
+//! How does a service take a new configuration without a restart? It follows one in ZooKeeper, and
+//! answers each request from the last good value. Customers ask all the time. Meanwhile an operator
+//! changes two keys together, writes one that is wrong, and mends it while the service has lost its
 //! session. No customer may get an answer that mixes two configurations, or none.
 //!
 //! Without arguments it starts a server of its own inside this process.

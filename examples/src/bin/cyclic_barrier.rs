@@ -1,5 +1,6 @@
-//! How do workers do a job in steps, when each step needs what all others did in the last one? Four workers have a cell of a ring each.
-//! In each step a cell becomes the sum of its neighbours. A worker that went ahead, or fell behind, would add up wrong numbers.
+//! How do workers do a job in steps, when each step needs what all others did in the last one? Four
+//! workers have a cell of a ring each. In each step a cell becomes the sum of its neighbours. A
+//! worker that went ahead, or fell behind, would add up wrong numbers.
 //!
 //! Without arguments it starts a server of its own inside this process.
 

@@ -1,5 +1,6 @@
-//! How does a client find a process that offers a service, while such processes come and go? It asks a `ServiceProvider` for each call. One
-//! instance leaves, one crashes and is found dead, one loses its session, and new ones come: every call is answered by one that lives.
+//! How does a client find a process that offers a service, while such processes come and go? It
+//! asks a `ServiceProvider` for each call. One instance leaves, one crashes and is found dead, one
+//! loses its session, and new ones come: every call is answered by one that lives.
 //!
 //! Without arguments it starts a server of its own inside this process.
 
@@ -55,7 +56,8 @@ async fn main() -> Result<(), Failure> {
 /// How many calls each instance has answered.
 type Counts = BTreeMap<String, usize>;
 
-/// Returns when all of it has happened, with those who are left. The calls end with that, because nobody counts them any more.
+/// Returns when all of it has happened, with those who are left. The calls end with that, because
+/// nobody counts them any more.
 async fn come_and_go(
     server: &Server,
     first: Vec<Instance>,

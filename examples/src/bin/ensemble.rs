@@ -1,8 +1,10 @@
-//! What do the users of a lock notice when the leader of the ensemble is killed? Three servers are one service inside this process, and four
-//! clients take a mutex in turn. Twice the server that leads is killed, and comes back.
+//! What do the users of a lock notice when the leader of the ensemble is killed? Three servers are
+//! one service inside this process, and four clients take a mutex in turn. Twice the server that
+//! leads is killed, and comes back.
 //!
-//! Clients connect to the others with the sessions that they have, so nobody loses the lock or the place in the queue. The program prints for how
-//! long no write was possible. At the end it says whether two clients ever held the lock at the same time, and whether they got it in the right
+//! Clients connect to the others with the sessions that they have, so nobody loses the lock or the
+//! place in the queue. The program prints for how long no write was possible. At the end it says
+//! whether two clients ever held the lock at the same time, and whether they got it in the right
 //! order. The exit status is 1 if one of these was wrong, and 2 if the program could not run.
 
 use std::process::ExitCode;
@@ -29,7 +31,8 @@ struct Arguments {}
 const PATH: &str = "/examples/ensemble";
 const CONTENDERS: [&str; 4] = ["ada", "ben", "cleo", "dan"];
 const KILLS: usize = 2;
-/// Much longer than the ensemble needs for a new leader, so that every session outlives the old one.
+/// Much longer than the ensemble needs for a new leader, so that every session outlives the old
+/// one.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// No step takes longer, unless something is wrong.
 const STEP: Duration = Duration::from_secs(30);
@@ -125,7 +128,8 @@ async fn connect(hosts: &str) -> Result<Client, Failure> {
     Ok(client.connect().await?)
 }
 
-/// Writes for as long as something goes on, and says how long the longest wait for an acknowledged write was.
+/// Writes for as long as something goes on, and says how long the longest wait for an acknowledged
+/// write was.
 async fn longest_pause(
     client: &Client,
     goes_on: impl Future<Output = Result<(), Failure>>,

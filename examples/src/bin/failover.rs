@@ -1,10 +1,13 @@
-//! How long does a job rest when its leader ends? Three processes of the program `service` run, and two leaders end: the first is stopped,
-//! the second is killed.
+//! How long does a job rest when its leader ends? Three processes of the program `service` run, and
+//! two leaders end: the first is stopped, the second is killed.
 //!
-//! * A leader that is stopped has given the leadership back when its process has ended, so the next one begins at once.
-//! * A leader that is killed is followed after the session timeout and one tick of the server, at the latest.
+//! * A leader that is stopped has given the leadership back when its process has ended, so the next
+//!   one begins at once.
+//! * A leader that is killed is followed after the session timeout and one tick of the server, at
+//!   the latest.
 //!
-//! The exit status is 0 only if both were so. Without arguments it starts a server of its own inside this process.
+//! The exit status is 0 only if both were so. Without arguments it starts a server of its own
+//! inside this process.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -24,7 +27,8 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// Where the replicas elect their leader: see `service.rs`.
 const ELECTION: &str = "/service/leader";
-/// The path below which the replicas have their nodes, so that they do not meet those of a real service.
+/// The path below which the replicas have their nodes, so that they do not meet those of a real
+/// service.
 const CHROOT: &str = "/examples/failover";
 /// In seconds.
 const SESSION_TIMEOUT: u64 = 6;
@@ -108,7 +112,8 @@ async fn demonstrate() -> Result<(), Failure> {
     client.close().await?;
     root.close().await?;
     println!(
-        "correct: the job rested for {after_stop:.1?} after a stop, and for {after_kill:.1?} after a kill"
+        "correct: the job rested for {after_stop:.1?} after a stop, and for {after_kill:.1?} after \
+         a kill"
     );
     Ok(())
 }

@@ -1,9 +1,11 @@
-//! How do processes take turns? Five clients, each with a session of its own, take one mutex in turn.
+//! How do processes take turns? Five clients, each with a session of its own, take one mutex in
+//! turn.
 //!
-//! Ada takes the lock again while it holds it. Cleo is cancelled while it waits. Dan's session is ended while it holds
-//! the lock: its work is stopped, and the protected resource refuses what it still tries to write; then it queues again
-//! in its next session. At the end the program says whether two clients ever held the lock at the same time, and whether
-//! they got it in the right order. The exit status is 1 if one of these was wrong, and 2 if the program could not run.
+//! Ada takes the lock again while it holds it. Cleo is cancelled while it waits. Dan's session is
+//! ended while it holds the lock: its work is stopped, and the protected resource refuses what it
+//! still tries to write; then it queues again in its next session. At the end the program says
+//! whether two clients ever held the lock at the same time, and whether they got it in the right
+//! order. The exit status is 1 if one of these was wrong, and 2 if the program could not run.
 //!
 //! Without arguments it starts a server of its own inside this process.
 

@@ -1,6 +1,7 @@
-//! How does one client work on several things at once, without a deadlock? Clients move money between two accounts, in both
-//! directions, and lock both accounts for it. They all name the accounts in one order: two clients that named them the other way round
-//! would wait for each other.
+//! How does one client work on several things at once, without a deadlock? Clients move money
+//! between two accounts, in both directions, and lock both accounts for it. They all name the
+//! accounts in one order: two clients that named them the other way round would wait for each
+//! other.
 //!
 //! Without arguments it starts a server of its own inside this process.
 

@@ -1,5 +1,6 @@
-//! How do many read while nobody writes? Three readers and a writer share a catalogue of two nodes, which the writer changes one
-//! after the other. Under the read-write lock no reader ever sees one of them changed and the other not.
+//! How do many read while nobody writes? Three readers and a writer share a catalogue of two nodes,
+//! which the writer changes one after the other. Under the read-write lock no reader ever sees one
+//! of them changed and the other not.
 //!
 //! Without arguments it starts a server of its own inside this process.
 
@@ -31,7 +32,8 @@ async fn main() -> Result<(), Failure> {
             guard.release().await?;
             continue;
         }
-        // The writer goes on as a reader: it can check its work, and no other writer comes in between.
+        // The writer goes on as a reader: it can check its work, and no other writer comes in
+        // between.
         let guard = lock.downgrade(guard).await?;
         println!("the last edition is {:?}", editions(&writer).await?);
         guard.release().await?;

@@ -1,4 +1,5 @@
-//! The program of the README: one process at a time writes the report. It needs a server on port 2181 of this machine.
+//! The program of the README: one process at a time writes the report. It needs a server on port
+//! 2181 of this machine.
 
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;

@@ -1,6 +1,7 @@
-//! How do several shops sell the last tickets, and none of them twice? The number of tickets that are left is a `DistributedAtomicLong`, which each shop
-//! takes one from. Every ticket has a number of its own from a `CachedAtomicLong`, which asks the server for ten at a time. One shop loses its
-//! session in the middle of that, and goes on selling.
+//! How do several shops sell the last tickets, and none of them twice? The number of tickets that
+//! are left is a `DistributedAtomicLong`, which each shop takes one from. Every ticket has a number
+//! of its own from a `CachedAtomicLong`, which asks the server for ten at a time. One shop loses
+//! its session in the middle of that, and goes on selling.
 //!
 //! Without arguments it starts a server of its own inside this process.
 

@@ -1,5 +1,6 @@
-//! How do at most so many clients use something at the same time? Six uploads share two leases, and later four, because the number
-//! of leases is kept in a node that an operator can change while uploads are under way.
+//! How do at most so many clients use something at the same time? Six uploads share two leases, and
+//! later four, because the number of leases is kept in a node that an operator can change while
+//! uploads are under way.
 //!
 //! Without arguments it starts a server of its own inside this process.
 

@@ -1,6 +1,7 @@
-//! How does a lock go from one part of a program to another? A receptionist takes the lock of a room and gives the guard to a
-//! guest, who releases it. `InterProcessSemaphoreMutex` never lets anybody in twice, whoever asks: the receptionist cannot take the
-//! room again while the guest is there.
+//! How does a lock go from one part of a program to another? A receptionist takes the lock of a
+//! room and gives the guard to a guest, who releases it. `InterProcessSemaphoreMutex` never lets
+//! anybody in twice, whoever asks: the receptionist cannot take the room again while the guest is
+//! there.
 //!
 //! Without arguments it starts a server of its own inside this process.
 

@@ -1,12 +1,15 @@
-//! How does a service of several replicas run a job on one of them? Start this program once for each replica.
+//! How does a service of several replicas run a job on one of them? Start this program once for
+//! each replica.
 //!
-//! The replicas elect a leader, which runs the job. On SIGTERM (`kill`, systemd, Kubernetes) and SIGINT (Ctrl-C) a replica stops the
-//! job, gives the leadership back and closes its session: the next one begins at once. When a replica is killed, or its machine fails,
-//! the next one begins when the servers have ended its session: after the session timeout, and one tick of theirs more at most.
-//! `cargo run -p examples -F full --bin failover` shows both with this program.
+//! The replicas elect a leader, which runs the job. On SIGTERM (`kill`, systemd, Kubernetes) and
+//! SIGINT (Ctrl-C) a replica stops the job, gives the leadership back and closes its session: the
+//! next one begins at once. When a replica is killed, or its machine fails, the next one begins
+//! when the servers have ended its session: after the session timeout, and one tick of theirs more
+//! at most. `cargo run -p examples -F full --bin failover` shows both with this program.
 //!
-//! The exit status is 0 after a stop that was asked for, 1 if the job or the election failed, so that a start may help, and 2 if an
-//! argument is wrong. `docs/recipes.md` has a unit for systemd and a probe for Kubernetes.
+//! The exit status is 0 after a stop that was asked for, 1 if the job or the election failed, so
+//! that a start may help, and 2 if an argument is wrong. `docs/recipes.md` has a unit for systemd
+//! and a probe for Kubernetes.
 
 use std::fs;
 use std::io::{self, IsTerminal as _};
@@ -35,14 +38,16 @@ struct Settings {
     id: String,
     /// How many seconds the servers wait for a replica that is silent, before another one can lead
     ///
-    /// At most as long as the job may rest after a replica was killed. At least twice as long as the longest pause that must not cost a
-    /// replica the leadership: a slow network, a busy machine, the time in which an ensemble elects its own leader. Servers keep it
-    /// between 2 and 20 of their ticks: between 4 and 40 seconds where `tickTime` is 2000.
+    /// At most as long as the job may rest after a replica was killed. At least twice as long as
+    /// the longest pause that must not cost a replica the leadership: a slow network, a busy
+    /// machine, the time in which an ensemble elects its own leader. Servers keep it between 2 and
+    /// 20 of their ticks: between 4 and 40 seconds where `tickTime` is 2000.
     #[arg(long, env = "SESSION_TIMEOUT", value_name = "SECONDS", default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=3600))]
     session_timeout: u64,
     /// A file that says how this replica is: `leading`, `following` or `disconnected`
     ///
-    /// It is written anew every second, and removed at the end. One that is older was left by a process that was killed, or hangs.
+    /// It is written anew every second, and removed at the end. One that is older was left by a
+    /// process that was killed, or hangs.
     #[arg(long, env = "HEALTH_FILE", value_name = "FILE")]
     health_file: Option<PathBuf>,
 }
@@ -72,7 +77,8 @@ pub(crate) async fn main() -> ExitCode {
 }
 
 async fn run(settings: &Settings) -> Result<(), Failure> {
-    // Without a handler either signal would end the process at once, and leave the leadership to the session timeout.
+    // Without a handler either signal would end the process at once, and leave the leadership to
+    // the session timeout.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let shutdown = async move {
@@ -82,7 +88,8 @@ async fn run(settings: &Settings) -> Result<(), Failure> {
         }
     };
 
-    // `start` does not wait for a server: a replica can be started, and stopped, while there is none.
+    // `start` does not wait for a server: a replica can be started, and stopped, while there is
+    // none.
     let client = Client::builder(&settings.connect)?
         .session_timeout(Duration::from_secs(settings.session_timeout))
         .start()?;
@@ -120,13 +127,15 @@ async fn serve(
     tokio::select! {
         // Drops the job at the await point where it is, and after that gives the leadership back.
         () = shutdown => Ok(()),
-        // The job is also dropped before another replica can lead, and begins again in the next term. With `auto_requeue` only an
-        // error ends this: that of the election, or that of the job.
+        // The job is also dropped before another replica can lead, and begins again in the next
+        // term. With `auto_requeue` only an error ends this: that of the election, or that of the
+        // job.
         ended = selector.run(|term| job(term.fencing_token())) => Ok(ended??),
     }
 }
 
-/// The job. Whatever it writes to takes the token along, and refuses a smaller one than it has seen.
+/// The job. Whatever it writes to takes the token along, and refuses a smaller one than it has
+/// seen.
 async fn job(token: FencingToken) -> Result<(), io::Error> {
     tracing::info!(%token, "the job begins");
     loop {
@@ -135,8 +144,8 @@ async fn job(token: FencingToken) -> Result<(), io::Error> {
     }
 }
 
-/// Keeps the health file up to date, until it cannot be written. It belongs on a file system in memory, such as `/run`: a disk that hangs
-/// would stop this replica.
+/// Keeps the health file up to date, until it cannot be written. It belongs on a file system in
+/// memory, such as `/run`: a disk that hangs would stop this replica.
 async fn report(file: &Path, client: &Client, selector: &LeaderSelector) -> Result<(), Failure> {
     let (mut terms, mut connection) = (selector.state_changes(), client.state_changes());
     loop {

@@ -1,4 +1,5 @@
-//! What `examples::follow` follows is right after everything that can happen to a client and to the nodes.
+//! What `examples::follow` follows is right after everything that can happen to a client and to the
+//! nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

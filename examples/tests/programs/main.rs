@@ -1,5 +1,5 @@
-//! The examples run by themselves, and judge their own result: on the embedded server inside their process, or with `--connect` on the server that
-//! `ZK_TEST_SERVER` names.
+//! The examples run by themselves, and judge their own result: on the embedded server inside their
+//! process, or with `--connect` on the server that `ZK_TEST_SERVER` names.
 
 mod follow;
 mod replaced;

@@ -1,5 +1,5 @@
-//! Programs that use other libraries, and those that replace them, do one job together, at the same time on the same server. They are
-//! the ones on the pages `docs/from-*.md`.
+//! Programs that use other libraries, and those that replace them, do one job together, at the same
+//! time on the same server. They are the ones on the pages `docs/from-*.md`.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
@@ -174,7 +174,8 @@ fn built(name: &str) -> Result<PathBuf, String> {
         return Ok(built);
     }
     Err(format!(
-        "{} is missing: run `cargo build --examples --manifest-path zk-bench/peers/Cargo.toml --target-dir zk-bench/peers/target`",
+        "{} is missing: run `cargo build --examples --manifest-path zk-bench/peers/Cargo.toml \
+         --target-dir zk-bench/peers/target`",
         built.display()
     ))
 }

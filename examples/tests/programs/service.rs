@@ -1,5 +1,6 @@
-//! Runs the program `service` as separate processes: when the leader gets SIGTERM or SIGINT, the next one takes over at once. What service
-//! managers and probes see is right: the exit status and the health file.
+//! Runs the program `service` as separate processes: when the leader gets SIGTERM or SIGINT, the
+//! next one takes over at once. What service managers and probes see is right: the exit status and
+//! the health file.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Curator's queues of work: clients that put items, and consumers that tell which ones they get.
+//! Producers and consumers for Curator's queue recipes.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,16 +8,16 @@ use tokio::sync::mpsc;
 use super::{CuratorClient, lock};
 use crate::wait::{WAIT_TIMEOUT, with_timeout};
 
-/// Curator's queues, with what is said of an item when it is put.
+/// A Curator queue type, with the per-item parameter that `put` takes for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queue<'q> {
     /// `DistributedQueue`.
     Plain,
-    /// `DistributedPriorityQueue`.
+    /// `DistributedPriorityQueue`, with the item's priority.
     Priority(i32),
-    /// `DistributedDelayQueue`, with milliseconds since 1970.
+    /// `DistributedDelayQueue`, with the item's due time in milliseconds since the Unix epoch.
     Delay(u64),
-    /// `DistributedIdQueue`.
+    /// `DistributedIdQueue`, with the item's id.
     Id(&'q str),
     /// `SimpleDistributedQueue`.
     Simple,
@@ -35,7 +35,7 @@ impl Queue<'_> {
     }
 }
 
-/// As a command names it when an item is put.
+/// Formats the per-item parameter as an argument of the `put` command.
 impl fmt::Display for Queue<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -47,51 +47,55 @@ impl fmt::Display for Queue<'_> {
     }
 }
 
-/// The items that a consumer of Curator gets. The work on one whose text begins with `bad` fails; on others it takes no time.
+/// The items delivered to a Curator consumer.
+///
+/// The consumer fails on items that start with `bad`, and completes all others immediately.
 #[derive(Debug)]
 pub struct Items(mpsc::UnboundedReceiver<String>);
 
 impl Items {
-    /// The next one.
+    /// Waits for the next item.
     ///
     /// # Panics
-    /// When there is none in time.
+    /// If no item arrives within [`WAIT_TIMEOUT`].
     ///
     /// # Cancellation
-    /// Safe.
+    /// Cancel safe.
     pub async fn next(&mut self) -> String {
         let item = with_timeout(self.0.recv()).await;
-        item.expect("the client and the Java process live")
+        item.expect("the client and the Curator JVM are alive")
     }
 
-    /// One that has come already.
+    /// Returns the next item if one has already arrived.
     pub fn try_next(&mut self) -> Option<String> {
         self.0.try_recv().ok()
     }
 }
 
 impl CuratorClient {
-    /// Puts items, without a space in them: several of them into one node, as `putMulti` does, which queues with ids and simple ones do not
-    /// have.
+    /// Enqueues `items`, which must not contain spaces.
+    ///
+    /// Multiple items are stored in a single node with `putMulti`, which [`Queue::Id`] and
+    /// [`Queue::Simple`] do not support.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn put(&self, queue: Queue<'_>, path: &str, items: &[&str]) {
         let items = items.join(" ");
         let command = format!("put {} {path} {queue} {items}", queue.kind());
         self.call(&command, "put").await;
     }
 
-    /// Consumes a queue of this kind until the client is dropped.
+    /// Starts a consumer for the queue at `path`. It runs until the client is dropped.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It consumes nevertheless.
+    /// The consumer still starts.
     pub async fn consume(&self, queue: Queue<'_>, path: &str, lock_path: &str) -> Items {
         let (sender, items) = mpsc::unbounded_channel();
         lock(&self.curator.listeners)
@@ -102,34 +106,40 @@ impl CuratorClient {
         Items(items)
     }
 
-    /// Takes an item out of a `SimpleDistributedQueue`; `None` if there is none within `timeout`.
+    /// Takes an item from a `SimpleDistributedQueue`, or returns `None` after `timeout`.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// An item may be taken nevertheless.
+    /// An item may still be removed from the queue.
     pub async fn take(&self, path: &str, timeout: Duration) -> Option<String> {
         let command = format!("take {path} {}", timeout.as_millis());
         let reply =
             tokio::time::timeout(timeout + WAIT_TIMEOUT, self.send_and_wait(&command)).await;
-        let reply = reply.unwrap_or_else(|_| panic!("{}: no answer to `{command}`", self.name));
+        let reply = reply.unwrap_or_else(|_| {
+            panic!(
+                "{}: timed out waiting for a reply to `{command}`",
+                self.name
+            )
+        });
         match reply.strip_prefix("took ") {
             Some(item) => Some(item.to_owned()),
             None if reply == "timeout" => None,
-            None => panic!("{}: `{command}` is answered by `{reply}`", self.name),
+            None => panic!("{}: unexpected reply to `{command}`: `{reply}`", self.name),
         }
     }
 
-    /// Removes the items with this id from a `DistributedIdQueue`; returns how many there were.
+    /// Removes the items with the given id from a `DistributedIdQueue` and returns how many were
+    /// removed.
     ///
     /// # Panics
-    /// When Curator fails.
+    /// If the command fails.
     ///
     /// # Cancellation
-    /// It is done nevertheless.
+    /// The command still runs.
     pub async fn remove(&self, path: &str, id: &str) -> u32 {
         let removed = self.call(&format!("remove {path} {id}"), "removed").await;
-        removed.parse().expect("a number")
+        removed.parse().expect("count is an integer")
     }
 }

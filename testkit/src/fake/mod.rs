@@ -1,7 +1,8 @@
-//! A small ZooKeeper in memory for the tests of a client: a tree, sessions, watches, and faults on demand.
+//! A minimal in-memory ZooKeeper server with fault injection, for client tests.
 //!
-//! It speaks the protocol over TCP on a port of its own. Its tree can do only what these tests need; other tests use real
-//! servers. Faults are rules, such as "execute the next create, then close the connection before the reply".
+//! It speaks the client protocol over TCP and supports sessions and watches. The data tree
+//! implements only what those tests need; other tests use real servers. Faults are one-shot rules,
+//! such as "execute the next create, then close the connection before replying".
 
 #![expect(clippy::unwrap_used, reason = "a broken test server should panic")]
 
@@ -29,17 +30,19 @@ use crate::proxy::{DUPLEX_BYTES, Proxy};
 use tree::Event;
 pub use tree::{Node, Tree};
 
-/// What goes wrong, once, with the next request of an opcode.
+/// A one-shot fault, triggered by the next request with a given opcode.
 pub enum Fault {
-    /// Cut the connection; the request is not executed.
+    /// Closes the connection without executing the request.
     DisconnectBefore,
-    /// Execute the request, cut the connection before its reply.
+    /// Executes the request, then closes the connection without replying.
     DisconnectAfter,
-    /// Execute the request, cut the connection and expire the session (its ephemerals stay until `reap_ephemerals`).
+    /// Executes the request, then expires the session and closes the connection without replying.
+    ///
+    /// The session's ephemeral nodes remain until [`FakeServer::reap_ephemerals`] is called.
     ExpireAfter,
-    /// Do something to the tree first, then execute the request.
+    /// Modifies the tree, then executes the request.
     MutateBefore(Box<dyn FnOnce(&mut Tree) + Send>),
-    /// Answer nothing, keep the connection.
+    /// Discards the request and keeps the connection open.
     NoReply,
 }
 
@@ -50,14 +53,11 @@ struct State {
     sessions: BTreeSet<i64>,
     next_session: i64,
     faults: VecDeque<(OpCode, Fault)>,
-    /// Answered so every time.
+    /// Every request with this opcode fails with this error.
     rejected: Option<(OpCode, ErrorCode)>,
-    /// Shakes hands and closes.
     close_after_handshake: bool,
     handshakes: usize,
-    /// Cut off from an ensemble.
     read_only: bool,
-    /// Answers pings only.
     pings_only: bool,
     requests: Vec<(OpCode, String)>,
     connections: BTreeMap<u64, Connection>,
@@ -75,12 +75,14 @@ struct Connection {
     recursive_watches: BTreeSet<String>,
 }
 
-/// The server. Its clones are the same server; it ends with the runtime that it was started on.
+/// A handle to the fake server.
+///
+/// Clones refer to the same server, which runs until its tokio runtime shuts down.
 #[derive(Clone, Debug)]
 pub struct FakeServer {
     state: Arc<Mutex<State>>,
     changed: Arc<Notify>,
-    /// Where clients connect.
+    /// The address that clients connect to.
     pub addr: SocketAddr,
 }
 
@@ -88,10 +90,10 @@ impl FakeServer {
     /// Starts an empty server on a free port.
     ///
     /// # Panics
-    /// When no port can be had.
+    /// If no port is available.
     ///
     /// # Cancellation
-    /// Nothing is left behind.
+    /// Cancel safe.
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let fake = Self {
@@ -125,7 +127,7 @@ impl FakeServer {
         fake
     }
 
-    /// Returns an in-memory path to this server, which works on tokio's paused clock.
+    /// Returns an in-memory proxy to this server, which works on tokio's paused clock.
     #[must_use]
     pub fn proxy(&self) -> Proxy {
         let server = self.clone();
@@ -138,48 +140,54 @@ impl FakeServer {
         })
     }
 
-    /// The next request of `op` that no earlier rule takes.
+    /// Queues a fault for the next request with opcode `op`.
+    ///
+    /// Faults for the same opcode trigger in order, one per request.
     pub fn inject_fault(&self, op: OpCode, fault: Fault) {
         self.state.lock().unwrap().faults.push_back((op, fault));
     }
 
-    /// Answers every request of an opcode with an error, or none again.
+    /// Fails every request with the given opcode with the given error. `None` clears the rule.
     pub fn set_rejected(&self, rejected: Option<(OpCode, ErrorCode)>) {
         self.state.lock().unwrap().rejected = rejected;
     }
 
-    /// Shakes hands and closes at once, or stays again.
+    /// Sets whether the server closes each connection right after the handshake.
     pub fn set_close_after_handshake(&self, close_after_handshake: bool) {
         self.state.lock().unwrap().close_after_handshake = close_after_handshake;
     }
 
-    /// Is cut off from an ensemble, and takes only who asks for that; or takes writes again.
+    /// Sets whether the server is in read-only mode, as if partitioned from its ensemble.
+    ///
+    /// In this mode it accepts only clients that allow read-only connections.
     pub fn read_only(&self, read_only: bool) {
         self.state.lock().unwrap().read_only = read_only;
     }
 
-    /// Takes every request and answers pings only, or goes on with what comes from then on.
+    /// Sets whether the server replies only to pings. Other requests are recorded and discarded.
     pub fn pings_only(&self, pings_only: bool) {
         self.state.lock().unwrap().pings_only = pings_only;
     }
 
-    /// How many handshakes were answered.
+    /// Returns the number of connect responses sent so far.
     #[must_use]
     pub fn handshakes(&self) -> usize {
         self.state.lock().unwrap().handshakes
     }
 
-    /// Rules that no request met.
+    /// Removes the injected faults that have not been triggered yet.
     pub fn clear_faults(&self) {
         self.state.lock().unwrap().faults.clear();
     }
 
-    /// Looks at the tree, or changes it without events.
+    /// Runs `f` on the tree without sending watch events.
+    ///
+    /// Events for any changes stay queued until the next request or update.
     pub fn tree<T>(&self, f: impl FnOnce(&mut Tree) -> T) -> T {
         f(&mut self.state.lock().unwrap().tree)
     }
 
-    /// Changes the tree as another client would: with events.
+    /// Modifies the tree and triggers watches, as a write from another client would.
     pub fn update_tree<T>(&self, update: impl FnOnce(&mut Tree) -> T) -> T {
         let mut state = self.state.lock().unwrap();
         let result = update(&mut state.tree);
@@ -188,13 +196,13 @@ impl FakeServer {
         result
     }
 
-    /// The names of a node's children, in order.
+    /// Returns the sorted names of a node's children.
     #[must_use]
     pub fn children(&self, parent: &str) -> Vec<String> {
         self.tree(|tree| tree.children(parent))
     }
 
-    /// How many requests of `op` came in.
+    /// Returns the number of requests received with opcode `op`.
     #[must_use]
     pub fn request_count(&self, op: OpCode) -> usize {
         self.state
@@ -206,13 +214,13 @@ impl FakeServer {
             .count()
     }
 
-    /// The requests that came in so far, pings left out: operation and path.
+    /// Returns the opcode and path of each request received so far, excluding pings.
     #[must_use]
     pub fn requests(&self) -> Vec<(OpCode, String)> {
         self.state.lock().unwrap().requests.clone()
     }
 
-    /// How many watches there are at exactly this path.
+    /// Returns the number of watches registered on exactly this path.
     #[must_use]
     pub fn watches(&self, path: &str) -> usize {
         let state = self.state.lock().unwrap();
@@ -227,7 +235,7 @@ impl FakeServer {
         sets.filter(|set| set.contains(path)).count()
     }
 
-    /// Cuts every connection.
+    /// Closes all connections without expiring their sessions.
     pub fn disconnect_all(&self) {
         let mut state = self.state.lock().unwrap();
         for connection in state.connections.values() {
@@ -236,12 +244,12 @@ impl FakeServer {
         state.connections.clear();
     }
 
-    /// Refuses new connections, or takes them again.
+    /// Sets whether the server accepts new connections.
     pub fn set_accepting(&self, accepting: bool) {
         self.state.lock().unwrap().accepting = accepting;
     }
 
-    /// Ends every session; its ephemerals go with it.
+    /// Expires all sessions, deletes their ephemeral nodes and closes all connections.
     pub fn expire_all(&self) {
         let mut state = self.state.lock().unwrap();
         for session in std::mem::take(&mut state.sessions) {
@@ -253,7 +261,7 @@ impl FakeServer {
         self.changed.notify_waiters();
     }
 
-    /// Removes the ephemerals of sessions that are over.
+    /// Deletes the ephemeral nodes of expired sessions.
     pub fn reap_ephemerals(&self) {
         let mut state = self.state.lock().unwrap();
         let live = state.sessions.clone();
@@ -263,13 +271,13 @@ impl FakeServer {
         self.changed.notify_waiters();
     }
 
-    /// Waits until the server's state is as wanted.
+    /// Waits until `condition` returns `true`.
     ///
     /// # Panics
-    /// After ten seconds, with `what`.
+    /// After ten seconds, with `what` in the message.
     ///
     /// # Cancellation
-    /// Nothing is held.
+    /// Cancel safe.
     pub async fn wait_until(&self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
         let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
         loop {
@@ -280,20 +288,20 @@ impl FakeServer {
             let next_poll = tokio::time::Instant::now() + Duration::from_millis(20);
             assert!(
                 next_poll < deadline,
-                "never came true: {what}; log: {:?}",
+                "condition not met in time: {what}; requests received: {:?}",
                 self.requests()
             );
             let _ = tokio::time::timeout_at(next_poll, changed).await;
         }
     }
 
-    /// Serves one connection, whatever it runs over.
+    /// Serves one connection over any transport.
     ///
     /// # Panics
-    /// When what comes in is no ZooKeeper protocol.
+    /// If a request cannot be decoded.
     ///
     /// # Cancellation
-    /// The connection ends.
+    /// Stops serving the connection.
     pub async fn serve(self, stream: impl AsyncRead + AsyncWrite + Send + 'static) {
         let (mut read, mut write) = tokio::io::split(stream);
         let (out, mut outgoing) = mpsc::unbounded_channel::<Option<Bytes>>();
@@ -390,7 +398,7 @@ impl FakeServer {
         Some(id)
     }
 
-    /// False closes the connection.
+    /// Handles one request. Returns `false` if the connection must be closed.
     fn on_request(&self, id: u64, frame: &Bytes) -> bool {
         let mut state = self.state.lock().unwrap();
         let state = &mut *state;
@@ -460,11 +468,11 @@ impl FakeServer {
 impl std::fmt::Debug for Fault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::DisconnectBefore => "CutBefore",
-            Self::DisconnectAfter => "CutAfter",
+            Self::DisconnectBefore => "DisconnectBefore",
+            Self::DisconnectAfter => "DisconnectAfter",
             Self::ExpireAfter => "ExpireAfter",
-            Self::MutateBefore(_) => "First",
-            Self::NoReply => "Silence",
+            Self::MutateBefore(_) => "MutateBefore",
+            Self::NoReply => "NoReply",
         })
     }
 }
@@ -707,7 +715,7 @@ impl State {
         }
     }
 
-    /// Sends the events of what just changed.
+    /// Triggers the watches that match the tree's queued events.
     fn send_events(&mut self) {
         let zxid = self.tree.zxid;
         for Event { kind, path } in self.tree.take_events() {
@@ -740,7 +748,7 @@ impl State {
     }
 }
 
-/// As servers since 3.9 send it, with the zxid of the change.
+/// Encodes a watch event. The header carries the zxid of the change, as in ZooKeeper 3.9 and later.
 fn notification(event_type: EventType, path: &str, zxid: Zxid) -> Bytes {
     framed(|out| {
         ReplyHeader {

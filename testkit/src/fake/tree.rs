@@ -1,4 +1,6 @@
-//! The tree of the fake server: nodes, Stats, sequence numbers, and ZooKeeper's order of checks.
+//! The fake server's data tree.
+//!
+//! It maintains stats and sequence numbers, and validates requests in the same order as ZooKeeper.
 
 #![expect(clippy::unwrap_used, reason = "a broken test server should panic")]
 
@@ -12,16 +14,18 @@ use zk_proto::session::{
 };
 use zk_proto::{Acl, CreateMode, ErrorCode, OpCode, SessionId, Stat, Zxid};
 
-/// A node.
+/// A node in the fake server's tree.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// What it holds.
+    /// The node's data.
     pub data: Bytes,
-    /// Its access control list; nothing is checked against it.
+    /// The node's ACL, which is stored but not enforced.
     pub acl: Vec<Acl>,
-    /// What is counted when it is asked for (children, length, cversion) is zero here: see [`Tree::stat`].
+    /// The stored part of the node's `Stat`.
+    ///
+    /// `num_children`, `data_length` and `cversion` are zero here; [`Tree::stat`] computes them.
     pub stat: Stat,
-    /// What it was created as.
+    /// The mode that the node was created with.
     pub mode: CreateMode,
     children_created: i32,
 }
@@ -32,12 +36,12 @@ pub(super) struct Event {
     pub(super) path: String,
 }
 
-/// All nodes, and the events of their changes that nobody has been told yet.
+/// A data tree, with a queue of watch events that have not been sent yet.
 #[derive(Clone, Debug)]
 pub struct Tree {
-    /// By path.
+    /// All nodes, keyed by path.
     pub nodes: BTreeMap<String, Node>,
-    /// Of the last transaction.
+    /// The zxid of the last transaction.
     pub zxid: Zxid,
     events: Vec<Event>,
     in_multi: bool,
@@ -102,7 +106,7 @@ impl Tree {
         std::mem::take(&mut self.events)
     }
 
-    /// The Stat of a node; `None` when there is no such node.
+    /// Returns a node's `Stat`, or `None` if the node does not exist.
     #[must_use]
     pub fn stat(&self, path: &str) -> Option<Stat> {
         let node = self.nodes.get(path)?;
@@ -116,7 +120,7 @@ impl Tree {
         })
     }
 
-    /// The names of a node's children, in order.
+    /// Returns the sorted names of a node's children.
     #[must_use]
     pub fn children(&self, path: &str) -> Vec<String> {
         let prefix = if path == "/" {
@@ -134,10 +138,12 @@ impl Tree {
             .collect()
     }
 
-    /// Creates a node, with `session` as its owner if it is ephemeral. Returns its path with the number it was given.
+    /// Creates a node and returns its path, including any sequence number.
+    ///
+    /// If the node is ephemeral, `session` becomes its owner.
     ///
     /// # Errors
-    /// The code that a server answers with.
+    /// `NoNode`, `NodeExists` or `NoChildrenForEphemerals`, as from a real server.
     pub fn create(
         &mut self,
         path: &str,
@@ -189,10 +195,10 @@ impl Tree {
         Ok(path)
     }
 
-    /// Deletes a node of this version; `-1` is any.
+    /// Deletes a node if its version matches. A `version` of `-1` matches any version.
     ///
     /// # Errors
-    /// The code that a server answers with.
+    /// `NoNode`, `BadVersion` or `NotEmpty`, as from a real server.
     pub fn delete(&mut self, path: &str, version: i32) -> Result<(), ErrorCode> {
         let zxid = self.next_zxid();
         let node = self.nodes.get(path).ok_or(ErrorCode::NO_NODE)?;
@@ -211,10 +217,10 @@ impl Tree {
         Ok(())
     }
 
-    /// Sets the data of a node of this version; `-1` is any.
+    /// Sets a node's data if its version matches. A `version` of `-1` matches any version.
     ///
     /// # Errors
-    /// The code that a server answers with.
+    /// `NoNode` or `BadVersion`, as from a real server.
     pub fn set(
         &mut self,
         path: &str,
@@ -400,7 +406,8 @@ impl Tree {
                 )?;
                 self.nodes.get_mut(&path).unwrap().acl = r.acl.clone().unwrap();
                 let stat = self.stat(&path).unwrap();
-                // As 3.8 does for create2, so that both answers are seen in tests.
+                // Like ZooKeeper 3.8, omit the `Stat` for create2, so that tests cover both result
+                // types.
                 Ok(match op {
                     MultiOp::CreateContainer(_) => MultiResult::Create2(path.into(), stat),
                     _ => MultiResult::Create(path.into()),

@@ -1,4 +1,4 @@
-//! The servers of an ensemble.
+//! An ensemble of server processes.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,10 +8,10 @@ use super::{Server, error_context, reserve_port};
 use crate::options::Options;
 use crate::proxy::Proxy;
 
-/// [`Server`]s that are configured as one ensemble. The caller starts each of them.
+/// A set of [`Server`]s configured as one ensemble. The caller starts each of them.
 #[derive(Debug)]
 pub struct Cluster {
-    /// Voters, then observers. A member's server id is its index plus one.
+    /// The voters, followed by the observers. A member's server id is its index plus one.
     pub members: Vec<Server>,
     /// The quorum and election addresses of each member.
     peer_addrs: Vec<[SocketAddr; 2]>,
@@ -56,8 +56,10 @@ impl Cluster {
         self.peer_addrs[member]
     }
 
-    /// Routes all connections between members through proxies, from their next start on. Returns
-    /// each proxy with the connecting and the listening member.
+    /// Routes all connections between members through proxies, effective from each member's next
+    /// start.
+    ///
+    /// Returns each proxy with the indices of the connecting and the listening member.
     ///
     /// # Errors
     /// If a proxy fails to start.
@@ -67,8 +69,8 @@ impl Cluster {
     pub async fn route_through_proxies(&mut self) -> Result<Vec<([usize; 2], Proxy)>, String> {
         let mut proxies = Vec::new();
         for from in 0..self.members.len() {
-            // Apache calls a member back at the election address that it announces, which would
-            // bypass the proxy, unless that is the wildcard address.
+            // Apache ZooKeeper connects back to the election address that a peer announces, which
+            // would bypass the proxy. Announcing the wildcard address prevents that.
             let wildcard = |addr: SocketAddr| (Ipv4Addr::UNSPECIFIED, addr.port()).into();
             self.route(from, from, self.peer_addrs(from).map(wildcard));
             for to in (0..self.members.len()).filter(|to| *to != from) {
@@ -86,7 +88,7 @@ impl Cluster {
         Ok(proxies)
     }
 
-    /// Makes `from` reach `to` at these quorum and election addresses.
+    /// Configures member `from` to reach member `to` at these quorum and election addresses.
     fn route(&mut self, from: usize, to: usize, [quorum, election]: [SocketAddr; 2]) {
         let role = match to < self.voters {
             true => "participant",

@@ -34,10 +34,10 @@ use crate::ports::reserve_loopback_port;
 use crate::raw::is_serving;
 use crate::wait::{self, wait_until};
 
-/// A JVM starts in about a second on an idle machine, and can take many on a busy one.
+/// A JVM starts in about a second on an idle machine, but can take much longer under load.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How much of a server's log an error message includes.
+/// The maximum amount of server log included in an error message.
 const LOG_TAIL_BYTES: usize = 10_000;
 
 /// Settings that Apache ZooKeeper reads only as system properties. `zk-server` reads them from
@@ -85,18 +85,20 @@ impl Program {
     }
 }
 
-/// A server's directory, port and configuration, and the process that currently runs on them.
+/// A server's directory, port and configuration, and its current process, if any.
 ///
-/// The directory holds `zoo.cfg`, `data/`, and `server.requests` with the output of every process so
-/// far. Any [`Program`] can run on it. Dropping the value kills the process and keeps the files.
+/// The directory contains `zoo.cfg`, `data/` and `server.log`, which accumulates the output of all
+/// runs. Each run can use a different [`Program`]. Dropping the value kills the process but keeps
+/// the files.
 #[derive(Debug)]
 pub struct Server {
-    /// Written to `zoo.cfg` before each start, after the data directory and client address.
+    /// The settings written to `zoo.cfg` before each start, after the data directory and client
+    /// address.
     pub options: Options,
     directory: PathBuf,
     addr: SocketAddr,
     child: Option<Child>,
-    /// Where the latest process's output starts in `server.requests`.
+    /// The offset in `server.log` where the latest process's output starts.
     log_offset: u64,
 }
 
@@ -118,20 +120,20 @@ impl Server {
         Ok(server)
     }
 
-    /// Starts a standalone server and blocks until it serves.
+    /// Starts a standalone server and blocks until it is serving.
     ///
     /// # Errors
-    /// As for [`new`](Self::new) and [`restart`](Self::restart).
+    /// Same as [`new`](Self::new) and [`restart`](Self::restart).
     pub fn start(program: &Program, options: &Options, directory: &Path) -> Result<Self, String> {
         let mut server = Self::new(options, directory)?;
         server.restart(program)?;
         Ok(server)
     }
 
-    /// Kills the current process, if any, starts `program` and blocks until it serves.
+    /// Kills the current process, if any, starts `program` and blocks until it is serving.
     ///
     /// # Errors
-    /// If it cannot be spawned, exits, or does not serve within a minute.
+    /// If the process cannot be spawned, exits, or is not serving within a minute.
     pub fn restart(&mut self, program: &Program) -> Result<(), String> {
         self.kill();
         self.spawn(self.command(program)?)?;
@@ -146,8 +148,9 @@ impl Server {
         write_config(&self.directory, self.addr, self.options.iter())
     }
 
-    /// Writes `zoo.cfg` and returns the command that runs `program` with it. Callers can add to
-    /// the command before passing it to [`spawn`](Self::spawn).
+    /// Writes `zoo.cfg` and returns the command that runs `program` with it.
+    ///
+    /// Callers can customize the command before passing it to [`spawn`](Self::spawn).
     ///
     /// # Errors
     /// If the directory cannot be prepared.
@@ -193,10 +196,11 @@ impl Server {
         Ok(())
     }
 
-    /// Blocks until `srvr` reports a mode.
+    /// Blocks until the server is serving, that is, until `srvr` reports a mode.
     ///
     /// # Errors
-    /// If the process exits or does not serve within a minute. The error includes its log.
+    /// If the process exits or is not serving within a minute. The error includes the end of its
+    /// log.
     pub fn wait_until_serving(&mut self) -> Result<(), String> {
         let deadline = Instant::now() + START_TIMEOUT;
         while !is_serving(self.addr) {
@@ -232,12 +236,13 @@ impl Server {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Returns the exit status if the process has exited by itself.
+    /// Returns the exit status if the process has exited and was not stopped with
+    /// [`kill`](Self::kill).
     ///
     /// # Panics
     /// If `waitpid` fails.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut()?.try_wait().expect("waitpid")
+        self.child.as_mut()?.try_wait().expect("waitpid failed")
     }
 
     /// Blocks until the process exits.
@@ -247,31 +252,32 @@ impl Server {
     #[track_caller]
     pub fn wait(&mut self) -> ExitStatus {
         wait_until("the server exits", || self.exit_status().is_some());
-        self.exit_status().expect("it has exited")
+        self.exit_status().expect("the process has exited")
     }
 
-    /// Sends SIGKILL and reaps the process. Does nothing if there is none.
+    /// Sends SIGKILL and reaps the process. Does nothing if there is no process.
     ///
     /// # Panics
-    /// If `kill` or `waitpid` fails, which they do not for a child that has already exited.
+    /// If `kill` or `waitpid` fails. Both succeed for a child that has already exited.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            child.kill().expect("kill");
-            child.wait().expect("waitpid");
+            child.kill().expect("failed to kill the server");
+            child.wait().expect("waitpid failed");
         }
     }
 
     /// Sends a signal to the process.
     ///
     /// # Panics
-    /// If there is none.
+    /// If there is no process.
     #[track_caller]
     pub fn signal(&self, signal: Signal) {
         send_signal(self.pid().expect("the server is running"), signal);
     }
 
-    /// Sends SIGSTOP and blocks until every thread has stopped; until then the server may still
-    /// process requests.
+    /// Sends SIGSTOP and blocks until every thread has stopped.
+    ///
+    /// The signal is asynchronous, so the server could otherwise still process requests.
     ///
     /// # Panics
     /// If there is no process.
@@ -291,10 +297,10 @@ impl Server {
         self.signal(Signal::SIGCONT);
     }
 
-    /// Returns the standard output and standard error of the latest process.
+    /// Returns the combined stdout and stderr of the latest process.
     ///
     /// # Panics
-    /// If none was spawned.
+    /// If no process was spawned.
     #[must_use]
     pub fn log(&self) -> String {
         self.read_log(u64::MAX)
@@ -373,8 +379,10 @@ pub(crate) fn system_properties(options: &Options) -> impl Iterator<Item = Strin
         .map(|(key, value)| format!("-D{key}={value}"))
 }
 
-/// Apache ZooKeeper leaves an empty log behind if it is killed just after creating one, and then
-/// refuses to start (ZOOKEEPER-2332). Nothing in that log was acknowledged.
+/// Removes empty transaction logs, which contain nothing that was acknowledged.
+///
+/// Apache ZooKeeper leaves one behind if it is killed just after creating a log, and then refuses
+/// to start (ZOOKEEPER-2332).
 fn remove_empty_logs(directory: &Path) -> io::Result<()> {
     if !directory.exists() {
         return Ok(());

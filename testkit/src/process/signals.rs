@@ -19,23 +19,26 @@ pub fn send_signal(pid: u32, signal: Signal) {
 
 /// Makes child processes start with the default action for SIGHUP, SIGINT, SIGQUIT and SIGTERM.
 ///
-/// `nohup` and a script's `&` start the tests with some of these ignored. Children would inherit
-/// that, and a test that interrupts one would hang. `exec` resets handled signals, so this replaces
-/// each ignored signal with a handler that does nothing.
+/// Tests started with `nohup` or a script's `&` have some of these signals ignored. Children would
+/// inherit that, and a test that interrupts one would hang. `exec` resets handled signals to their
+/// defaults, so this function installs a no-op handler for each ignored signal.
 ///
 /// # Panics
 /// If a handler cannot be installed.
 pub fn unignore_signals() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // Without procfs, no signal is known to be ignored.
+        // Without procfs, assume that no signal is ignored.
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let Some(mask) = status.lines().find_map(|line| line.strip_prefix("SigIgn:")) else {
             return;
         };
         let mask = u128::from_str_radix(mask.trim(), 16).expect("SigIgn is hexadecimal");
         let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_io().build().expect("a runtime");
+        let runtime = runtime
+            .enable_io()
+            .build()
+            .expect("failed to build a runtime");
         for kind in [
             SignalKind::hangup(),
             SignalKind::interrupt(),
@@ -45,19 +48,21 @@ pub fn unignore_signals() {
             if mask >> (kind.as_raw_value() - 1) & 1 == 1 {
                 let _context = runtime.enter();
                 // The handler outlives the stream and the runtime.
-                drop(signal(kind).expect("a signal handler"));
+                drop(signal(kind).expect("failed to install a signal handler"));
             }
         }
-        // A plain drop panics if the caller is itself on a runtime.
+        // Dropping the runtime would panic if the caller is in an async context.
         runtime.shutdown_background();
     });
 }
 
-/// Returns whether no thread of the process can run. Always true without procfs.
+/// Returns whether all threads of the process are stopped or have exited. Always `true` without
+/// procfs.
 pub(super) fn is_stopped(pid: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
     threads.into_iter().flatten().flatten().all(|thread| {
-        // A thread that has just exited has no file. The state follows the parenthesised name.
+        // A thread that has just exited has no `stat` file. The state field follows the
+        // parenthesized name.
         let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
         let state = stat.rsplit_once(") ");
         state.is_none_or(|(_, state)| state.starts_with(['T', 'Z']))

@@ -1,26 +1,33 @@
-//! A fault-injecting relay, over TCP or in memory.
+//! A fault-injecting proxy, over TCP or in memory.
 //!
-//! The proxy decodes the client protocol's frames, so a fault can target a byte, the n-th request
-//! with an opcode, or its reply. Anything that is not a frame, such as a four-letter word, passes
-//! through unchanged. Faults apply to all connections of a [`Proxy`]; those that wait for a
-//! trigger fire once.
+//! The proxy decodes client protocol frames, so a fault can target a byte offset, the n-th request
+//! with an opcode, or its reply. Unframed data, such as a four-letter word, passes through
+//! unchanged. Faults apply to all connections of a [`Proxy`]; triggered faults fire only once.
 //!
-//! | method | what the client sees |
-//! |---|---|
-//! | [`stall`](Proxy::stall) | one direction stalls; the connection stays open |
-//! | [`blackhole`](Proxy::blackhole) | a partition: no bytes, no FIN and no new connection get through |
-//! | [`stall_open_connections`](Proxy::stall_open_connections) | open connections stall forever; new ones work |
-//! | [`hide_client_close`](Proxy::hide_client_close) | nothing, but the server does not see it close |
-//! | [`delay`](Proxy::delay), [`latency`](Proxy::latency) | bytes arrive late, in order |
-//! | [`disconnect_all`](Proxy::disconnect_all), [`reset_all`](Proxy::reset_all) | every connection closes, with FIN or RST |
-//! | [`disconnect_after_bytes`](Proxy::disconnect_after_bytes) | the connection closes at a given byte |
-//! | [`disconnect_after_frames`](Proxy::disconnect_after_frames) | it closes after some replies and events |
-//! | [`disconnect_at_request`](Proxy::disconnect_at_request) | it closes before or after a request is applied |
-//! | [`drop_next_reply`](Proxy::drop_next_reply) | a request is applied and its reply is lost |
-//! | [`emulate_read_only`](Proxy::emulate_read_only) | a server in read-only mode |
-//! | [`emulate_pre_3_6`](Proxy::emulate_pre_3_6) | a server older than 3.6, without persistent watches |
-//! | [`override_session_timeout`](Proxy::override_session_timeout) | a server that negotiates a different session timeout |
-//! | [`refuse`](Proxy::refuse) | connections are accepted and closed at once |
+//! The available faults are:
+//!
+//! * [`stall`](Proxy::stall): one direction stalls while the connection stays open.
+//! * [`blackhole`](Proxy::blackhole): a partition that blocks data, FINs and new connections.
+//! * [`stall_open_connections`](Proxy::stall_open_connections): open connections stall forever, but
+//!   new ones work.
+//! * [`hide_client_close`](Proxy::hide_client_close): the server does not see the client
+//!   disconnect.
+//! * [`delay`](Proxy::delay), [`latency`](Proxy::latency): data arrives late, but in order.
+//! * [`disconnect_all`](Proxy::disconnect_all), [`reset_all`](Proxy::reset_all): every connection
+//!   closes, with FIN or RST.
+//! * [`disconnect_after_bytes`](Proxy::disconnect_after_bytes): the connection closes at a given
+//!   byte.
+//! * [`disconnect_after_frames`](Proxy::disconnect_after_frames): the connection closes after a
+//!   number of replies and events.
+//! * [`disconnect_at_request`](Proxy::disconnect_at_request): the connection closes before or after
+//!   a request is applied.
+//! * [`drop_next_reply`](Proxy::drop_next_reply): a request is applied, but its reply is lost.
+//! * [`emulate_read_only`](Proxy::emulate_read_only): the server appears to be in read-only mode.
+//! * [`emulate_pre_3_6`](Proxy::emulate_pre_3_6): the server appears older than 3.6, without
+//!   persistent watches.
+//! * [`override_session_timeout`](Proxy::override_session_timeout): the server negotiates a
+//!   different session timeout.
+//! * [`refuse`](Proxy::refuse): new connections are accepted and closed immediately.
 
 mod relay;
 
@@ -39,8 +46,9 @@ use zk_proto::OpCode;
 
 use self::relay::{Connection, Stream};
 
-/// The opcode under which faults and [`Proxy::requests`] see the client's quorum heartbeat, so that
-/// it is not mistaken for a test's own multi.
+/// The opcode that identifies the client's quorum heartbeat in faults and in [`Proxy::requests`].
+///
+/// The heartbeat is a multi on the wire, and would otherwise be mistaken for one sent by the test.
 pub const HEARTBEAT: OpCode = OpCode::CHECK;
 
 /// Capacity of each direction of an in-memory connection.
@@ -60,11 +68,11 @@ pub enum Direction {
 pub enum RequestFate {
     /// The connection closes before the request is forwarded.
     Withheld,
-    /// The request is applied, and the connection closes in place of the reply.
+    /// The request is applied, and the connection closes before the reply is forwarded.
     Delivered,
 }
 
-/// A handle to the relay. Dropping the last clone closes every connection.
+/// A handle to the proxy. Dropping the last clone closes every connection.
 #[derive(Debug, Clone)]
 pub struct Proxy(Arc<Handle>);
 
@@ -97,7 +105,7 @@ impl fmt::Debug for Upstream {
     }
 }
 
-/// Conditions that last until they are changed. Arrays are indexed by [`Direction`].
+/// Settings that stay in effect until changed. Arrays are indexed by [`Direction`].
 #[derive(Debug, Clone)]
 struct Control {
     upstream: Upstream,
@@ -117,7 +125,7 @@ struct Control {
     stalled_up_to: usize,
 }
 
-/// One-shot faults, and counters.
+/// One-shot faults and traffic counters.
 #[derive(Debug, Default)]
 struct Faults {
     bytes_left: [Option<usize>; 2],
@@ -142,7 +150,9 @@ impl Proxy {
         Self::listen(Shared::new(Upstream::Tcp(upstream), true)).await
     }
 
-    /// Like [`start`](Self::start), for other protocols, such as those between ensemble members.
+    /// Like [`start`](Self::start), but for other protocols, such as the quorum and election
+    /// protocols.
+    ///
     /// Faults that target frames never fire.
     ///
     /// # Errors
@@ -154,8 +164,10 @@ impl Proxy {
         Self::listen(Shared::new(Upstream::Tcp(upstream), false)).await
     }
 
-    /// Creates a proxy without sockets, which works on tokio's paused clock. `connect` opens a
-    /// connection to the server, and clients call [`connect`](Self::connect).
+    /// Creates a proxy without sockets, which works on tokio's paused clock.
+    ///
+    /// The proxy calls the `connect` closure to reach the server. Clients connect through
+    /// [`Proxy::connect`].
     pub fn in_memory(connect: impl Fn() -> DuplexStream + Send + Sync + 'static) -> Self {
         Self(Arc::new(Handle {
             shared: Shared::new(Upstream::Memory(Arc::new(connect)), true),
@@ -169,8 +181,8 @@ impl Proxy {
         let accepting = Arc::clone(&shared);
         let acceptor = tokio::spawn(async move {
             loop {
-                // The peer of a failed connection reconnects. Nagle's algorithm would change the
-                // timing between the two ends.
+                // Errors are ignored because the peer will reconnect. Nagle's algorithm is disabled
+                // so that the proxy does not alter timing.
                 if let Ok((client, _)) = listener.accept().await
                     && client.set_nodelay(true).is_ok()
                 {
@@ -182,7 +194,9 @@ impl Proxy {
         Ok(Self(Arc::new(Handle { shared, listener })))
     }
 
-    /// Opens an in-memory connection through the proxy. Waits while it is [silent](Self::blackhole).
+    /// Opens an in-memory connection through the proxy.
+    ///
+    /// Waits while the proxy is [blackholed](Self::blackhole).
     ///
     /// # Cancellation
     /// Cancel safe.
@@ -218,12 +232,12 @@ impl Proxy {
         self.0.shared.faults()
     }
 
-    /// Sends new connections to another server.
+    /// Routes new connections to a different server.
     pub fn set_upstream(&self, upstream: SocketAddr) {
         self.set(|control| control.upstream = Upstream::Tcp(upstream));
     }
 
-    /// Stalls one direction, or resumes it and forwards what was waiting.
+    /// Stalls one direction, or resumes it and forwards the buffered data.
     pub fn stall(&self, direction: Direction, stalled: bool) {
         self.set(|control| control.stalled[direction as usize] = stalled);
     }
@@ -249,8 +263,9 @@ impl Proxy {
         self.set(|control| control.stalled_up_to = accepted);
     }
 
-    /// Hides from the server that a client has closed: its replies are discarded until it closes
-    /// the connection itself.
+    /// Hides client disconnects from the server.
+    ///
+    /// The proxy discards the server's replies until the server closes the connection itself.
     pub fn hide_client_close(&self) {
         self.set(|control| control.hide_client_close = true);
     }
@@ -260,18 +275,22 @@ impl Proxy {
         self.0.shared.close_all(false);
     }
 
-    /// Closes every connection with a RST to both ends. In memory, this equals [`disconnect_all`](Self::disconnect_all).
+    /// Closes every connection with an RST to both ends.
+    ///
+    /// For an in-memory proxy, this is the same as [`disconnect_all`](Self::disconnect_all).
     pub fn reset_all(&self) {
         self.0.shared.close_all(true);
     }
 
-    /// Makes a new connection wait up to `grace` for the upstream to listen. The proxy has already
-    /// accepted it, so its client cannot see a refusal and retry.
+    /// Makes new connections wait up to `grace` for the upstream server to start listening.
+    ///
+    /// The proxy has already accepted such a connection, so the client cannot see a refusal and
+    /// retry.
     pub fn wait_for_upstream(&self, grace: Duration) {
         self.set(|control| control.upstream_grace = grace);
     }
 
-    /// Sets whether new connections are closed at once. Open ones are not affected.
+    /// Sets whether new connections are closed immediately. Open connections are not affected.
     pub fn refuse(&self, refuse: bool) {
         self.set(|control| control.refuse = refuse);
     }
@@ -307,14 +326,16 @@ impl Proxy {
         self.faults().disconnect_at.push((op, nth, fate));
     }
 
-    /// [Holds](Self::stall) the direction to the server just before the next request with one of
-    /// these opcodes, so that the test does not race it.
+    /// [Stalls](Self::stall) traffic to the server just before the next request with one of these
+    /// opcodes.
+    ///
+    /// Unlike a manual stall, this cannot race with the request.
     pub fn stall_at_request(&self, ops: &[OpCode]) {
         self.faults().stall_at = ops.to_vec();
     }
 
-    /// Drops the reply to the next request with this opcode. With `then_disconnect`, also closes the
-    /// connection.
+    /// Drops the reply to the next request with this opcode. With `then_disconnect`, also closes
+    /// the connection.
     pub fn drop_next_reply(&self, op: OpCode, then_disconnect: bool) {
         self.faults().drop_replies.push((op, then_disconnect));
     }
@@ -337,7 +358,8 @@ impl Proxy {
         self.faults().requests.clone()
     }
 
-    /// Clears all faults, except that stranded connections stay stranded.
+    /// Clears all faults, except that connections stalled by
+    /// [`stall_open_connections`](Self::stall_open_connections) stay stalled.
     pub fn heal(&self) {
         {
             let mut faults = self.faults();

@@ -1,4 +1,4 @@
-//! Forwards one connection, and applies the proxy's faults to it.
+//! Per-connection forwarding and fault injection.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -73,7 +73,7 @@ enum ReplyFault {
 
 pub(super) struct Connection<'a> {
     shared: &'a Shared,
-    /// Counts accepted connections, from 1.
+    /// The connection's position in accept order, starting at 1.
     number: usize,
     generation: u64,
     read_only: bool,
@@ -123,7 +123,10 @@ impl<'a> Connection<'a> {
                 // An empty chunk stands for EOF or an error, and is delayed like any other.
                 let count = from.read(&mut buffer).await.unwrap_or(0);
                 let chunk = (Instant::now(), Bytes::copy_from_slice(&buffer[..count]));
-                sender.send(chunk).await.expect("the writer outlives this");
+                sender
+                    .send(chunk)
+                    .await
+                    .expect("the receiver outlives the read loop");
                 if count == 0 {
                     return std::future::pending().await;
                 }
@@ -173,8 +176,8 @@ impl<'a> Connection<'a> {
                 self.wait_for_arrival(direction, sent).await;
                 let allowed = self.spend_budget(direction, bytes.len());
                 if to.write_all(&bytes[..allowed]).await.is_err() && !hide_client_close {
-                    // The receiver has closed. The other direction ends the connection, after
-                    // forwarding what the receiver sent last.
+                    // The receiving end has closed. Let the opposite direction close the
+                    // connection, once it has forwarded that end's remaining data.
                     return std::future::pending().await;
                 }
                 if allowed < bytes.len() {
@@ -196,7 +199,8 @@ impl<'a> Connection<'a> {
         self.shared.wait_for(is_open).await;
     }
 
-    /// Returns how many of `length` bytes may pass. If not all, the connection must close.
+    /// Returns how many of `length` bytes may be forwarded. If that is fewer than `length`, the
+    /// connection must close.
     fn spend_budget(&self, direction: Direction, length: usize) -> usize {
         let mut faults = self.shared.faults();
         if direction == Direction::ToClient
@@ -215,7 +219,8 @@ impl<'a> Connection<'a> {
         left.min(length)
     }
 
-    /// Frames that do not decode are forwarded: some tests send them on purpose.
+    /// Applies faults to a frame. Malformed frames are forwarded, because some tests send them on
+    /// purpose.
     fn inspect(&self, direction: Direction, is_handshake: bool, frame: &Bytes) -> Verdict {
         let verdict = match (direction, is_handshake) {
             (Direction::ToServer, true) => self.on_connect_request(frame),
@@ -229,7 +234,8 @@ impl<'a> Connection<'a> {
     fn on_connect_request(&self, frame: &Bytes) -> Option<Verdict> {
         let timeout = self.shared.control.borrow().session_timeout?;
         let mut request = ConnectRequest::decode(&mut Reader::new(frame, "ConnectRequest")).ok()?;
-        request.timeout = i32::try_from(timeout.as_millis()).expect("a valid session timeout");
+        request.timeout = i32::try_from(timeout.as_millis())
+            .expect("session timeout in milliseconds fits in an i32");
         Some(Verdict::Forward(raw::frame(&request)))
     }
 
@@ -283,7 +289,8 @@ impl<'a> Connection<'a> {
             None => {}
         }
         let replacement = if self.read_only && WRITES.contains(&op) {
-            // A harmless read keeps the write's place in the reply order.
+            // Substitute a harmless read, so that the error reply keeps the write's place in the
+            // reply order.
             self.reply_faults().push((xid, ReplyFault::NotReadOnly));
             raw::request(xid, OpCode::EXISTS, &raw::read("/", false))
         } else if self.shared.control.borrow().pre_3_6 && ADDED_IN_3_6.contains(&op) {

@@ -1,4 +1,4 @@
-//! Breaks three processes of `zk-server` while clients work. See `--help`.
+//! Chaos test runner for an ensemble of three `zk-server` processes. See `--help`.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -8,28 +8,31 @@ use clap::Parser;
 use testkit::process::Program;
 use tests::chaos::{self, plan};
 
-/// Kills, stops and cuts off three processes of zk-server while clients work, cuts their power and fills their disks, and then checks what clients
-/// were told.
+/// Inject faults into three zk-server processes and check the results that clients observe.
 ///
-/// It runs the zk-server beside its own executable, which `cargo build --workspace` with the same profile puts there. Which faults come when follows
-/// from the seed.
+/// Members are killed, paused and partitioned, and suffer power loss and full disks. The seed
+/// determines the fault schedule.
+///
+/// Uses the zk-server binary next to this executable. Build it with `cargo build --workspace` and
+/// the same profile.
 #[derive(Debug, Parser)]
 #[command(max_term_width = 120)]
 struct Args {
-    /// How long there are faults
+    /// Inject faults for this many seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// Which faults there are [default: another one each time]
+    /// Seed for the fault schedule [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// Only cut the power of members that do not force what they write, and succeed if clients notice the loss
+    /// Test the checker: disable fsync, cut the power, and succeed only if clients detect the data
+    /// loss
     #[arg(long, conflicts_with_all = ["seconds", "seed"])]
     no_fsync: bool,
 }
 
 fn remove_data_dir(directory: &Path) {
     if let Err(error) = std::fs::remove_dir_all(directory) {
-        eprintln!("{} cannot be removed: {error}", directory.display());
+        eprintln!("failed to remove {}: {error}", directory.display());
     }
 }
 
@@ -39,7 +42,8 @@ async fn main() -> ExitCode {
     let seed = args.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
     let prepared = Program::built().and_then(|server| {
         let directory = tempfile::Builder::new().prefix("chaos-").tempdir();
-        let directory = directory.map_err(|error| format!("no directory for members: {error}"))?;
+        let directory = directory
+            .map_err(|error| format!("failed to create a directory for the members: {error}"))?;
         Ok((server, directory.keep()))
     });
     let (server, directory) = match prepared {
@@ -56,7 +60,7 @@ async fn main() -> ExitCode {
         });
         return match task.await.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(detected) => {
-                println!("without forceSync: {detected}");
+                println!("detected the expected data loss with forceSync=no: {detected}");
                 remove_data_dir(&directory);
                 ExitCode::SUCCESS
             }
@@ -74,11 +78,11 @@ async fn main() -> ExitCode {
         let (steps, directory) = (steps.clone(), directory.clone());
         async move { chaos::run(&server, &directory, &steps).await }
     });
-    // What does not happen in time is a panic, which has said so.
+    // A timeout panics, and the panic hook has already printed the details.
     match task.await.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(summaries) => {
             println!(
-                "seed {seed}, {} changes: {}",
+                "seed {seed}, {} steps: {}",
                 steps.len(),
                 summaries.join(", ")
             );
@@ -91,7 +95,7 @@ async fn main() -> ExitCode {
             }
             eprintln!("FAILED: {error}");
             let (seconds, directory) = (args.seconds, directory.display());
-            eprintln!("These faults come again with --seed {seed} --seconds {seconds}.");
+            eprintln!("Replay this fault schedule with --seed {seed} --seconds {seconds}.");
             eprintln!("The members' files are in {directory}, with their logs in */server.log.");
             ExitCode::FAILURE
         }

@@ -1,4 +1,4 @@
-//! Runs simulated ensembles. See `--help`.
+//! Runner for the deterministic ensemble simulator. See `--help`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -12,33 +12,37 @@ use tests::sim::bugs::Bug;
 use tests::sim::crash_points::{CRASH_CASES, CrashCase, run_all_crash_points};
 use tests::sim::run::{REGRESSION_SEEDS, Summary, run, run_traced};
 
-/// Lines of a transcript that are printed.
+/// The number of trailing transcript lines printed on failure.
 const TRANSCRIPT_TAIL_LINES: usize = 100;
 
-/// Runs simulated ensembles: whole servers with clients, faults and disks, in one thread each.
+/// Run deterministic simulations of an ensemble with its clients, disks and faults.
 ///
-/// A run depends on nothing but its seed. The first one that fails is named, with what did not hold and what happened just before.
+/// Each run uses one thread and depends only on its seed. The first failing seed is reported with
+/// the violated check and the events that led up to it.
 #[derive(Debug, Parser)]
 #[command(max_term_width = 120)]
 struct Args {
-    /// So many runs [default: 1, or as many as there is time for]
+    /// Number of seeds to run [default: 1, or unlimited with --minutes]
     #[arg(long)]
     seeds: Option<u64>,
-    /// The first seed [default: those that have failed once, then 0]
+    /// First seed to run [default: the regression seeds, then 0]
     #[arg(long)]
     seed: Option<u64>,
-    /// No new run after that time
+    /// Stop starting new runs after this many minutes
     #[arg(long)]
     minutes: Option<u64>,
-    /// With a fault put back that servers have had; `summary` says how many seeds each one takes
+    /// Inject a known server bug and report how many runs it takes to detect; `all` tries each in
+    /// turn
     #[arg(long, value_name = "NAME", value_parser = bug_names())]
     bug: Option<String>,
-    /// Writes down everything that happens in the run that fails, or in the first one if none does
+    /// Write the full transcript of the failing run to FILE, or of the first seed if none fails
     #[arg(long, value_name = "FILE")]
     transcript: Option<PathBuf>,
-    /// Ends a member after each step of its disk, and its connection or its leader after each message, instead of faults that are drawn: while an
-    /// ensemble starts, an epoch begins, or a member is given what it lacks in each of the ways there are. With a text, only the stories that have it
-    /// in their name
+    /// Test every crash point instead of injecting random faults
+    ///
+    /// Crashes a member after each disk operation, and drops its connection or kills its leader
+    /// after each message. The cases cover ensemble startup, epoch changes and every way of syncing
+    /// a learner. With TEXT, runs only the cases whose name contains it.
     #[arg(long, value_name = "TEXT", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["seeds", "minutes"])]
     crash_points: Option<String>,
 }
@@ -58,7 +62,7 @@ fn main() -> ExitCode {
             .filter(|case| case.name.contains(text))
             .collect();
         if cases.is_empty() {
-            eprintln!("no story has {text:?} in its name");
+            eprintln!("no crash case name contains {text:?}");
             return ExitCode::FAILURE;
         }
         return match &args.bug {
@@ -95,7 +99,7 @@ fn main() -> ExitCode {
                         write_transcript(file, &run_traced(first_seed, None));
                     }
                     println!(
-                        "{} runs: {} answers, {} faults, {} times another leader",
+                        "{} runs: {} replies, {} faults, {} leader changes",
                         summary.runs, summary.replies, summary.faults, summary.leader_changes
                     );
                     ExitCode::SUCCESS
@@ -110,7 +114,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Looks for faults that are put back. Fails if one is not found.
+/// Searches seeds for each selected injected bug. Fails if any goes undetected.
 fn find_bugs(
     name: &str,
     first_seed: u64,
@@ -118,7 +122,7 @@ fn find_bugs(
     deadline: Option<Instant>,
     transcript: Option<&Path>,
 ) -> ExitCode {
-    // What they are found by are often assertions, which say enough by themselves.
+    // Injected bugs often trip assertions, which are reported as errors, so silence the panic hook.
     std::panic::set_hook(Box::new(|_| {}));
     let mut all_found = true;
     for (bug_name, bug) in Bug::ALL {
@@ -138,9 +142,7 @@ fn find_bugs(
                 bug_triggers: triggered,
                 ..
             }) => {
-                println!(
-                    "{bug_name}: not found in {runs} runs, of which {triggered} had an occasion"
-                );
+                println!("{bug_name}: not found in {runs} runs (triggered in {triggered})");
                 all_found = false;
             }
             Err(FailedRun {
@@ -150,9 +152,7 @@ fn find_bugs(
                 error,
             }) => {
                 let (run, triggered) = (index + 1, summary.bug_triggers);
-                println!(
-                    "{bug_name}: found in run {run}, after {triggered} with an occasion: {error}"
-                );
+                println!("{bug_name}: found in run {run} (triggered in {triggered}): {error}");
                 if name == bug_name {
                     report_failure(seed, Some(bug), &error, transcript);
                 }
@@ -166,11 +166,11 @@ fn find_bugs(
     }
 }
 
-/// Tries all steps of these stories.
+/// Tests every crash point of each case.
 fn run_crash_points(cases: &[&CrashCase], seed: u64, transcript: Option<&Path>) -> ExitCode {
     let failed = Mutex::new(None);
     on_all_cores(cases, |case| match run_all_crash_points(case, seed, None) {
-        Ok(steps) => println!("{steps:>4} ends: {}", case.name),
+        Ok(steps) => println!("{steps:>4} crash points: {}", case.name),
         Err(error) => {
             let last = error.lines().last().unwrap_or_default();
             println!("FAILED: {}: {last}", case.name);
@@ -185,7 +185,7 @@ fn run_crash_points(cases: &[&CrashCase], seed: u64, transcript: Option<&Path>) 
     ExitCode::FAILURE
 }
 
-/// Says which faults that are put back are found by which of these stories. Fails if one is not found.
+/// Reports which cases detect each selected injected bug. Fails if any bug goes undetected.
 fn find_bugs_at_crash_points(name: &str, cases: &[&CrashCase], seed: u64) -> ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
     let mut all_found = true;
@@ -230,52 +230,52 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Prints the end of what has happened, and writes all of it down if somebody wants that.
+/// Prints the tail of a transcript, and writes all of it to the `transcript` file if given.
 fn print_transcript(lines: &[String], transcript: Option<&Path>) {
     for line in &lines[lines.len().saturating_sub(TRANSCRIPT_TAIL_LINES)..] {
         eprintln!("{line}");
     }
     match transcript {
         Some(file) => write_transcript(file, lines),
-        None => eprintln!("--transcript FILE writes all of it down"),
+        None => eprintln!("use --transcript FILE to save the full transcript"),
     }
 }
 
-/// Runs a seed again, and says what happened before it failed.
+/// Replays a failing seed with tracing enabled and prints the transcript.
 fn report_failure(seed: u64, bug: Option<Bug>, error: &str, transcript: Option<&Path>) {
     let lines = run_traced(seed, bug);
-    // Runs are the same each time. If not, that is the first thing to look at.
+    // Runs must be deterministic. If the replay differs, debug that first.
     if lines.last().is_none_or(|last| last != error) {
-        eprintln!("the first time it was: {error}");
+        eprintln!("the replay diverged; the original run failed with: {error}");
     }
     print_transcript(&lines, transcript);
 }
 
 fn write_transcript(file: &Path, lines: &[String]) {
     match std::fs::write(file, lines.join("\n") + "\n") {
-        Ok(()) => eprintln!("{} lines are in {}", lines.len(), file.display()),
-        Err(error) => eprintln!("{} cannot be written: {error}", file.display()),
+        Ok(()) => eprintln!("wrote {} lines to {}", lines.len(), file.display()),
+        Err(error) => eprintln!("failed to write {}: {error}", file.display()),
     }
 }
 
-/// Which runs to do.
+/// The seeds to run while searching for a failure.
 struct SeedSearch<'a> {
-    /// They come first.
+    /// Regression seeds, which run first.
     known_seeds: &'a [u64],
-    /// Then as many as this, from this one on.
+    /// The first of `seeds` consecutive seeds that run next.
     first_seed: u64,
     seeds: u64,
     deadline: Option<Instant>,
     bug: Option<Bug>,
 }
 
-/// The first run that has failed.
+/// The earliest failing run of a search.
 struct FailedRun {
-    /// How many come before it.
+    /// The run's zero-based position in the search.
     index: u64,
     seed: u64,
     error: String,
-    /// All that were done.
+    /// Totals across all completed runs.
     summary: Summary,
 }
 

@@ -19,9 +19,9 @@ pub struct ChaosCluster {
     program: Program,
     cluster: Cluster,
     disks: Vec<LossyDisk>,
-    /// The connecting member, the listening member, and the proxy for one of its two ports.
+    /// A proxy for each quorum and election port, with its connecting and listening members.
     proxies: Vec<([usize; 2], Proxy)>,
-    /// How often a member has exited because its disk was full.
+    /// The number of times a member has exited because its disk was full.
     pub disk_full_exits: usize,
 }
 
@@ -52,7 +52,7 @@ impl ChaosCluster {
         let mut disks = Vec::new();
         for member in &cluster.members {
             let data = member.data_dir();
-            disks.push(LossyDisk::new(&data, &data.with_file_name("unforced"))?);
+            disks.push(LossyDisk::new(&data, &data.with_file_name("unsynced"))?);
         }
         let mut members = Self {
             program: program.clone(),
@@ -141,17 +141,17 @@ impl ChaosCluster {
         Ok(())
     }
 
-    /// Waits until all members serve. None may be killed or stopped.
+    /// Waits until all members are serving. Call it only when no member is killed or paused.
     ///
     /// # Errors
-    /// If one exits unexpectedly.
+    /// If a member exits unexpectedly.
     ///
     /// # Panics
     /// On timeout.
     pub async fn wait_all_serving(&mut self) -> Result<(), String> {
         for (member, addr) in self.addrs().into_iter().enumerate() {
             eventually(
-                &format!("member {} serves", member + 1),
+                &format!("member {} is serving", member + 1),
                 WAIT_TIMEOUT,
                 || {
                     let supervised = self.supervise();

@@ -1,12 +1,15 @@
-//! Three processes of `zk-server` that are killed, stopped, cut off from each other, and without power or room on their disks while clients work, as a
-//! [`plan`] says that follows from a seed. Then all faults are over, and what clients were told has to be true, on all members.
+//! Chaos testing of three `zk-server` processes under client load.
 //!
-//! * [`cluster`]: the processes.
-//! * [`plan`]: which faults happen when.
-//! * [`clients`]: what clients do, and what has to come of it.
+//! A seeded [`plan`] kills, pauses and partitions members, cuts their power and fills their disks.
+//! Once all faults are cleared, the results that clients observed must match the state of every
+//! member.
 //!
-//! The same seed gives the same faults at the same times. What members and clients do between them differs from run to run; for runs that are the
-//! same each time see [`ensemble`](crate::ensemble).
+//! * [`cluster`]: the server processes.
+//! * [`plan`]: the fault schedule.
+//! * [`clients`]: the workloads and their checks.
+//!
+//! A seed fixes the faults and their timing, but not how members and clients interleave. For fully
+//! deterministic runs, see [`sim`](crate::sim).
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -27,18 +30,20 @@ pub mod clients;
 pub mod cluster;
 pub mod plan;
 
-/// Lines of differences that are told.
+/// The maximum number of diff lines in an error message.
 const MAX_DIFF_LINES: usize = 12;
-/// How often it may fail to read what the members have.
+/// The number of failed attempts to read the members' data trees before giving up.
 const MAX_READ_ATTEMPTS: usize = 10;
 
-/// Does what the plan says to members that run this program, and returns how much clients got done. `directory` gets all files of the members.
+/// Runs all workloads against an ensemble of `program` while applying `plan`.
+///
+/// Returns summary lines for the run. The members store their files in `directory`.
 ///
 /// # Errors
-/// What does not hold.
+/// If a check fails.
 ///
 /// # Panics
-/// When members or clients do not come to an end after the faults.
+/// If members do not recover, or workloads do not finish, after the faults are cleared.
 pub async fn run(
     program: &Program,
     directory: &Path,
@@ -62,13 +67,13 @@ pub async fn run(
             () = tokio::time::sleep_until(start + step.at) => members.apply(step.change)?,
             Some(result) = workloads.join_next() => {
                 let reason = result.map_err(|error| error.to_string())??;
-                return Err(format!("clients have ended before the faults: {reason}"));
+                return Err(format!("a workload finished before the fault plan did: {reason}"));
             }
         }
     }
     members.wait_all_serving().await?;
     scenario.stop();
-    let mut summaries = vec![format!("{} ends for want of room", members.disk_full_exits)];
+    let mut summaries = vec![format!("{} disk-full exits", members.disk_full_exits)];
     while let Some(result) = with_timeout(workloads.join_next()).await {
         summaries.push(result.map_err(|error| error.to_string())??);
     }
@@ -76,20 +81,22 @@ pub async fn run(
     Ok(summaries)
 }
 
-/// Lets members that do not force what they write lose it all, and returns what a client noticed of it: a check that notices nothing is worth nothing.
+/// Verifies that the checker detects data loss, by cutting the power with `forceSync=no`.
+///
+/// Returns the violation that the checker reported.
 ///
 /// # Errors
-/// When no client noticed it, or something else went wrong.
+/// If the loss goes undetected, or the run fails for another reason.
 ///
 /// # Panics
-/// When members or clients do not come to an end.
+/// If members do not recover, or the workload does not finish.
 pub async fn run_without_fsync(program: &Program, directory: &Path) -> Result<String, String> {
     let mut members = ChaosCluster::start(program, directory, "forceSync=no\n").await?;
     let hosts: Vec<_> = members.addrs().iter().map(ToString::to_string).collect();
     let scenario = Scenario::new(&hosts.join(","));
     let workload = tokio::spawn(creates::run(scenario.clone()));
     let reader = scenario.client().await?;
-    eventually("somebody writes", WAIT_TIMEOUT, async || {
+    eventually("the workload creates a node", WAIT_TIMEOUT, async || {
         let names = reader.get_children(creates::PATH).await.ok()?.names;
         (!names.is_empty()).then_some(())
     })
@@ -107,25 +114,28 @@ pub async fn run_without_fsync(program: &Program, directory: &Path) -> Result<St
     {
         Err(reason) if reason.contains(creates::LOST_MESSAGE) => Ok(reason),
         Err(reason) => Err(reason),
-        Ok(summary) => Err(format!("nobody noticed a loss: {summary}")),
+        Ok(summary) => Err(format!("the data loss was not detected: {summary}")),
     }
 }
 
-/// Waits until all members have the same nodes: those of sessions, and those that nobody uses any more, still go.
+/// Waits until all members have the same data tree.
+///
+/// The trees can still change, because ephemeral and container nodes are being cleaned up.
 async fn wait_converged(members: &mut ChaosCluster) -> Result<(), String> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut failed_reads = 0;
     loop {
-        // One can still have been ending when its disk had room again.
+        // A member may still have been exiting when its disk-full fault was cleared.
         members.wait_all_serving().await?;
         let addrs = members.addrs();
-        // Reading many nodes takes long, and what goes meanwhile is a difference: only one that was looked for late counts.
+        // Reading a large tree is slow, and nodes deleted in the meantime show up as differences.
+        // Fail only on a comparison that started after the deadline.
         let is_last = Instant::now() >= deadline;
         match blocking(move || diff_trees(&addrs)).await {
             Ok(None) => return Ok(()),
             Ok(Some(differences)) if is_last => return Err(differences),
             Ok(Some(_)) => {}
-            // Members may have to find a leader once more, as on a machine that stands still for a while.
+            // Reads can fail during another election, for example after the machine stalls.
             Err(reason) => {
                 failed_reads += 1;
                 if failed_reads == MAX_READ_ATTEMPTS {
@@ -136,9 +146,9 @@ async fn wait_converged(members: &mut ChaosCluster) -> Result<(), String> {
     }
 }
 
-/// What differs. An error says that a member was not read.
+/// Returns a diff if the members' data trees differ, or an error if one cannot be read.
 fn diff_trees(addrs: &[SocketAddr]) -> Result<Option<String>, String> {
-    // All at once: so less changes meanwhile.
+    // Read all members in parallel to minimize changes between the reads.
     let trees: Vec<_> = thread::scope(|scope| {
         let read = |addr: &SocketAddr| {
             scope.spawn({
@@ -151,16 +161,20 @@ fn diff_trees(addrs: &[SocketAddr]) -> Result<Option<String>, String> {
     });
     let mut first = None;
     for (member, tree) in trees.into_iter().enumerate() {
-        let tree = tree.map_err(|_| "a reader has panicked".to_owned())?;
-        let mut tree =
-            tree.map_err(|error| format!("member {} is not read: {error}", member + 1))?;
-        // Each member's own configuration, which names the relays that it uses.
+        let tree = tree.map_err(|_| "a data tree reader thread panicked".to_owned())?;
+        let mut tree = tree.map_err(|error| {
+            format!(
+                "failed to read the data tree of member {}: {error}",
+                member + 1
+            )
+        })?;
+        // The configuration differs between members, because each lists its own proxies.
         tree.remove("/zookeeper/config");
         let differences = dump::diff(first.get_or_insert_with(|| tree.clone()), &tree);
         if !differences.is_empty() {
             let lines: Vec<_> = differences.lines().take(MAX_DIFF_LINES).collect();
             let (other, lines) = (member + 1, lines.join("\n"));
-            let message = format!("members 1 and {other} have other nodes:\n{lines}");
+            let message = format!("the data trees of members 1 and {other} differ:\n{lines}");
             return Ok(Some(message));
         }
     }

@@ -1,13 +1,13 @@
-//! `Plan`: which faults happen when. It follows from its seed alone.
+//! Fault schedules, generated deterministically from a seed.
 
 use std::fmt;
 use std::time::Duration;
 
 use testkit::lossy_disk::Loss;
 
-/// How many members there are.
+/// The number of members in the ensemble.
 pub const MEMBERS: usize = 3;
-/// Those that are connected. Each is named once.
+/// Every unordered pair of members.
 const PAIRS: [(usize, usize); MEMBERS] = [(0, 1), (0, 2), (1, 2)];
 /// The longest time between two changes, in milliseconds.
 const MAX_STEP_INTERVAL_MS: u64 = 2_500;
@@ -15,26 +15,26 @@ const MAX_STEP_INTERVAL_MS: u64 = 2_500;
 /// The state of the network between two members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetworkState {
-    /// Healthy.
+    /// Traffic flows normally.
     Healthy,
-    /// Silently partitioned: connections stay open, and bytes wait.
+    /// Silently partitioned: connections stay open, but data is held back.
     Blackholed,
     /// Connections are closed, and new ones are refused.
     Disconnected,
 }
 
-/// What a member's process does.
+/// The state of a member's process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberState {
-    /// It runs.
+    /// Running normally.
     Running,
-    /// It stands still, by SIGSTOP. Its connections stay.
+    /// Paused with SIGSTOP. Its connections stay open.
     Paused,
-    /// It was ended by SIGKILL. All that it has written is there.
+    /// Killed with SIGKILL. Everything it wrote survives.
     Killed,
-    /// Its machine has lost its power.
+    /// Down after a power loss, which discards writes that were not fsynced.
     PowerLoss(Loss),
-    /// It runs, and its disk is full.
+    /// Running with a full disk.
     DiskFull,
 }
 
@@ -44,21 +44,21 @@ impl MemberState {
     }
 }
 
-/// Something that becomes different.
+/// A state change that injects or clears a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// A member's process.
+    /// Changes the state of a member.
     Member(usize, MemberState),
-    /// What is between two members, in both directions.
+    /// Changes the network between two members, in both directions.
     Network(usize, usize, NetworkState),
 }
 
-/// A change, and when it comes after the beginning.
+/// A scheduled change.
 #[derive(Debug, Clone, Copy)]
 pub struct Step {
-    /// When.
+    /// The time since the start of the run.
     pub at: Duration,
-    /// What.
+    /// The change to apply.
     pub change: Change,
 }
 
@@ -68,24 +68,20 @@ impl fmt::Display for Step {
         match self.change {
             Change::Member(member, member_state) => {
                 let what = match member_state {
-                    MemberState::Running => "runs again",
-                    MemberState::Paused => "is stopped",
+                    MemberState::Running => "recovers",
+                    MemberState::Paused => "is paused",
                     MemberState::Killed => "is killed",
-                    MemberState::PowerLoss(Loss::All) => {
-                        "loses its power, and all that was not forced"
-                    }
-                    MemberState::PowerLoss(Loss::Some(_)) => {
-                        "loses its power, and some of what was not forced"
-                    }
+                    MemberState::PowerLoss(Loss::All) => "loses power and all unsynced writes",
+                    MemberState::PowerLoss(Loss::Some(_)) => "loses power and some unsynced writes",
                     MemberState::DiskFull => "has a full disk",
                 };
                 write!(f, "member {} {what}", member + 1)
             }
             Change::Network(one, other, network_state) => {
                 let what = match network_state {
-                    NetworkState::Healthy => "reach each other again",
-                    NetworkState::Blackholed => "hear nothing of each other",
-                    NetworkState::Disconnected => "have no connection",
+                    NetworkState::Healthy => "can reach each other again",
+                    NetworkState::Blackholed => "are silently partitioned",
+                    NetworkState::Disconnected => "are disconnected",
                 };
                 write!(f, "members {} and {} {what}", one + 1, other + 1)
             }
@@ -93,7 +89,7 @@ impl fmt::Display for Step {
     }
 }
 
-/// How everything is after some steps.
+/// The state of all members and networks at some point in a plan.
 #[derive(Debug)]
 struct ClusterState {
     members: [MemberState; MEMBERS],
@@ -108,7 +104,7 @@ impl ClusterState {
         }
     }
 
-    /// The changes that end a fault.
+    /// Returns the changes that would each clear an active fault.
     fn repairs(&self) -> Vec<Change> {
         let members = (0..MEMBERS).filter(|index| self.members[*index] != MemberState::Running);
         let members = members.map(|index| Change::Member(index, MemberState::Running));
@@ -118,7 +114,10 @@ impl ClusterState {
         members.chain(pairs).collect()
     }
 
-    /// The changes that begin a fault. A member that stands still or has no room can be killed, and the power can go after that.
+    /// Returns the changes that would each inject a new fault.
+    ///
+    /// Faults can escalate: a paused or disk-full member can be killed, and a killed one can lose
+    /// power.
     fn faults(&self, rng: &mut fastrand::Rng) -> Vec<Change> {
         let mut faults = Vec::new();
         for (index, (one, other)) in PAIRS.into_iter().enumerate() {
@@ -149,7 +148,7 @@ impl ClusterState {
             Change::Member(index, member_state) => self.members[index] = member_state,
             Change::Network(one, other, network_state) => {
                 let pair = PAIRS.iter().position(|pair| *pair == (one, other));
-                self.pairs[pair.expect("only those are drawn")] = network_state;
+                self.pairs[pair.expect("network changes are generated from PAIRS")] = network_state;
             }
         }
     }
@@ -162,14 +161,14 @@ fn random_loss(rng: &mut fastrand::Rng) -> Loss {
     }
 }
 
-/// The changes for so long, in their order. All faults are over after the last one.
+/// Generates a chronological fault schedule for `duration`. The final steps clear all faults.
 #[must_use]
 pub fn generate(seed: u64, duration: Duration) -> Vec<Step> {
     let mut rng = fastrand::Rng::with_seed(seed);
     let (mut state, mut steps) = (ClusterState::new(), Vec::new());
     let mut at = Duration::ZERO;
     loop {
-        // Some come so soon that members are still busy with the one before.
+        // Some changes arrive while the members are still reacting to the previous one.
         let max_interval = if rng.u8(..4) == 0 {
             100
         } else {
@@ -180,14 +179,14 @@ pub fn generate(seed: u64, duration: Duration) -> Vec<Step> {
             break;
         }
         let repairs = state.repairs();
-        // The more is broken, the sooner something is mended: clients get something done in most of the time.
+        // The more faults are active, the likelier a repair, so clients can usually make progress.
         let choices = match rng.usize(..4) < repairs.len() + usize::from(!repairs.is_empty()) {
             true => repairs,
             false => state.faults(&mut rng),
         };
         let is_full_outage = choices.len() > MEMBERS && rng.u8(..12) == 0;
         let changes = match is_full_outage {
-            // All at once.
+            // Take down all members at once.
             true => {
                 let member_state = match rng.bool() {
                     true => MemberState::Killed,
@@ -230,14 +229,17 @@ mod tests {
             }
             assert!(state.repairs().is_empty() && steps.is_sorted_by_key(|step| step.at));
         }
-        // Six things happen to each of three members, and three to each two of them.
+        // Six states for each of three members, plus three states for each of three pairs.
         assert_eq!(seen.len(), 27, "{seen:?}");
     }
-    /// Whether two minutes have each kind of fault, and all members at once are killed and lose their power in both ways.
+    /// Returns whether a two-minute plan has every kind of fault, and a full outage by SIGKILL and
+    /// by both kinds of power loss.
     fn covers_all_faults(seed: u64) -> bool {
         let steps = generate(seed, Duration::from_secs(120));
         let kind = |step: &Step| match step.change {
-            Change::Member(_, MemberState::PowerLoss(Loss::Some(_))) => "some is lost".to_owned(),
+            Change::Member(_, MemberState::PowerLoss(Loss::Some(_))) => {
+                "partial power loss".to_owned()
+            }
             Change::Member(_, member_state) => format!("{member_state:?}"),
             Change::Network(.., network_state) => format!("{network_state:?}"),
         };
@@ -250,13 +252,16 @@ mod tests {
         (kinds.len(), together.len()) == (9, 3)
     }
 
-    /// A change of what is drawn leads to another seed.
+    /// Changing the generator can change this seed; update `.ci/run` to match.
     #[test]
     fn ci_uses_first_seed_that_covers_all_faults() {
         let seed = (1..).find(|seed| covers_all_faults(*seed)).unwrap();
         let steps = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.ci/run");
         let steps = std::fs::read_to_string(steps).unwrap();
         let run = format!("chaos\" --seconds 120 --seed {seed}\n");
-        assert!(steps.contains(&run), "seed {seed}");
+        assert!(
+            steps.contains(&run),
+            "the chaos step in .ci/run should use --seed {seed}"
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! Executes a history on one server, and records what its clients saw in a form that can be compared.
+//! Runs a history on one server and records what its clients observe, in a comparable form.
 //!
-//! Before that, what ZooKeeper does not specify is made equal: times, session ids (they are numbered in order of
-//! creation), the order of children and of identities, and the order of the events when a session is closed.
+//! Unspecified details are normalized: timestamps, session ids (renumbered in creation order), the
+//! order of children and identities, and the order of events when a session closes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,18 +21,19 @@ use testkit::raw::{self, Body, RawConnection, Received};
 use testkit::server_launcher::ServerLauncher;
 use testkit::wait::WAIT_TIMEOUT;
 
-/// The timeout of a session that a client opens because it has none.
+/// The timeout requested on attach and for implicitly opened sessions.
 const DEFAULT_SESSION_TIMEOUT_MS: i32 = 800_000;
 
-/// What all clients saw, step by step.
+/// The observations of all clients, step by step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Trace {
-    /// For each step, what came to each client, client by client. Shorter than the history when the server fell silent.
+    /// The observations of each step, grouped by client. Shorter than the history if the server
+    /// timed out.
     pub steps: Vec<Vec<Observation>>,
 }
 
 impl Trace {
-    /// The record from one step on.
+    /// Returns the part of the trace that starts at `step`.
     #[must_use]
     pub fn tail(&self, step: usize) -> Self {
         Self {
@@ -40,7 +41,7 @@ impl Trace {
         }
     }
 
-    /// How often each operation ended how: what a history covers.
+    /// Returns a coverage report that counts the outcomes of each operation.
     #[must_use]
     pub fn tally(&self) -> String {
         let mut replies: BTreeMap<String, BTreeMap<String, usize>> = BTreeMap::new();
@@ -59,14 +60,14 @@ impl Trace {
                 }
                 Observed::Event { kind, .. } => ("event".to_owned(), kind.to_string()),
                 Observed::Connected { session: 0, .. } => {
-                    ("connect".to_owned(), "refused".to_owned())
+                    ("connect".to_owned(), "expired".to_owned())
                 }
                 Observed::Connected { .. } => ("connect".to_owned(), "OK".to_owned()),
-                Observed::Rejected => ("connect".to_owned(), "turned away".to_owned()),
+                Observed::Rejected => ("connect".to_owned(), "rejected".to_owned()),
                 Observed::Pong { .. } => continue,
-                Observed::Unexpected(_) => ("odd".to_owned(), String::new()),
+                Observed::Unexpected(_) => ("unexpected".to_owned(), String::new()),
                 Observed::Closed => ("closed".to_owned(), String::new()),
-                Observed::TimedOut => ("silence".to_owned(), String::new()),
+                Observed::TimedOut => ("timed out".to_owned(), String::new()),
             };
             *replies
                 .entry(label)
@@ -85,68 +86,68 @@ impl Trace {
     }
 }
 
-/// One thing that came to one client.
+/// A message or connection event observed by one client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observation {
-    /// Which client.
+    /// The client's index.
     pub client: usize,
-    /// What came.
+    /// The message or connection event.
     pub observed: Observed,
 }
 
-/// What can come to a client.
+/// A normalized server message or connection event.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Observed {
-    /// An answer to a connect request, with the session's number.
+    /// A connect response.
     Connected {
-        /// Sessions are numbered in order of creation; 0 is none.
+        /// The session's number in creation order, or 0 if no session was granted.
         session: usize,
         /// The negotiated timeout.
         timeout: i32,
-        /// The read-only byte, if there was one.
+        /// The read-only flag, if present.
         read_only: Option<bool>,
     },
-    /// The connect request was answered by closing.
+    /// The server closed the connection instead of sending a connect response.
     Rejected,
-    /// A reply.
+    /// A reply to a request.
     Reply {
-        /// The request's number.
+        /// The request's xid.
         xid: i32,
-        /// The operation that was asked for.
+        /// The request's opcode.
         op: OpCode,
         /// The header's zxid.
         zxid: i64,
-        /// How it ended.
+        /// The header's error code.
         err: ErrorCode,
-        /// The body, made comparable.
+        /// The normalized body.
         body: String,
     },
     /// A watch event.
     Event {
-        /// The header's zxid; 0 where it is not compared.
+        /// The header's zxid, or 0 if it is not compared.
         zxid: i64,
         /// The event's type.
         kind: i32,
-        /// The state beside it.
+        /// The keeper state.
         state: i32,
-        /// Where.
+        /// The node's path.
         path: Option<String>,
     },
-    /// The answer to the ping behind a step.
+    /// The reply to the ping sent after each step.
     Pong {
-        /// The last transaction that the server had processed.
+        /// The last zxid that the server had processed.
         zxid: i64,
     },
-    /// A frame that was not expected, or cannot be read.
+    /// An unexpected or undecodable frame.
     Unexpected(String),
     /// The server closed the connection.
     Closed,
-    /// The server should have said something and did not.
+    /// The server did not respond in time.
     TimedOut,
 }
 
 impl Observed {
-    /// Whether the server closes the connection behind this reply.
+    /// Returns whether the server closes the connection after this reply.
     fn closes_connection(&self) -> bool {
         match self {
             Self::Reply { op, err, zxid, .. } => match *err {
@@ -165,13 +166,12 @@ impl fmt::Display for Observation {
     }
 }
 
-/// A request that waits for its reply.
+/// A request that is awaiting its reply.
 struct Pending {
     xid: Xid,
     op: Op,
 }
 
-/// One client.
 #[derive(Default)]
 struct Client {
     connection: Option<RawConnection>,
@@ -180,15 +180,15 @@ struct Client {
     last_zxid_seen: Zxid,
 }
 
-/// A server that can be killed and started again.
+/// A server that can be killed and restarted.
 pub trait Restartable {
-    /// Where it listens; the same after a restart.
+    /// Returns the client address, which stays the same across restarts.
     fn addr(&self) -> SocketAddr;
 
-    /// Ends it as a crash would and starts it again on its data.
+    /// Crashes the server and restarts it on the same data.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// If the server fails to start.
     fn restart(&mut self) -> Result<(), String>;
 }
 
@@ -202,7 +202,7 @@ impl Restartable for ServerLauncher {
     }
 }
 
-/// One server with its clients.
+/// The state of one server's clients while a history runs.
 struct Executor<'a> {
     server: &'a mut dyn Restartable,
     rules: Rules,
@@ -210,10 +210,10 @@ struct Executor<'a> {
     sessions: BTreeMap<i64, usize>,
 }
 
-/// Lets a server, which must be empty, play a history with so many clients.
+/// Runs a history with `clients` clients against an empty server.
 ///
 /// # Errors
-/// When the server cannot be reached at all, or does not come up again.
+/// If the server is unreachable or fails to restart.
 pub fn execute(
     server: &mut dyn Restartable,
     clients: usize,
@@ -244,7 +244,7 @@ pub fn execute(
     Ok(trace)
 }
 
-/// Groups by client, and sorts what has no order.
+/// Groups observations by client, and sorts those whose order is unspecified.
 fn normalize_order(step: &Step, observations: &mut [Observation]) {
     observations.sort_by_key(|observation| observation.client);
     let closes = match step {
@@ -252,7 +252,7 @@ fn normalize_order(step: &Step, observations: &mut [Observation]) {
         _ => false,
     };
     if closes {
-        // The nodes of a session go in no particular order.
+        // A session's ephemeral nodes are deleted in no particular order.
         for run in observations.chunk_by_mut(|left, right| left.client == right.client) {
             run.sort_by(|left, right| left.observed.cmp(&right.observed));
         }
@@ -334,7 +334,7 @@ impl Executor<'_> {
         let Some((session_id, passwd)) = self.clients[client].session.clone() else {
             return Ok(());
         };
-        // hazard attach-with-wrong-password: only without a rightful connection.
+        // See `attach-with-wrong-password` in `HAZARDS`: close the legitimate connection first.
         let old = self.clients[client].connection.take();
         let old = if takeover && password == PasswordKind::Correct {
             old
@@ -359,10 +359,11 @@ impl Executor<'_> {
         self.handshake(client, &request, observations)?;
         if let Some(old) = old {
             if self.clients[client].connection.is_none() {
-                // Turned away for its zxid: the old one lives on.
+                // The attach was rejected because of its zxid, so the old connection is still
+                // valid.
                 self.clients[client].connection = Some(old);
             } else {
-                // takeover
+                // See `takeover` in `DIFFERENCES`.
                 old.close();
             }
         }
@@ -437,7 +438,7 @@ impl Executor<'_> {
         let Some(connection) = &mut self.clients[client].connection else {
             return;
         };
-        // A server that closed says so when it is read.
+        // If the server has closed the connection, the next read reports it.
         drop(connection.send_bytes(&out));
         let mut pending = pending.into_iter();
         let mut next = pending.next();
@@ -446,7 +447,7 @@ impl Executor<'_> {
                 return;
             }
         }
-        // The end of a connection is no part of the reply before it: it comes when it comes.
+        // The close can arrive any time after the reply, so wait for it within this step.
         if observations
             .last()
             .is_some_and(|observation| observation.observed.closes_connection())
@@ -455,7 +456,7 @@ impl Executor<'_> {
         }
     }
 
-    /// Reads one thing; false when the connection has ended or fell silent.
+    /// Records one observation. Returns `false` if the connection closed or timed out.
     fn receive(
         &mut self,
         client: usize,
@@ -492,7 +493,7 @@ impl Executor<'_> {
         if header.xid == Xid::NOTIFICATION {
             return match WatcherEvent::decode(&mut reader) {
                 Ok(event) => Observed::Event {
-                    // notification-zxid
+                    // See `notification-zxid` in `DEVIATIONS_38`.
                     zxid: if self.rules.version == ApacheVersion::V38 {
                         0
                     } else {
@@ -502,7 +503,7 @@ impl Executor<'_> {
                     state: event.state.0,
                     path: event.path.0.map(std::borrow::Cow::into_owned),
                 },
-                Err(error) => Observed::Unexpected(format!("event: {error}")),
+                Err(error) => Observed::Unexpected(format!("undecodable event: {error}")),
             };
         }
         if header.xid == Xid::PING && next.is_none() {
@@ -533,7 +534,7 @@ impl Executor<'_> {
         }
     }
 
-    /// Asks every connection whether something is on its way.
+    /// Pings every connection and records the events that arrive before the reply.
     fn drain_events(&mut self, observations: &mut Vec<Observation>) {
         if observations
             .iter()
@@ -566,7 +567,7 @@ impl Executor<'_> {
             Response::Data(body) => self.normalize_stat(&mut body.stat),
             Response::Acl(AclResponse { acl, stat }) => {
                 self.normalize_stat(stat);
-                // auth-order
+                // See `auth-order` in `DIFFERENCES`.
                 let entries = acl.as_deref_mut().unwrap_or_default();
                 let same = |left: &Acl, right: &Acl| {
                     left.perms == right.perms && left.id.scheme == right.id.scheme
@@ -602,7 +603,7 @@ impl Executor<'_> {
                         MultiResult::GetChildren(children) => sort(children),
                         _ => {}
                     }
-                    // create2-in-multi
+                    // See `create2-in-multi` in `DEVIATIONS_38`.
                     if self.rules.version == ApacheVersion::V38
                         && matches!(requested.get(index), Some(MultiOp::Create2(_)))
                         && let MultiResult::Create2(path, _) = result
@@ -616,7 +617,7 @@ impl Executor<'_> {
         format!("{response:?}")
     }
 
-    /// Takes out of a Stat what two servers cannot have in common.
+    /// Normalizes the timestamps and session id, which always differ between servers.
     fn normalize_stat(&self, stat: &mut Stat) {
         stat.ctime = i64::from(stat.ctime != 0);
         stat.mtime = i64::from(stat.mtime != 0);

@@ -1,13 +1,13 @@
-//! Executes one history of operations on two servers, and compares the results step by step.
+//! Differential testing: runs one history on two servers and compares the results step by step.
 //!
-//! * [`step`]: the steps of a history. A [`Step`] names connections and paths, never something from an earlier reply, so
-//!   every subset of a history is a history too.
-//! * [`generate`]: makes a history from a seed. Its [`Rules`] avoid the known differences.
-//! * [`execute`]: executes a history on one server, and records what the clients saw.
-//! * [`shrink`]: finds the smallest part of a history that still shows a difference.
+//! * [`step`]: the steps of a history. A [`Step`] refers to clients and paths, never to an earlier
+//!   reply, so any subset of a history is also a valid history.
+//! * [`generate`]: generates a history from a seed. Its [`Rules`] avoid the known differences.
+//! * [`execute`]: runs a history on one server and records what the clients observe.
+//! * [`shrink`]: reduces a history to a minimal one that still shows a difference.
 //!
-//! Each server executes the history alone. A step is over when every connection has answered a ping, after which nothing
-//! more can be on its way. So the speed of a server does not change the result.
+//! Each server runs the history independently. A step completes when every connection has replied
+//! to a ping, so nothing is left in flight and server speed cannot affect the result.
 
 pub mod execute;
 pub mod generate;
@@ -17,133 +17,150 @@ pub mod step;
 use execute::Trace;
 use step::Step;
 
-/// Which version the judged server is held against.
+/// The Apache ZooKeeper version used as the reference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ApacheVersion {
-    /// Apache ZooKeeper 3.8.0: [`DEVIATIONS_38`] are stepped around or made equal.
+    /// Apache ZooKeeper 3.8.0. The cases in [`DEVIATIONS_38`] are avoided or normalized.
     V38,
-    /// Apache ZooKeeper 3.9: nothing is.
+    /// Apache ZooKeeper 3.9, which needs no version-specific workarounds.
     V39,
 }
 
-/// How a history is made and compared.
+/// The settings for generating and comparing a history.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
-    /// The version that judges.
+    /// The reference version.
     pub version: ApacheVersion,
 }
 
-/// Where a server that behaves like 3.9 differs from 3.8.0, and how the comparison stays clear of it.
+/// Known differences between 3.8.0 and 3.9 behavior, and how the comparison avoids each.
 pub const DEVIATIONS_38: &[(&str, &str)] = &[
     (
         "create2-in-multi",
-        "3.8.0 answers type 1 without a Stat; both are reduced to the path",
+        "3.8.0 replies with type 1 and no Stat; both results are reduced to the path",
     ),
     (
         "exists-unreadable",
-        "3.8.0 shows the Stat, 3.9 says NO_AUTH; no exists where READ may be denied (below /l)",
+        "3.8.0 returns the Stat, 3.9 returns NO_AUTH; exists is not sent where READ may be denied \
+         (under /l)",
     ),
     (
         "undecodable-write",
-        "3.8.0 spends a zxid on a write whose body it cannot read; only reads are cut short",
+        "3.8.0 consumes a zxid for a write whose body it cannot decode; only reads are truncated",
     ),
     ("notification-zxid", "3.8.0 sends -1; not compared"),
     (
         "watch-modes",
-        "3.8.0 keeps one mode a path and connection; each path is used for one kind of watch only",
+        "3.8.0 keeps one watch mode per path and connection; each path gets only one kind of watch",
     ),
-    ("watcher-types-4-5", "3.8.0 does not know them; not sent"),
     (
-        "check-finds-strangers",
-        "3.8.0 finds the watch of any connection; checkWatches is not sent",
+        "watcher-types-4-5",
+        "3.8.0 does not support these watcher types; not sent",
+    ),
+    (
+        "check-matches-any-connection",
+        "3.8.0 also matches watches of other connections; checkWatches is not sent",
     ),
     (
         "remove-half-of-persistent",
-        "3.8.0 removes one table of a persistent watch; types 1 and 2 are not sent for such paths",
+        "3.8.0 removes a persistent watch from only one watch table; types 1 and 2 are not sent \
+         for such paths",
     ),
-    ("check-alone", "3.8.0 never answers; not sent"),
+    (
+        "check-alone",
+        "3.8.0 never replies to a check outside a multi; not sent",
+    ),
     (
         "addWatch-null-path",
-        "3.8.0 says MARSHALLING_ERROR, 3.9 and Debian's 3.8.0 store null; not sent",
+        "3.8.0 returns MARSHALLING_ERROR, while 3.9 and Debian's 3.8.0 store the null path; not \
+         sent",
     ),
     (
         "container-flags-in-multi",
-        "3.8.0 makes a plain node of a createContainer with other flags than 4; it always has them there",
+        "3.8.0 creates a regular node if the flags of a createContainer are not 4; a multi always \
+         uses 4",
     ),
     (
         "null-path-in-multi",
-        "3.8.0 answers with an end header and spends no zxid, 3.9 the reverse; not sent",
+        "3.8.0 replies with an end header and consumes no zxid, 3.9 does the opposite; not sent",
     ),
     (
         "null-acl-in-multi",
-        "3.8.0 fails the operation, 3.9 the request; not sent",
+        "3.8.0 fails the operation, 3.9 fails the whole request; not sent",
     ),
     (
         "bad-flags-in-multi",
-        "3.8.0 fails the operation, 3.9 the request; either will do; not sent",
+        "3.8.0 fails the operation, 3.9 fails the whole request, and both are acceptable; not sent",
     ),
 ];
 
-/// What is not compared with any version.
+/// Known differences from every Apache ZooKeeper version, which are excluded from the comparison.
 pub const DIFFERENCES: &[(&str, &str)] = &[
     (
         "surrogates",
-        "Java writes a character beyond U+FFFF as six bytes that are not UTF-8; no such path is echoed",
+        "Apache encodes a character above U+FFFF as six bytes of invalid UTF-8; such paths are not \
+         used where they would be echoed",
     ),
     (
         "setACL-in-flight",
-        "Java checks a request against the former ACL while a setACL before it is on its way, ours against the new one; \
-         no setACL in a pipeline",
+        "while a setACL is in flight, Apache checks later requests against the old ACL and \
+         zk-server-lite against the new one; setACL is not pipelined",
     ),
     (
         "setWatches-unreadable",
-        "Java replays events for nodes that the client may not read (CVE-2026-59739), ours does not; setWatches names no \
-         node that can deny READ",
+        "Apache replays events for nodes that the client may not read (CVE-2026-59739), \
+         zk-server-lite does not; setWatches omits nodes that may deny READ",
     ),
     (
         "auth-order",
-        "Java keeps a connection's identities in a hash set; entries that one `auth` entry became are compared in any order",
+        "Apache keeps a connection's identities in a hash set; ACL entries expanded from one \
+         `auth` entry are compared in any order",
     ),
     (
         "takeover",
-        "Java forgets which connection a session has when a former one ends late; whether an attach closes it is not compared",
+        "Apache loses track of a session's connection if an earlier one closes late; whether an \
+         attach closes the old connection is not compared",
     ),
     (
         "ephemeral-container-in-flight",
-        "Java takes a container with the flags of an ephemeral node for one until it is applied; not sent in a pipeline or multi",
+        "Apache treats a container with ephemeral flags as ephemeral until it is applied; not sent \
+         in a pipeline or multi",
     ),
     (
         "quota-after-restart",
-        "Java counts usage anew from its last snapshot and goes on from there, ours from all it has recovered; no quota in \
-         histories with restarts",
+        "Apache recounts usage from its last snapshot and updates it from there, zk-server-lite \
+         recounts from the fully recovered tree; histories with restarts use no quotas",
     ),
     (
         "quota-in-flight",
-        "Java checks quotas against what is applied, which depends on its threads; nothing below /q in a pipeline",
+        "Apache checks quotas against the applied state, which depends on thread timing; requests \
+         under /q are not pipelined",
     ),
 ];
 
-/// What is never sent to any server, because Apache ZooKeeper's answer is a hazard that is not to be copied.
+/// Requests that are never sent, because Apache ZooKeeper handles them in an unsafe way that
+/// `zk-server-lite` does not copy.
 pub const HAZARDS: &[(&str, &str)] = &[
     (
         "poison-transaction",
-        "createTTL with a flag that is no TTL mode and a negative ttl ends the Java server for good",
+        "createTTL with a non-TTL mode and a negative TTL takes Apache down permanently",
     ),
     (
         "deleteContainer",
-        "3.9 executes it for any client; ours refuses",
+        "3.9 executes it for any client; zk-server-lite rejects it",
     ),
     (
         "createSession",
-        "3.8.0 answers with a frame that is no reply; ours refuses",
+        "3.8.0 responds with a frame that is not a valid reply; zk-server-lite rejects it",
     ),
     (
         "attach-with-wrong-password",
-        "Java closes the rightful connection first; sent only when there is none",
+        "Apache closes the session's legitimate connection first; sent only when the session has \
+         no connection",
     ),
 ];
 
-/// The first step after which the two records differ.
+/// Returns the index of the first step at which two traces differ.
 #[must_use]
 pub fn first_difference(left: &Trace, right: &Trace) -> Option<usize> {
     let both = left.steps.iter().zip(&right.steps);
@@ -151,13 +168,13 @@ pub fn first_difference(left: &Trace, right: &Trace) -> Option<usize> {
         .enumerate()
         .find(|(_, (left, right))| left != right)
         .map(|(index, _)| index);
-    // A record that ends early ends with the step that says why.
+    // A trace that stops early ends with the step that explains why.
     differing.or_else(|| {
         (left.steps.len() != right.steps.len()).then(|| left.steps.len().min(right.steps.len()))
     })
 }
 
-/// Prints a history and, at its last step, what each server showed.
+/// Formats a history up to its first difference, with each server's observations for that step.
 #[must_use]
 pub fn explain(steps: &[Step], left: (&str, &Trace), right: (&str, &Trace)) -> String {
     use std::fmt::Write as _;

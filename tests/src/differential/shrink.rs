@@ -1,13 +1,14 @@
-//! Finds the smallest part of a history that still shows a difference.
+//! Reduces a history to a minimal one that still shows a difference.
 //!
-//! It leaves out ever smaller groups of steps, and then single requests of a pipeline, as long as a difference remains.
-//! Each attempt needs two fresh servers, so the search has a time limit and returns the best result so far.
+//! The search removes progressively smaller groups of steps, then single requests from pipelines,
+//! as long as a difference remains. Each attempt needs two fresh servers, so the search has a
+//! timeout and returns the best result so far.
 
 use std::time::{Duration, Instant};
 
 use super::step::Step;
 
-/// Shrinks `steps`, for which `differs` holds.
+/// Returns the smallest subset of `steps` found within `timeout` for which `differs` is still true.
 pub fn shrink(
     steps: Vec<Step>,
     timeout: Duration,

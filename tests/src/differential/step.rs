@@ -1,4 +1,4 @@
-//! The steps of a history. They can be printed, and depend on no server and no reply.
+//! The steps of a history. They are printable and independent of any server or reply.
 
 use std::fmt;
 
@@ -7,91 +7,93 @@ use zk_proto::OpCode;
 use zk_proto::jute::Encode as _;
 use zk_proto::session::Request;
 
-/// One thing that the clients do.
+/// One action in a history.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// The client opens a new session; a connection that it has is dropped without a word.
+    /// The client opens a new session. Any existing connection is dropped without closing its
+    /// session.
     Connect {
-        /// Which client.
+        /// The client's index.
         client: usize,
-        /// The timeout it asks for, in milliseconds.
+        /// The requested session timeout, in milliseconds.
         timeout: i32,
     },
-    /// The client attaches to its last session again.
+    /// The client reattaches to its most recent session.
     Attach {
-        /// Which client.
+        /// The client's index.
         client: usize,
         /// The `last_zxid_seen` it sends.
         seen: SeenZxid,
         /// The password it sends.
         password: PasswordKind,
-        /// Whether the connection it has stays open meanwhile (the server has to end it).
+        /// Whether the old connection stays open during the attach, so the server has to close it.
         takeover: bool,
     },
-    /// The client drops its connection; its session lives on.
+    /// The client drops its connection but keeps its session.
     Disconnect {
-        /// Which client.
+        /// The client's index.
         client: usize,
     },
-    /// The server is killed and started again on its data; all connections are gone, sessions live on.
+    /// The server is killed and restarted on the same data. Connections are lost, but sessions
+    /// survive.
     Restart,
-    /// The client sends requests in one piece and reads until all are answered.
+    /// The client pipelines requests in a single write and waits for all replies.
     Requests {
-        /// Which client.
+        /// The client's index.
         client: usize,
-        /// What it asks for.
+        /// The requests to send.
         ops: Vec<Op>,
     },
 }
 
-/// A zxid that is known only when the step is played.
+/// A symbolic zxid that is resolved when the step runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeenZxid {
-    /// 0.
+    /// Zxid 0.
     Zero,
-    /// The highest zxid of a reply to this client.
+    /// The highest zxid that this client has seen in a reply.
     Last,
-    /// Far beyond anything the server has processed.
+    /// A zxid far beyond anything the server has processed.
     Ahead,
 }
 
-/// Which password an attach sends.
+/// The password that an attach sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PasswordKind {
-    /// The session's own.
+    /// The session's password.
     Correct,
-    /// Another one of the same length.
+    /// A wrong password of the correct length.
     Wrong,
-    /// Null.
+    /// A null password.
     Null,
 }
 
-/// One request.
+/// A request, possibly with a corrupted body.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Op {
-    /// The opcode in its header.
+    /// The opcode in the request header.
     pub code: OpCode,
-    /// Its body.
+    /// The request body.
     pub body: Request<'static>,
-    /// For setWatches: the relative zxid to fill in.
+    /// The relative zxid to fill in, for `setWatches` requests.
     pub relative_zxid: Option<SeenZxid>,
-    /// Damage done to the body's bytes.
+    /// The corruption applied to the encoded body.
     pub corruption: Corruption,
 }
 
-/// Damage done to a body.
+/// A way of corrupting an encoded request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Corruption {
-    /// None.
+    /// Leaves the body intact.
     None,
-    /// Only so many permille of its bytes are sent.
+    /// Truncates the body to this many thousandths of its length.
     Truncate(usize),
-    /// So many zero bytes follow it.
+    /// Appends this many zero bytes.
     TrailingZeros(usize),
 }
 
 impl Op {
-    /// An undamaged request.
+    /// Creates a request with an intact body.
     #[must_use]
     pub fn new(code: OpCode, body: Request<'static>) -> Self {
         Self {
@@ -102,7 +104,7 @@ impl Op {
         }
     }
 
-    /// The body's bytes as they are sent.
+    /// Encodes the body and applies the corruption.
     #[must_use]
     pub fn bytes(&self) -> BytesMut {
         let mut body = BytesMut::new();
@@ -117,7 +119,7 @@ impl Op {
 }
 
 impl Step {
-    /// Which client acts; none when the server is restarted.
+    /// Returns the index of the acting client, or `None` for a server restart.
     #[must_use]
     pub fn client(&self) -> Option<usize> {
         match self {
@@ -145,8 +147,8 @@ impl fmt::Display for Step {
                 f,
                 "client {client}: attach, seen {seen:?}, password {password:?}, takeover {takeover}"
             ),
-            Self::Disconnect { client } => write!(f, "client {client}: hang up"),
-            Self::Restart => f.write_str("the server is killed and started again"),
+            Self::Disconnect { client } => write!(f, "client {client}: disconnect"),
+            Self::Restart => f.write_str("kill and restart the server"),
             Self::Requests { client, ops } => {
                 write!(f, "client {client}:")?;
                 for op in ops {
@@ -165,7 +167,7 @@ impl fmt::Display for Op {
             None => write!(f, "opcode {} ", self.code.0)?,
         }
         match &self.body {
-            // The record hides what is no secret in a test.
+            // `Debug` redacts credentials, but test credentials are not secret.
             Request::Auth(packet) => write!(
                 f,
                 "{:?} {:?}",

@@ -1,50 +1,56 @@
-//! Faults that servers have had in how they keep or take over their history, put back into the simulation: whoever cannot find them there
-//! would not find new ones either. They are in how the simulated disks and networks answer, so that no server contains them: see
-//! `world/wrong.rs`.
+//! Known persistence and synchronization bugs that can be injected into the simulation.
+//!
+//! They test the simulator itself: if it cannot detect known bugs, it is unlikely to find new ones.
+//! The bugs are implemented in the simulated disks and network (`world/injected_bugs.rs`), so the
+//! server contains none of their code.
 
-/// A way to get it wrong.
+/// A bug that can be injected into the simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// The epoch is on disk before the history with which it begins (ZOOKEEPER-4643).
+    /// A learner persists the new epoch before the history that precedes it (ZOOKEEPER-4643).
     EpochBeforeHistory,
-    /// Transactions are on disk before their epoch is.
+    /// Transactions are persisted before the epoch they belong to.
     EpochAfterHistory,
-    /// What is written counts before it is forced (ZOOKEEPER-3023, 3911, 4646, 4785).
+    /// Writes are acknowledged before they are fsynced (ZOOKEEPER-3023, 3911, 4646, 4785).
     AckBeforeFsync,
-    /// What a killed process has left unforced counts when it starts again.
+    /// On restart, data that a killed process never fsynced is treated as durable.
     NoFsyncOnStart,
-    /// What was to be written in one role is written in the next one, behind what was cut then (ZOOKEEPER-4712).
+    /// A write queued in the previous role lands after the log is truncated (ZOOKEEPER-4712).
     WriteAfterTruncate,
-    /// A log is cut, and a snapshot stays that goes further.
+    /// Truncating the log leaves behind a snapshot that is newer than the truncation point.
     SnapshotSurvivesTruncate,
-    /// What a leader had alone stays in its memory when it follows the next one (ZOOKEEPER-2845).
+    /// A former leader keeps its uncommitted transactions in memory when it follows the next leader
+    /// (ZOOKEEPER-2845).
     UncommittedTailInMemory,
-    /// An image is used at once and stored with NEWLEADER, so that it is in memory alone if the connection ends before (ZOOKEEPER-3642).
+    /// A snapshot from the leader is applied immediately but not persisted until NEWLEADER, so it
+    /// exists only in memory if the connection drops first (ZOOKEEPER-3642).
     SnapshotNotPersisted,
-    /// So are the transactions that follow when a log was cut (ZOOKEEPER-5094).
+    /// Transactions received after a TRUNC or SNAP are not persisted until NEWLEADER, so they exist
+    /// only in memory if the connection drops first (ZOOKEEPER-5094).
     HistoryNotPersisted,
-    /// A write fails, and the member goes on with what it has in memory (ZOOKEEPER-4882).
+    /// A member ignores a failed write and continues with its in-memory state (ZOOKEEPER-4882).
     WriteErrorIgnored,
-    /// A learner passes over what is committed between its NEWLEADER and its UPTODATE (ZOOKEEPER-4394).
+    /// A learner ignores COMMITs that arrive between NEWLEADER and UPTODATE (ZOOKEEPER-4394).
     CommitSkipped,
-    /// What a member has got as a learner is missing in the history that it gives from memory as a leader (ZOOKEEPER-4925).
+    /// Transactions that a member received while syncing as a learner are missing from the
+    /// in-memory history that it later serves as leader (ZOOKEEPER-4925).
     CommittedLogGap,
 }
 
 impl Bug {
-    /// All of them, with the names by which they are chosen.
+    /// Every bug, with the name that selects it in `sim --bug`.
     pub const ALL: [(&str, Self); 12] = [
         ("epoch-before-history", Self::EpochBeforeHistory),
-        ("epoch-behind-history", Self::EpochAfterHistory),
-        ("answers-before-force", Self::AckBeforeFsync),
-        ("unforced-start", Self::NoFsyncOnStart),
-        ("writes-after-cut", Self::WriteAfterTruncate),
-        ("snapshot-behind-cut", Self::SnapshotSurvivesTruncate),
-        ("tail-in-memory", Self::UncommittedTailInMemory),
-        ("image-not-stored", Self::SnapshotNotPersisted),
-        ("history-not-stored", Self::HistoryNotPersisted),
-        ("error-passed-over", Self::WriteErrorIgnored),
-        ("commit-passed-over", Self::CommitSkipped),
-        ("hole-in-memory", Self::CommittedLogGap),
+        ("epoch-after-history", Self::EpochAfterHistory),
+        ("ack-before-fsync", Self::AckBeforeFsync),
+        ("no-fsync-on-start", Self::NoFsyncOnStart),
+        ("write-after-truncate", Self::WriteAfterTruncate),
+        ("snapshot-survives-truncate", Self::SnapshotSurvivesTruncate),
+        ("uncommitted-tail-in-memory", Self::UncommittedTailInMemory),
+        ("snapshot-not-persisted", Self::SnapshotNotPersisted),
+        ("history-not-persisted", Self::HistoryNotPersisted),
+        ("write-error-ignored", Self::WriteErrorIgnored),
+        ("commit-skipped", Self::CommitSkipped),
+        ("committed-log-gap", Self::CommittedLogGap),
     ];
 }

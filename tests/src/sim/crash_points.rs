@@ -1,8 +1,12 @@
-//! Crashes between any two durable steps. A member's disk ends after each step in turn: while a cold ensemble starts, while an epoch begins, and while
-//! the member is given what it lacks in each of the ways there are. It is started again with what is left, and the others need it at once to go on.
-//! So they do when its connection has ended after each message in turn, or its leader.
+//! Exhaustive crash-point testing of startup, epoch changes and learner synchronization.
 //!
-//! Nothing is drawn: the seed is the same, and all steps are tried with all that a crash can leave.
+//! Each case crashes a member after every disk operation in turn, during a cold start, an epoch
+//! change, or a DIFF, TRUNC or SNAP sync. The member restarts from whatever survived, and another
+//! member is stopped so that the quorum immediately depends on it. The same is done with the
+//! member's connection dropped, or its leader crashed, after every message in turn.
+//!
+//! Faults are enumerated rather than random: the seed is fixed, and every step is tried with every
+//! crash mode.
 
 use std::time::Duration;
 
@@ -13,20 +17,20 @@ use super::Interruption;
 use super::bugs::Bug;
 use super::scenario::{Scenario, catch_panic};
 
-/// Members, all of whom vote.
+/// The ensemble size. All members are voters.
 const MEMBERS: usize = 3;
-/// What ends.
+/// The kind of failure to inject at a crash point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Failure {
-    /// The member, after so many steps of its disk.
+    /// The member crashes after a given number of disk operations.
     Disk(CrashMode),
-    /// Its connection, after so many messages.
+    /// The member's connection to the leader drops after a given number of messages.
     Connection,
-    /// Its leader, after so many messages.
+    /// The leader crashes after a given number of messages.
     Leader,
 }
 
-/// A crash leaves everything, what was forced, or some of the rest.
+/// The failures tried at each step. A crash keeps all, none or some of the unsynced data.
 const FAILURES: [Failure; 6] = [
     Failure::Disk(CrashMode::KeepAll),
     Failure::Disk(CrashMode::LoseAll),
@@ -35,80 +39,84 @@ const FAILURES: [Failure; 6] = [
     Failure::Connection,
     Failure::Leader,
 ];
-/// Long enough to elect a leader and to serve.
+/// Enough time to elect a leader and start serving.
 const ELECTION_TIME: Duration = Duration::from_millis(1500);
 
-/// Brings an ensemble to where a member is about to write. Returns that member, which does not run.
+/// Prepares the ensemble for a case and returns the member under test, which is left stopped.
 type Setup = fn(&mut Scenario) -> Result<usize, String>;
 
-/// Something that a member has on disk in several steps.
+/// A state transition that takes a member several disk operations to persist.
 #[derive(Debug, Clone, Copy)]
 pub struct CrashCase {
-    /// What happens.
+    /// A description of the transition.
     pub name: &'static str,
     setup: Setup,
-    /// What is told when it happens.
+    /// Trace text that must appear, proving that the setup triggered the intended transition.
     expected_trace: &'static str,
 }
 
-/// All of them.
+/// Every crash-point case.
 pub const CRASH_CASES: [CrashCase; 10] = [
     CrashCase {
-        name: "an ensemble starts for the first time: a follower",
+        name: "a follower joins a new ensemble",
         setup: |scenario| lose_disk(scenario, 0),
         expected_trace: "member 0 follows 2 in epoch 1",
     },
     CrashCase {
-        name: "an ensemble starts for the first time: the leader",
+        name: "a leader starts a new ensemble",
         setup: |scenario| lose_disk(scenario, 2),
         expected_trace: "member 2 leads epoch 1",
     },
     CrashCase {
-        name: "the next epoch begins: a follower",
+        name: "a follower enters the next epoch",
         setup: |scenario| lose_leader(scenario, 0),
         expected_trace: "member 0 follows 1 in epoch 2",
     },
     CrashCase {
-        name: "the next epoch begins: the leader",
+        name: "a leader establishes the next epoch",
         setup: |scenario| lose_leader(scenario, 1),
         expected_trace: "member 1 leads epoch 2",
     },
     CrashCase {
-        name: "a learner is given what it lacks of one epoch",
+        name: "a learner syncs by DIFF within one epoch",
         setup: |scenario| fall_behind(scenario, false),
-        expected_trace: "-> 0  you lack what follows",
+        expected_trace: "-> 0  DIFF",
     },
     CrashCase {
-        name: "a learner is given what it lacks of several epochs",
+        name: "a learner syncs by DIFF across several epochs",
         setup: |scenario| fall_behind(scenario, true),
-        expected_trace: "-> 0  you lack what follows",
+        expected_trace: "-> 0  DIFF",
     },
     CrashCase {
-        name: "a learner has to forget, and is given what it lacks",
+        name: "a learner syncs by TRUNC",
         setup: |scenario| leave_uncommitted_tail(scenario, false, false),
-        expected_trace: "-> 2  forget what is behind",
+        expected_trace: "-> 2  TRUNC",
     },
     CrashCase {
-        name: "a learner has what nobody else has, of an earlier epoch, and begins anew",
+        name: "a learner with uncommitted transactions from an earlier epoch syncs by SNAP",
         setup: |scenario| leave_uncommitted_tail(scenario, false, true),
-        expected_trace: "-> 2  begin anew",
+        expected_trace: "-> 2  SNAP",
     },
     CrashCase {
-        name: "a learner has a snapshot that goes too far, and begins anew",
+        name: "a learner with uncommitted transactions in its snapshot syncs by SNAP",
         setup: |scenario| leave_uncommitted_tail(scenario, true, false),
-        expected_trace: "-> 2  begin anew",
+        expected_trace: "-> 2  SNAP",
     },
     CrashCase {
-        name: "a learner has lost its disk, and begins anew",
+        name: "a learner with a wiped disk syncs by SNAP",
         setup: lose_disk_after_snap_sync,
-        expected_trace: "-> 0  begin anew",
+        expected_trace: "-> 0  SNAP",
     },
 ];
 
-/// Tries each step of a story, until the member serves before anything ends. Says how many there were. A fault may be put back.
+/// Runs `case` once per crash point and returns the number of crash points tried.
+///
+/// For each kind of failure, the crash point advances until the member starts serving before the
+/// failure occurs. `bug` optionally injects a known bug.
 ///
 /// # Errors
-/// What did not hold, behind all that happened.
+///
+/// Returns the trace of the failing run, with the violation on the last line.
 pub fn run_all_crash_points(case: &CrashCase, seed: u64, bug: Option<Bug>) -> Result<u64, String> {
     let mut steps = 0;
     for failure in FAILURES {
@@ -124,10 +132,13 @@ pub fn run_all_crash_points(case: &CrashCase, seed: u64, bug: Option<Bug>) -> Re
             let lines = scenario.world.recorder.take_trace();
             let error = match result {
                 Err(error) => {
-                    format!("{error}, when the end came after {step} steps ({failure:?})")
+                    format!("{error} (failure {failure:?} injected after {step} steps)")
                 }
                 Ok(_) if lines.iter().any(|line| line.contains(case.expected_trace)) => break,
-                Ok(_) => format!("nobody says: {}", case.expected_trace),
+                Ok(_) => format!(
+                    "the trace does not contain the expected text `{}`",
+                    case.expected_trace
+                ),
             };
             return Err(format!("{}\n{error}", lines.join("\n")));
         }
@@ -135,7 +146,7 @@ pub fn run_all_crash_points(case: &CrashCase, seed: u64, bug: Option<Bug>) -> Re
     Ok(steps)
 }
 
-/// False if the member served before the end came.
+/// Runs one crash point. Returns `false` if the member started serving before the failure occurred.
 fn run_crash_point(
     scenario: &mut Scenario,
     setup: Setup,
@@ -164,7 +175,9 @@ fn run_crash_point(
             break;
         }
         if scenario.world.now() > deadline {
-            return Err(format!("member {member} neither serves nor ends"));
+            return Err(format!(
+                "timed out waiting for member {member} to serve or crash"
+            ));
         }
         scenario.run_for(Duration::from_millis(1))?;
     }
@@ -176,9 +189,13 @@ fn run_crash_point(
         return Ok(false);
     }
     scenario.set_clients_busy(true);
-    // The one goes with which it was, so that nothing is agreed on without what is left on its disk.
+    // Stop the member's quorum partner, so that nothing can commit without the state that survived
+    // on the member's disk.
     let mut others = (0..MEMBERS).filter(|other| *other != member);
-    let (one, other) = others.next().zip(others.next()).expect("three members");
+    let (one, other) = others
+        .next()
+        .zip(others.next())
+        .expect("the ensemble has three members");
     let is_running = |other: usize| scenario.world.engine(other).is_some();
     let victim = match scenario.world.leader().filter(|leader| *leader != member) {
         _ if failure == Failure::Leader && !is_running(one) => one,
@@ -197,14 +214,15 @@ fn run_crash_point(
     Ok(true)
 }
 
-/// Lets a leader write what nobody else has, and ends it. The others go on without it.
+/// Isolates the leader so that it logs uncommitted transactions, then crashes it and lets the
+/// others elect a new one. Returns the old leader.
 fn leave_uncommitted_tail(
     scenario: &mut Scenario,
     has_snapshot: bool,
     others_write: bool,
 ) -> Result<usize, String> {
     scenario.run_for(ELECTION_TIME / 2)?;
-    let leader = scenario.world.leader().ok_or("nobody leads")?;
+    let leader = scenario.world.leader().ok_or("no leader was elected")?;
     scenario.world.isolate(&[leader]);
     scenario.run_for(Duration::from_millis(40))?;
     scenario.world.crash(leader, CrashMode::KeepAll);
@@ -216,7 +234,7 @@ fn leave_uncommitted_tail(
     }
     scenario.world.heal();
     if !others_write {
-        // They forget what they were asked.
+        // Restart the others to discard their pending client requests.
         (0..MEMBERS).for_each(|member| scenario.world.crash(member, CrashMode::KeepAll));
         scenario.start_all_except(Some(leader));
         scenario.pause_clients();
@@ -225,13 +243,13 @@ fn leave_uncommitted_tail(
     Ok(leader)
 }
 
-/// A member has an empty disk.
 fn lose_disk(scenario: &mut Scenario, member: usize) -> Result<usize, String> {
     scenario.world.wipe(member);
     Ok(member)
 }
 
-/// A member has an empty disk, and the leader has no log of the beginning: it was given an image itself.
+/// Wipes a member's disk after arranging for a leader that was itself synced by SNAP, and so lacks
+/// the start of the log.
 fn lose_disk_after_snap_sync(scenario: &mut Scenario) -> Result<usize, String> {
     let leader = leave_uncommitted_tail(scenario, true, true)?;
     scenario.world.start(leader);
@@ -242,7 +260,7 @@ fn lose_disk_after_snap_sync(scenario: &mut Scenario) -> Result<usize, String> {
     lose_disk(scenario, 0)
 }
 
-/// The last leader is gone, and the two others need each other.
+/// Crashes the leader and `member`, so that the next quorum needs `member`.
 fn lose_leader(scenario: &mut Scenario, member: usize) -> Result<usize, String> {
     scenario.run_for(ELECTION_TIME / 2)?;
     scenario.set_clients_busy(false);
@@ -253,7 +271,7 @@ fn lose_leader(scenario: &mut Scenario, member: usize) -> Result<usize, String> 
     Ok(member)
 }
 
-/// Others write while a member is away, also in another epoch.
+/// Stops member 0 while the others keep committing, optionally into a new epoch.
 fn fall_behind(scenario: &mut Scenario, spans_epochs: bool) -> Result<usize, String> {
     scenario.run_for(ELECTION_TIME / 2)?;
     scenario.world.crash(0, CrashMode::KeepAll);
@@ -261,7 +279,7 @@ fn fall_behind(scenario: &mut Scenario, spans_epochs: bool) -> Result<usize, Str
     if spans_epochs {
         scenario.world.crash(2, CrashMode::KeepAll);
         scenario.world.start(2);
-        // A few transactions are enough: each of them is a step.
+        // Keep the number of transactions small, since each one adds crash points.
         scenario.set_clients_busy(false);
         scenario.run_for(ELECTION_TIME)?;
         scenario.set_clients_busy(true);

@@ -1,4 +1,4 @@
-//! One member: its engine, its files, and what it waits for.
+//! A running simulated member: its engine, storage and pending disk work.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -22,19 +22,18 @@ use zk_zab::{Member, QuorumConfig, RecoveredState, Ticket, Timeouts, Write};
 use super::checks::DiskState;
 use super::world::BugState;
 
-/// Where the files are on each member's own disk.
+/// The data directory on each member's disk.
 pub(super) const DATA_DIR: &str = "/data";
 
-/// Of all members.
+/// The `tickTime` of every member.
 pub(super) const TICK: Duration = Duration::from_millis(500);
 
-/// How much of a snapshot is written at a time.
+/// The amount of a snapshot written per step.
 const SNAPSHOT_CHUNK: Work = Work {
     items: 20,
     bytes: 1 << 20,
 };
 
-/// A snapshot that is being written.
 #[derive(Debug)]
 pub(super) struct SnapshotInProgress {
     writer: SnapshotWriter,
@@ -42,51 +41,47 @@ pub(super) struct SnapshotInProgress {
     has_tables: bool,
 }
 
-/// Something for a member's disk.
+/// An operation queued for a member's disk.
 #[derive(Debug, PartialEq)]
 pub(super) enum DiskJob {
     Write(Ticket, Write),
-    /// A fault leaves it out, and it counts.
+    /// A write that an injected bug drops but still reports as persisted.
     Skip(Ticket),
-    /// Read the state again.
+    /// Reload the database from disk.
     Rebuild,
 }
 
-/// How far a learner is with its leader's history.
+/// A learner's progress in syncing with its leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SyncPhase {
     Idle,
-    /// It has heard how it begins,
+    /// DIFF, TRUNC or SNAP has arrived.
     Syncing,
-    /// and NEWLEADER, which is the end of it.
+    /// NEWLEADER has arrived, which ends the sync.
     NewLeaderReceived,
 }
 
-/// A member that runs.
 #[derive(Debug)]
 pub(super) struct RunningMember {
     pub(super) engine: Engine,
     pub(super) store: MemberStore,
-    /// What its disk had at the start.
+    /// The state recovered from disk at startup.
     pub(super) initial_state: DiskState,
-    /// What the disk is to do.
+    /// Disk operations that have not run yet.
     pub(super) jobs: VecDeque<DiskJob>,
-    /// Whether the disk is at work.
+    /// Whether disk I/O is in progress.
     pub(super) is_writing: bool,
-    /// When the engine is next told the time.
+    /// The time of the next scheduled engine tick.
     pub(super) next_wakeup: Option<Time>,
-    /// Connections of clients, by how many there were.
     pub(super) last_conn_id: u64,
-    /// The snapshot that is being written.
     pub(super) snapshot: Option<SnapshotInProgress>,
-    /// Whether it is given a leader's history.
     pub(super) sync_phase: SyncPhase,
-    /// For faults that are put back.
+    /// Extra state used only by injected bugs.
     pub(super) bug_state: BugState,
 }
 
 impl RunningMember {
-    /// Reads what a disk has.
+    /// Opens the store on `disk` and recovers its state.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
     ) -> Result<(MemberStore, Database, RecoveredState), StorageError> {
@@ -103,10 +98,11 @@ impl RunningMember {
         MemberStore::open(disk, options)
     }
 
-    /// Starts with what a disk has, whatever a crash has left there.
+    /// Starts a member from the contents of `disk`, recovering from any earlier crash.
     ///
     /// # Errors
-    /// When the disk fails.
+    ///
+    /// Fails if the disk fails.
     pub(super) fn start(
         id: ServerId,
         voters: &[ServerId],
@@ -137,11 +133,11 @@ impl RunningMember {
             tick: TICK,
             min_session_timeout: 1000,
             max_session_timeout: 10_000,
-            server_id: u8::try_from(id.0).expect("few members"),
+            server_id: u8::try_from(id.0).expect("simulated server ids fit in a u8"),
             session_id_seed,
             extended_types: true,
             secret: Some([7; 32].into()),
-            // Small enough for images in several pieces.
+            // Small enough that a SNAP sync takes several chunks.
             work_limit: Work {
                 items: 40,
                 ..Budget::DEFAULT_LIMIT
@@ -162,13 +158,13 @@ impl RunningMember {
         })
     }
 
-    /// Begins to write a snapshot, while transactions go on.
+    /// Starts a fuzzy snapshot, which is written while transactions continue.
     pub(super) fn start_snapshot(&mut self, disk: &MemoryDisk) {
         let tree = self.engine.tree();
         let (cursor, disk) = (tree.start_snapshot(), Arc::new(disk.clone()));
         let dir = Path::new(DATA_DIR).join(VERSION_DIR);
         let writer = SnapshotWriter::create(disk, &dir, tree.last_zxid(), Compression::None);
-        // Without one the log has everything.
+        // A failed snapshot is harmless: the log still has every transaction.
         self.snapshot = writer.ok().map(|writer| SnapshotInProgress {
             writer,
             cursor,
@@ -176,7 +172,7 @@ impl RunningMember {
         });
     }
 
-    /// Writes a piece of the snapshot. False when it is done.
+    /// Writes the next chunk of the snapshot. Returns `true` if more chunks remain.
     pub(super) fn write_snapshot_chunk(&mut self) -> bool {
         let Some(snapshot) = &mut self.snapshot else {
             return false;
@@ -205,7 +201,7 @@ impl RunningMember {
             && let Some(snapshot) = self.snapshot.take()
         {
             let digest = self.engine.snapshot_digest();
-            // One that fails is none.
+            // If this fails, the snapshot is simply discarded.
             let _ = snapshot.writer.finish(digest);
         }
         if !is_written {
@@ -214,7 +210,7 @@ impl RunningMember {
         is_written && !is_last
     }
 
-    /// The next thing to write, unless the state has to be read before.
+    /// Pops the next write, or returns `None` if the queue is empty or a rebuild comes first.
     pub(super) fn next_write(&mut self) -> Option<DiskJob> {
         match self.jobs.front() {
             None | Some(DiskJob::Rebuild) => None,
@@ -222,7 +218,7 @@ impl RunningMember {
         }
     }
 
-    /// Whether the state is to be read next.
+    /// Pops the next job if it is a rebuild, and returns whether it was.
     pub(super) fn take_rebuild(&mut self) -> bool {
         let is_rebuild = self.jobs.front() == Some(&DiskJob::Rebuild);
         if is_rebuild {

@@ -1,8 +1,11 @@
-//! Simulates an ensemble: the code of whole members, with their disks, their network and their clients, in one thread and in simulated
-//! time. Everything that happens is decided by one seed, so that a run can be repeated exactly.
+//! Deterministic simulation of an ensemble.
 //!
-//! [`World`] is members and networks. [`clients`] work on it: together they are a `Scenario`. [`checks`] says what must hold, by what members write and clients are told. A
-//! [`Recorder`] hears of it, and tells it in words.
+//! The real server code runs on a single thread in simulated time, with simulated disks, network
+//! and clients. One seed drives every random choice, so any run can be replayed exactly.
+//!
+//! [`World`] holds the members and the network, and [`clients`] generates load on it; a `Scenario`
+//! combines the two. [`checks`] verifies invariants over the members' writes and the clients'
+//! replies. A [`Recorder`] feeds events to the checkers and optionally produces a readable trace.
 
 pub mod bugs;
 pub mod checks;

@@ -1,5 +1,7 @@
-//! `Recorder`: where a simulated world says what happens. What members write is checked at once. If somebody wants to read it, everything is told in
-//! words, too; otherwise no word is made.
+//! Event recording for the simulation.
+//!
+//! The members' writes are checked as they happen. Trace lines are formatted only when tracing is
+//! enabled.
 
 use zk_proto::quorum::QuorumMessage;
 use zk_server_lite::pipeline::{Command, PeerEvent};
@@ -9,20 +11,21 @@ use zk_zab::{Role, Write};
 use super::checks::{DiskState, ExpiryChecker, LogChecker};
 use super::trace;
 
-/// What a world says of itself.
+/// The sink for simulation events, which feeds the checkers and the optional trace.
 #[derive(Debug)]
 pub struct Recorder {
-    /// What members write.
+    /// The checker for the members' disk writes.
     pub logs: LogChecker,
-    /// Of which clients leaders have heard.
+    /// The checker for premature session expiry.
     pub expiry: ExpiryChecker,
-    /// The first thing that did not hold.
+    /// The first invariant violation.
     violation: Option<String>,
     lines: Option<Vec<String>>,
 }
 
 impl Recorder {
-    /// Of members of whom the first ones vote. They have not started.
+    /// Creates a recorder for `members` members that have not started yet. The first `voters` of
+    /// them vote.
     #[must_use]
     pub fn new(members: usize, voters: usize) -> Self {
         Self {
@@ -33,26 +36,27 @@ impl Recorder {
         }
     }
 
-    /// Everything is told from now on.
+    /// Starts collecting trace lines.
     pub fn enable_trace(&mut self) {
         self.lines.get_or_insert_default();
     }
 
-    /// Whether everything is told.
+    /// Returns whether tracing is enabled.
     #[must_use]
     pub fn is_tracing(&self) -> bool {
         self.lines.is_some()
     }
 
-    /// What was told.
+    /// Returns the collected trace lines and disables tracing.
     pub fn take_trace(&mut self) -> Vec<String> {
         self.lines.take().unwrap_or_default()
     }
 
-    /// What members did and must not have done.
+    /// Takes the recorded invariant violation, if any.
     ///
     /// # Errors
-    /// The first of it.
+    ///
+    /// Returns the first violation since the previous call.
     pub fn take_violation(&mut self) -> Result<(), String> {
         self.violation.take().map_or(Ok(()), Err)
     }
@@ -63,7 +67,7 @@ impl Recorder {
             .ok()
     }
 
-    /// Something happens that is worth a line.
+    /// Appends a line to the trace. `line` is called only if tracing is enabled.
     pub fn trace(&mut self, now: Time, line: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.lines {
             let ms = now.since(Time::default()).as_secs_f64() * 1000.0;
@@ -71,7 +75,7 @@ impl Recorder {
         }
     }
 
-    /// A member starts, and has this on its disk.
+    /// Records that `member` started with the state `recovered` from its disk.
     pub fn on_start(&mut self, now: Time, member: usize, recovered: DiskState) {
         self.trace(now, || {
             format!(
@@ -83,13 +87,13 @@ impl Recorder {
         self.record_result(result);
     }
 
-    /// A member has another disk, which is empty.
+    /// Records that the disk of `member` was replaced with an empty one.
     pub fn on_wipe(&mut self, now: Time, member: usize) {
-        self.trace(now, || format!("member {member} has lost its disk"));
+        self.trace(now, || format!("member {member} loses its disk"));
         self.logs.on_wipe(member);
     }
 
-    /// A member wants this to be done, which concerns the other one.
+    /// Records a command issued by `member`. `to` is the peer it is addressed to, if known.
     pub fn on_command(&mut self, now: Time, member: usize, to: Option<usize>, command: &Command) {
         if self.is_tracing()
             && let Some(line) = trace::command(member, to, command)
@@ -117,7 +121,9 @@ impl Recorder {
         }
     }
 
-    /// This comes to a member. It is taken if it came on a connection that is still there.
+    /// Records an event delivered to `member`.
+    ///
+    /// A message counts as a session touch only if its connection is still open.
     pub fn on_event(&mut self, now: Time, member: usize, is_conn_open: bool, event: &PeerEvent) {
         match event {
             PeerEvent::Persisted(ticket) => {
@@ -132,11 +138,11 @@ impl Recorder {
                         };
                         match appended_only == after {
                             true => format!(
-                                "member {member} has {} on disk",
+                                "member {member} persisted {}",
                                 trace::format_zxid(after.last_zxid)
                             ),
                             false => {
-                                format!("member {member} has on disk {}", trace::disk_state(after))
+                                format!("member {member} persisted {}", trace::disk_state(after))
                             }
                         }
                     });

@@ -1,4 +1,5 @@
-//! What the simulation has found, as short stories that do not depend on a seed.
+//! Regression tests for bugs found by the simulation, scripted so that they do not depend on a
+//! particular seed.
 
 use std::time::Duration;
 
@@ -13,19 +14,19 @@ use zk_server_lite::storage::memory::CrashMode;
 use super::scenario::{Scenario, catch_panic};
 use super::{ClientConnId, World};
 
-/// Lets time pass until something is there.
+/// Advances simulated time until `find` returns a value.
 fn wait_for<T>(world: &mut World, what: &str, mut find: impl FnMut(&mut World) -> Option<T>) -> T {
     let deadline = world.now() + Duration::from_secs(20);
     loop {
         if let Some(found) = find(world) {
             return found;
         }
-        assert!(world.now() < deadline, "not in time: {what}");
+        assert!(world.now() < deadline, "timed out waiting for {what}");
         world.run_until(world.now() + Duration::from_millis(1));
     }
 }
 
-/// Connects, to go on with a session or to begin one.
+/// Connects to `member` and requests a new session, or resumes `session` if given.
 fn connect(world: &mut World, member: usize, session: Option<&ConnectResponse>) -> ClientConnId {
     let request = ConnectRequest {
         timeout: 1000,
@@ -40,14 +41,14 @@ fn connect(world: &mut World, member: usize, session: Option<&ConnectResponse>) 
     conn
 }
 
-/// The answer to the handshake; `None` if the connection has ended without one.
+/// Waits for the handshake reply. Returns `None` if the connection closes first.
 fn recv_connect_response(world: &mut World, conn: ClientConnId) -> Option<ConnectResponse> {
-    wait_for(world, "an answer, or the end", |world| {
+    wait_for(world, "a connect response or a disconnect", |world| {
         let (mut bytes, is_open) = world.receive(conn);
         let frame = FrameDecoder::new(1 << 20).decode(&mut bytes).unwrap();
         match frame {
             Some(frame) => {
-                let response = ConnectResponse::decode(&mut Reader::new(&frame, "Answer"));
+                let response = ConnectResponse::decode(&mut Reader::new(&frame, "ConnectResponse"));
                 Some(Some(response.unwrap()))
             }
             None if !is_open => Some(None),
@@ -56,18 +57,20 @@ fn recv_connect_response(world: &mut World, conn: ClientConnId) -> Option<Connec
     })
 }
 
-/// K2: a leader that has stood still does not know yet that others lead. It must not say that a session is over which lives with them: also not
-/// if its client was silent for too long as far as it knows, nor if it has never heard of the session.
+/// K2: a leader that resumes from a pause does not yet know that it was replaced. It must not
+/// report a session as expired while the new leader considers it live, even if the session has
+/// timed out locally or is unknown to it.
 #[test]
 fn fs_k2_deposed_leader_does_not_report_live_session_expired() {
     for seed in 0..20 {
         let mut world = World::new(seed, 3, 0);
         let old_leader = wait_for(&mut world, "a leader", |world| world.leader());
         let conn = connect(&mut world, old_leader, None);
-        let old_session = recv_connect_response(&mut world, conn).expect("it serves");
+        let old_session =
+            recv_connect_response(&mut world, conn).expect("the leader accepts new sessions");
         world.detach(conn);
         world.pause(old_leader, Duration::from_millis(2200));
-        let leader = wait_for(&mut world, "another leader", |world| {
+        let leader = wait_for(&mut world, "a new leader", |world| {
             let is_leading =
                 |member: &usize| matches!(world.role(*member), Some(zk_zab::Role::Leading(_)));
             let is_serving = |member: &usize| {
@@ -79,8 +82,9 @@ fn fs_k2_deposed_leader_does_not_report_live_session_expired() {
             others.find(|member| is_leading(member) && is_serving(member))
         });
         let conn = connect(&mut world, leader, None);
-        let new_session = recv_connect_response(&mut world, conn).expect("it serves");
-        // They want to go on at the former leader, which answers when it goes on itself.
+        let new_session =
+            recv_connect_response(&mut world, conn).expect("the new leader accepts new sessions");
+        // Resume both sessions on the old leader, which replies once its pause ends.
         let conns = [&old_session, &new_session]
             .map(|session| connect(&mut world, old_leader, Some(session)));
         for conn in conns {
@@ -93,21 +97,26 @@ fn fs_k2_deposed_leader_does_not_report_live_session_expired() {
                 });
                 assert!(
                     response.session_id != SessionId(0) || !is_live,
-                    "seed {seed}: a session was refused that lives"
+                    "seed {seed}: a live session was reported as expired"
                 );
             }
         }
     }
 }
 
-/// W6: a member has lost its disk, and gets a part of its history back before the power fails. What it had acknowledged is on the leader's disk alone,
-/// which is away. It must not elect the third member, whose disk was slow, nor be elected.
+/// W6: a wiped member has recovered only part of its history when the power fails. Transactions
+/// that it had acknowledged now exist only on the leader, which stays down. The member must neither
+/// vote for the third member, whose slow disk lacks them, nor be elected itself.
 #[test]
 fn fs_s20_wiped_member_with_partial_log_does_not_vote() {
     for steps in [15, 25, 35] {
         let mut scenario = Scenario::new(&mut Rng::with_seed(steps), 3, 0);
         let result = catch_panic(|| lose_disk_and_power(&mut scenario, steps));
-        assert_eq!(result, Ok(()), "after {steps} steps of the new disk");
+        assert_eq!(
+            result,
+            Ok(()),
+            "power failure after {steps} operations on the new disk"
+        );
     }
 }
 
@@ -124,7 +133,10 @@ fn lose_disk_and_power(scenario: &mut Scenario, steps: u64) -> Result<(), String
     scenario.world.start(0);
     let deadline = scenario.world.now() + election_time;
     while scenario.world.engine(0).is_some() {
-        assert!(scenario.world.now() < deadline, "the disk does not end");
+        assert!(
+            scenario.world.now() < deadline,
+            "timed out waiting for member 0 to crash"
+        );
         scenario.run_for(Duration::from_millis(1))?;
     }
     for member in 0..3 {

@@ -1,4 +1,7 @@
-//! One run: an ensemble with clients, and faults that a seed chooses. At the end all faults are over, and it has to serve again.
+//! A single randomized simulation run.
+//!
+//! The seed determines which faults are injected while clients use the ensemble. At the end all
+//! faults are cleared, and the ensemble must recover.
 
 use std::time::Duration;
 
@@ -9,35 +12,37 @@ use super::Interruption;
 use super::bugs::Bug;
 use super::scenario::{Scenario, catch_panic};
 
-/// Seeds that have found something. What a seed does changes with the simulation, so each has a test of its own besides.
+/// Seeds that exposed bugs in the past.
+///
+/// A seed's behavior changes whenever the simulation does, so each bug also has a dedicated test.
 pub const REGRESSION_SEEDS: &[u64] = &[
-    // The log was cut, the force failed, and what was cut came back with a power failure.
+    // The fsync after a log truncation failed, and a power failure restored the truncated entries.
     1_798_070_064_223,
-    // The history went on behind an image whose last transaction no client had seen.
+    // The history continued after a snapshot whose last transaction no client had seen.
     1_798_071_319_757,
-    // A member that stood still twice heard in another order what was said to it.
+    // A member that was paused twice received its messages out of order.
     1_798_073_489_946,
-    // A log that was cut at the beginning of an epoch was taken for a longer one.
+    // A log truncated at the start of an epoch was mistaken for a longer one.
     1_798_076_595_490,
 ];
 
-/// What came of a run.
+/// Statistics for one or more runs.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Summary {
-    /// How many runs.
+    /// The number of runs.
     pub runs: u64,
-    /// Requests of clients that were answered.
+    /// The number of replies that clients received.
     pub replies: u64,
-    /// Crashes and partitions.
+    /// The number of injected faults, such as crashes and partitions.
     pub faults: u64,
-    /// Changes of the leader.
+    /// The number of leader changes.
     pub leader_changes: u64,
-    /// Runs in which a fault that was put back has made a difference.
+    /// The number of runs in which the injected bug was triggered.
     pub bug_triggers: u64,
 }
 
 impl Summary {
-    /// Adds another run.
+    /// Adds the counts in `other` to this summary.
     pub fn add(&mut self, other: Self) {
         self.runs += other.runs;
         self.replies += other.replies;
@@ -51,16 +56,21 @@ struct Run {
     scenario: Scenario,
     summary: Summary,
     voters: usize,
-    /// A disk was lost since all were well.
+    /// Whether a disk has been wiped since the ensemble was last healthy.
     wiped: bool,
 }
 
-/// Runs this seed, with a fault put back or none. Also says what did not hold, and when.
+/// Runs the simulation for `seed`, optionally with an injected bug.
+///
+/// Returns the run's statistics and the first violation, if any, with the step and time at which it
+/// occurred.
 pub fn run(seed: u64, bug: Option<Bug>) -> (Summary, Result<(), String>) {
     run_seed(seed, bug, None)
 }
 
-/// Runs this seed again, and tells everything that happens, one line for each thing.
+/// Runs the simulation for `seed` and returns its trace, one line per event.
+///
+/// If the run fails, the last line is the error.
 #[must_use]
 pub fn run_traced(seed: u64, bug: Option<Bug>) -> Vec<String> {
     let mut lines = Vec::new();
@@ -119,25 +129,25 @@ impl Run {
         self.scenario.finish()
     }
 
-    /// A member ends or stands still or comes back, its disk is slow or fails, or the network breaks or heals.
+    /// Injects a random process, disk or network fault, starts a snapshot, or clears all faults.
     fn inject_fault(&mut self, rng: &mut Rng) {
         let members = self.scenario.world.members();
         let down: Vec<_> = (0..members)
             .filter(|member| self.scenario.world.engine(*member).is_none())
             .collect();
         self.summary.faults += 1;
-        // The leader more often than others.
+        // Target the leader more often than the other members.
         let member = match self.scenario.world.leader() {
             Some(leader) if rng.bool() => leader,
             _ => rng.usize(0..members),
         };
-        // A majority runs at any time.
+        // Keep a majority running.
         let may_crash = down.len() < self.voters / 2 && !down.contains(&member);
         match rng.u8(0..18) {
             0..5 if may_crash => {
                 self.scenario.world.crash(member, random_crash(rng));
             }
-            // Nobody else may have lost something that is not yet replaced.
+            // Wipe a disk only when no other member is still recovering lost data.
             5 if self.scenario.is_healthy() => {
                 self.scenario.world.wipe(member);
                 self.scenario.world.start(member);
@@ -161,14 +171,14 @@ impl Run {
                     .crash_after_disk_steps(member, steps, random_crash(rng));
             }
             11 | 12 => self.scenario.world.start_snapshot(member),
-            // The power goes, and comes back: what was not forced is gone everywhere.
+            // Ensemble-wide power failure: every member loses its unsynced data and restarts.
             13 => {
                 for member in 0..members {
                     self.scenario.world.crash(member, CrashMode::LoseAll);
                 }
                 self.scenario.recover();
             }
-            // A process that is started again at once.
+            // Kill the process and restart it immediately.
             14 if may_crash => {
                 self.scenario.world.crash(member, CrashMode::KeepAll);
                 self.scenario.world.start(member);
@@ -177,14 +187,17 @@ impl Run {
         }
     }
 
-    /// Whether somebody has lost its disk, and may not have everything again.
+    /// Returns whether a wiped member may still be missing part of its history.
     fn has_unrecovered_wipe(&mut self) -> bool {
         self.wiped &= !self.scenario.is_healthy();
         self.wiped
     }
 
-    /// Only as many voters as can decide go on: those that were away, and as few as possible that were not. So what was agreed on is on few
-    /// disks, and whoever leads next depends on what the others have got of it. Often something happens while they do, or somebody comes late.
+    /// Switches to a bare quorum that overlaps the running members as little as possible.
+    ///
+    /// Committed transactions then exist on few disks, so the next leader depends on what the
+    /// others have persisted. The resulting sync is often interrupted, or another member joins
+    /// late.
     fn change_majority(&mut self, rng: &mut Rng) -> Result<(), String> {
         let (leader, interrupted) = (
             self.scenario.world.leader(),
@@ -209,7 +222,7 @@ impl Run {
         self.scenario
             .world
             .interrupt_next_trunc_or_snap(random_interruption(rng));
-        // If nobody writes, the next epoch has nothing for a while.
+        // With idle clients, the new epoch stays empty for a while.
         self.scenario.set_clients_busy(rng.u8(0..3) > 0);
         if late.is_none() && rng.u8(0..4) == 0 {
             self.scenario.world.isolate(&minority);
@@ -220,14 +233,14 @@ impl Run {
             }
         }
         for member in quorum {
-            // What it has in memory alone is gone, too.
+            // Sometimes restart the member to discard state that it holds only in memory.
             if rng.u8(0..4) == 0 {
                 self.crash_member(member, rng);
             }
             self.start_member(member, rng);
         }
         if rng.u8(0..3) == 0 {
-            // What the others have already is not agreed on for long.
+            // A slow disk delays the commit of transactions that the others have already logged.
             let latency = Duration::from_millis(rng.u64(5..60));
             self.scenario.world.slow_disk(slow_member, latency);
             self.summary.faults += 1;
@@ -246,7 +259,8 @@ impl Run {
             .run_for(Duration::from_millis(rng.u64(0..100)))
     }
 
-    /// Starts a member that does not run. It may write a snapshot before it knows what is agreed on.
+    /// Starts `member` if it is stopped. It may take a snapshot before it learns which of its
+    /// transactions are committed.
     fn start_member(&mut self, member: usize, rng: &mut Rng) {
         if self.scenario.world.engine(member).is_none() {
             self.scenario.world.start(member);
@@ -264,7 +278,8 @@ impl Run {
     }
 }
 
-/// What happens while a member takes a leader's history. Most of them are short.
+/// Picks a fault to inject during a learner sync, biased toward early steps because most syncs are
+/// short.
 fn random_interruption(rng: &mut Rng) -> Option<Interruption> {
     let max_messages = 1 << rng.u32(0..6);
     match rng.u8(0..6) {
@@ -276,7 +291,6 @@ fn random_interruption(rng: &mut Rng) -> Option<Interruption> {
     }
 }
 
-/// What the end of a process or of its machine leaves on its disk.
 fn random_crash(rng: &mut Rng) -> CrashMode {
     match rng.u8(0..3) {
         0 => CrashMode::KeepAll,

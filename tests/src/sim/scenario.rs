@@ -1,5 +1,7 @@
-//! A scene: an ensemble with clients at work. While time passes, everything is checked that must hold. When all faults are over, the ensemble has
-//! to serve again, and its members have to be equal.
+//! A simulated ensemble under client load.
+//!
+//! Invariants are checked continuously as time advances. Once all faults are cleared, the ensemble
+//! must resume serving and its members must converge.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -10,11 +12,12 @@ use super::World;
 use super::checks::Checks;
 use super::clients::{Client, SharedState};
 
-/// How long an ensemble may take until it serves again: twice what a leader and its learners have to agree on a history and to find out
-/// that one is gone.
+/// The time allowed for the ensemble to resume serving: twice `initLimit` plus `syncLimit`, the
+/// time to sync with a leader and to detect a failed peer.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// An assertion in a server is a finding, too.
+/// Runs `work` and converts a panic into an error, so that a failed server assertion is reported
+/// like any other violation.
 pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
@@ -23,7 +26,7 @@ pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T, String>) -> Result
     })
 }
 
-/// Members, clients, and what must hold.
+/// An ensemble, its clients and the invariant checkers.
 pub(super) struct Scenario {
     pub(super) world: World,
     clients: Vec<Client>,
@@ -31,12 +34,11 @@ pub(super) struct Scenario {
     shared: SharedState,
     checks: Checks,
     leader: Option<usize>,
-    /// Changes of the leader.
     pub(super) leader_changes: u64,
 }
 
 impl Scenario {
-    /// Members that are started for the first time, and three clients.
+    /// Starts a new ensemble with three clients.
     pub(super) fn new(rng: &mut Rng, voters: usize, observers: usize) -> Self {
         Self {
             world: World::new(rng.u64(..), voters, observers),
@@ -49,15 +51,15 @@ impl Scenario {
         }
     }
 
-    /// Requests of clients that were answered.
     pub(super) fn replies(&self) -> u64 {
         self.shared.replies
     }
 
-    /// Lets time pass, in which the clients work.
+    /// Advances simulated time by `duration` while the clients run.
     ///
     /// # Errors
-    /// What did not hold.
+    ///
+    /// Returns the first invariant violation.
     pub(super) fn run_for(&mut self, duration: Duration) -> Result<(), String> {
         let deadline = self.world.now() + duration;
         while self.world.now() < deadline {
@@ -83,13 +85,14 @@ impl Scenario {
         Ok(())
     }
 
-    /// Stops the clients until the next [`set_clients_busy`](Self::set_clients_busy). They do not even reconnect,
-    /// which would log a transaction.
+    /// Pauses the clients until the next [`set_clients_busy`](Self::set_clients_busy).
+    ///
+    /// Paused clients do not even reconnect, since that would log a transaction.
     pub(super) fn pause_clients(&mut self) {
         self.clients_paused = true;
     }
 
-    /// Whether the clients ask for more.
+    /// Unpauses the clients and sets whether they issue new requests.
     pub(super) fn set_clients_busy(&mut self, is_busy: bool) {
         self.clients_paused = false;
         for client in &mut self.clients {
@@ -97,7 +100,8 @@ impl Scenario {
         }
     }
 
-    /// Whether all members and all clients are served.
+    /// Returns whether every running member is serving and every client is connected or
+    /// deliberately offline.
     pub(super) fn is_healthy(&self) -> bool {
         let engines = (0..self.world.members()).map(|member| self.world.engine(member));
         let mut clients = self.clients.iter();
@@ -105,7 +109,7 @@ impl Scenario {
             && clients.all(Client::is_connected_or_offline)
     }
 
-    /// Everybody runs and hears everybody.
+    /// Clears all network and disk faults and restarts stopped members.
     pub(super) fn recover(&mut self) {
         self.world.interrupt_next_sync(None);
         self.world.interrupt_next_trunc_or_snap(None);
@@ -114,7 +118,7 @@ impl Scenario {
         self.start_all_except(None);
     }
 
-    /// Starts whoever does not run, but for one.
+    /// Starts every stopped member other than `except`.
     pub(super) fn start_all_except(&mut self, except: Option<usize>) {
         for member in 0..self.world.members() {
             if Some(member) != except && self.world.engine(member).is_none() {
@@ -129,10 +133,12 @@ impl Scenario {
         }
     }
 
-    /// Ends all faults. Everybody has to be served in time, and to have the same in the end.
+    /// Clears all faults, then checks that the ensemble recovers in time and that its members
+    /// converge.
     ///
     /// # Errors
-    /// What did not hold.
+    ///
+    /// Returns the first invariant violation.
     pub(super) fn finish(&mut self) -> Result<(), String> {
         self.set_clients_busy(true);
         self.recover();
@@ -145,7 +151,7 @@ impl Scenario {
                 .all(|client| client.has_acked_write_since(since))
         {
             self.clients.iter_mut().for_each(Client::go_online);
-            // A disk may still have failed.
+            // A member may have crashed since, on a disk error that was already pending.
             self.recover();
             if self.world.now() > deadline {
                 return Err(self.liveness_error());
@@ -177,11 +183,12 @@ impl Scenario {
         let clients = (0..self.clients.len()).filter(|client| !self.clients[*client].is_idle());
         let (members, clients): (Vec<_>, Vec<_>) = (members.collect(), clients.collect());
         format!(
-            "I11: all faults are over, and members {members:?} do not serve, nor are clients {clients:?} served"
+            "I11: no recovery after all faults were cleared: members {members:?} are not serving \
+             and clients {clients:?} are still waiting"
         )
     }
 
-    /// Whether all members have the same history, and no client waits.
+    /// Returns whether all running members are at the same zxid and every client is idle.
     fn is_quiescent(&self) -> bool {
         let engines = (0..self.world.members()).filter_map(|member| self.world.engine(member));
         let mut last: Vec<_> = engines.map(|engine| engine.tree().last_zxid()).collect();

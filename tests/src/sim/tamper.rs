@@ -1,21 +1,23 @@
-//! Changes transactions on their way to a member, so that its tree becomes another one than the leader's. That stands for whatever damages a tree:
-//! the transaction has the right number and can be read, and only its digest shows that it is wrong.
+//! Corruption of transactions in transit, to make a member's data tree diverge from the leader's.
+//!
+//! This stands in for any cause of tree corruption. A tampered transaction has a valid zxid and
+//! decodes normally; only its digest reveals the problem.
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::quorum::QuorumMessage;
 use zk_proto::txn::{Txn, TxnDigest, decode_txn, encode_txn};
 
-/// What becomes of the transactions that a member is sent.
+/// A way to corrupt the transactions sent to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tamper {
-    /// The next data that is set is lost.
+    /// Drops the data from the next setData transaction.
     Data,
-    /// No digest is right, as if the leader did not know its own tree.
+    /// Corrupts every digest, as if the leader computed them incorrectly.
     Digests,
 }
 
 impl Tamper {
-    /// The message as it arrives. False if this was not one to change.
+    /// Corrupts `message` in place. Returns `false` if this kind of tampering does not apply to it.
     pub(super) fn apply(self, message: &mut QuorumMessage) -> bool {
         let (QuorumMessage::Proposal(_, bytes) | QuorumMessage::Inform(_, bytes)) = message else {
             return false;

@@ -1,7 +1,7 @@
-//! Runs one session through a random history of network faults, and checks that every answer is true.
+//! Injects random network faults into one session and checks every reported result.
 //!
-//! A failure prints the seed: `ZK_TEST_SEED=7` replays it, and `ZK_CHAOS_ROUNDS` makes the history longer. A second
-//! client, without the faulty network, reads the true state.
+//! A second client that bypasses the proxy reads the actual server state. A failure prints its
+//! seed; replay it with `ZK_TEST_SEED=<seed>`. Set `ZK_CHAOS_ROUNDS` for a longer run.
 
 use std::time::Duration;
 
@@ -13,17 +13,16 @@ use zk_client::{Error, ErrorKind, EventKind, OpCode, Outcome, Stat, Zxid};
 const DEFAULT_ROUNDS: u64 = 150;
 const MAX_PIPELINE_LEN: usize = 6;
 
-/// A number that the environment may choose.
 fn env_or(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
         Ok(text) => text
             .parse()
-            .unwrap_or_else(|_| panic!("{name}={text}: a number is wanted")),
+            .unwrap_or_else(|_| panic!("{name} must be a number, got {text:?}")),
         Err(_) => default,
     }
 }
 
-/// Lets something go wrong, at once or soon.
+/// Usually injects a random fault, which may trigger immediately or on later traffic.
 fn inject_fault(rng: &mut fastrand::Rng, proxy: &Proxy) {
     let direction = if rng.bool() {
         Direction::ToServer
@@ -49,8 +48,9 @@ fn inject_fault(rng: &mut fastrand::Rng, proxy: &Proxy) {
     }
 }
 
-/// What may be claimed of a pipeline of writes to one node: what was applied is its beginning, no success is missing in it
-/// and nothing that is said not to be done is in it.
+/// Checks the results of pipelined writes to one node, of which the first `applied` took effect.
+///
+/// Every successful write must be in that prefix, and no `NotDone` write may be.
 fn check_pipeline(results: &[Result<Stat, Error>], applied: usize, first_version: i32) {
     for (index, result) in results.iter().enumerate() {
         let was_applied = index < applied;
@@ -58,13 +58,16 @@ fn check_pipeline(results: &[Result<Stat, Error>], applied: usize, first_version
             Ok(stat) => {
                 assert!(
                     was_applied,
-                    "write {index} is claimed, {applied} were applied"
+                    "write {index} succeeded, but only {applied} were applied"
                 );
-                let offset = i32::try_from(index).expect("a short pipeline");
+                let offset = i32::try_from(index).expect("pipeline index fits in i32");
                 assert_eq!(stat.version, first_version + 1 + offset);
             }
             Err(error) if error.outcome() == Outcome::NotDone => {
-                assert!(!was_applied, "write {index} was applied: {error}");
+                assert!(
+                    !was_applied,
+                    "write {index} was applied but reported as NotDone: {error}"
+                );
             }
             Err(error) => {
                 assert!(matches!(error.kind(), ErrorKind::ConnectionLost), "{error}");
@@ -91,7 +94,7 @@ async fn fs_c18_results_match_server_state_under_random_faults() -> Result<(), E
         let writes: Vec<_> = (0..rng.usize(1..=MAX_PIPELINE_LEN))
             .map(|index| {
                 let client = client.clone();
-                // First polled in this order, and so sent.
+                // Tasks are first polled in spawn order, so the writes are sent in that order.
                 tokio::spawn(async move {
                     client
                         .set_data("/a", format!("{round}-{index}"))
@@ -103,7 +106,11 @@ async fn fs_c18_results_match_server_state_under_random_faults() -> Result<(), E
         let mut results = Vec::new();
         for write in writes {
             let result = tokio::time::timeout(WAIT_TIMEOUT, write).await;
-            results.push(result.expect("answered in time").expect("no panic"));
+            results.push(
+                result
+                    .expect("write should complete in time")
+                    .expect("write task should not panic"),
+            );
         }
         if rng.bool() {
             inject_fault(&mut rng, &fixture.proxy);
@@ -112,14 +119,15 @@ async fn fs_c18_results_match_server_state_under_random_faults() -> Result<(), E
         fixture.proxy.heal();
         let event = tokio::time::timeout(WAIT_TIMEOUT, watch)
             .await
-            .expect("an event");
+            .expect("watch should fire");
         assert_eq!(event.kind, EventKind::DataChanged, "round {round}");
-        // What the server still had of an older connection is done by then.
+        // After reconnect and sync, no requests from an earlier connection are still pending.
         wait_connected(client).await;
         retrying(client).sync("/a").await?;
         direct.sync("/a").await?;
         let expected = direct.get_data("/a").await?;
-        let applied = usize::try_from(expected.stat.version - before).expect("versions grow");
+        let applied =
+            usize::try_from(expected.stat.version - before).expect("versions never decrease");
         assert!(
             applied <= results.len(),
             "round {round}: a write was sent twice"
@@ -139,7 +147,7 @@ async fn fs_c18_results_match_server_state_under_random_faults() -> Result<(), E
                 "round {round}"
             );
         }
-        // The session's own view is no older than what it has seen.
+        // The session must never read state older than what it has already seen.
         let actual = retrying(client).get_data("/a").await?;
         assert_eq!(
             (actual.stat, actual.data),
@@ -150,10 +158,11 @@ async fn fs_c18_results_match_server_state_under_random_faults() -> Result<(), E
         last_mzxid = actual.stat.mzxid;
         assert_eq!(client.session_id(), session, "round {round}");
     }
-    // The faults were felt, and not everything fell to them.
+    // Check coverage: the faults must have hit many pipelines, but not all of them.
     assert!(
         rounds < DEFAULT_ROUNDS || complete > 10 && partial > 10 && unknown > 10,
-        "{complete} whole, {partial} cut short, {unknown} unknown"
+        "poor coverage: {complete} complete pipelines, {partial} partial, {unknown} unknown \
+         outcomes"
     );
     Ok(())
 }

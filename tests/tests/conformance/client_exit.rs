@@ -1,7 +1,8 @@
-//! A process, or a runtime, ends while it holds a lock: the next process gets the lock without waiting for the session
+//! Tests that a lock is released when its process or runtime exits, without waiting for the session
 //! timeout.
 //!
-//! The process that ends is this test program, started again with an environment variable that says what to do.
+//! The child process is this test binary, re-executed with an environment variable that selects the
+//! scenario.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -17,10 +18,10 @@ use tokio::runtime::{Builder, Runtime};
 use zk_client::{Client, SessionState};
 use zk_recipes::{Guard, InterProcessMutex};
 
-/// Names the variable that tells the child what to do: an address, a runtime, a way to leave.
+/// Environment variable with the child's server address, runtime flavor and exit mode.
 const CHILD_ENV: &str = "ZK_TEST_LEAVING";
 const LOCK_PATH: &str = "/lock";
-/// Far beyond the patience of a test.
+/// Much longer than any test waits, so a test cannot pass through session expiry.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(300);
 
 const RUNTIMES: [&str; 2] = ["current_thread", "multi_thread"];
@@ -30,33 +31,32 @@ fn runtime(flavor: &str) -> Runtime {
         "current_thread" => Builder::new_current_thread(),
         _ => Builder::new_multi_thread(),
     };
-    builder.enable_all().build().expect("a runtime")
+    builder.enable_all().build().expect("runtime should build")
 }
 
 async fn connect(address: &str, timeout: Duration) -> Client {
-    let builder = Client::builder(address).expect("an address is a host");
+    let builder = Client::builder(address).expect("socket address is a valid connect string");
     let client = builder.session_timeout(timeout).connect().await;
-    client.expect("a session")
+    client.expect("client should connect")
 }
 
-/// Over a stream of the user's own.
 async fn connect_with_custom_stream(address: &str) -> Client {
-    let builder = Client::builder(address).expect("an address is a host");
+    let builder = Client::builder(address).expect("socket address is a valid connect string");
     let builder = builder
         .session_timeout(SESSION_TIMEOUT)
         .connector(|host| async move {
             let stream = TcpStream::connect((&*host.name, host.port)).await?;
             Ok(BufWriter::new(stream))
         });
-    builder.connect().await.expect("a session")
+    builder.connect().await.expect("client should connect")
 }
 
 async fn lock(client: &Client) -> Guard {
-    let mutex = InterProcessMutex::new(client, LOCK_PATH).expect("a path");
-    mutex.acquire().await.expect("the lock")
+    let mutex = InterProcessMutex::new(client, LOCK_PATH).expect("lock path is valid");
+    mutex.acquire().await.expect("acquire should succeed")
 }
 
-/// Reads without end, so that there are always requests and answers on their way.
+/// Spawns read loops so that requests and replies are always in flight.
 fn keep_busy(client: &Client) {
     for _ in 0..20 {
         let client = client.clone();
@@ -64,19 +64,19 @@ fn keep_busy(client: &Client) {
     }
 }
 
-/// Takes the lock as the next one does, in much less time than the timeout of the last one's session.
+/// Asserts that a new client can acquire the lock long before the previous session would expire.
 async fn assert_lock_is_released(target: &Target, scenario: &str) {
     let client = connect(&target.addr().to_string(), SESSION_TIMEOUT).await;
     let guard = tokio::time::timeout(WAIT_TIMEOUT, lock(&client)).await;
-    let guard = guard.unwrap_or_else(|_| panic!("{scenario}: the lock is held by nobody"));
-    guard.release().await.expect("released");
-    client.close().await.expect("closed");
+    let guard = guard
+        .unwrap_or_else(|_| panic!("{scenario}: the previous holder did not release the lock"));
+    guard.release().await.expect("release should succeed");
+    client.close().await.expect("close should succeed");
 }
 
-/// The body of the child process.
 fn child_main(spec: &str) {
     let [address, flavor, mode] = spec.split(' ').collect::<Vec<_>>()[..] else {
-        panic!("{spec}");
+        panic!("malformed child spec: {spec}");
     };
     let runtime = runtime(flavor);
     let main = async {
@@ -93,22 +93,22 @@ fn child_main(spec: &str) {
         let guard = lock(&client).await;
         match mode {
             "forgets" => std::mem::forget(guard),
-            "panics" => panic!("with a lock held"),
+            "panics" => panic!("deliberate panic while holding the lock"),
             "exits" => std::process::exit(0),
             "busy" | "wrapped" => {
                 keep_busy(&client);
-                client.sync("/").await.expect("an answer");
+                client.sync("/").await.expect("sync should succeed");
             }
             "authenticates" | "waits" => {
-                // All on their way when it ends, as long as anybody looks after them.
+                // Poll each request once so that all of them are in flight at exit.
                 let mut auths: Vec<_> = (0..20)
                     .map(|user| Box::pin(client.add_auth("digest", format!("{user}:secret"))))
                     .collect();
                 std::future::poll_fn(|cx| {
                     for auth in &mut auths {
-                        // On a busy machine another thread may have brought the answer already.
+                        // On a busy machine, another thread may already have received the reply.
                         if let std::task::Poll::Ready(reply) = auth.as_mut().poll(cx) {
-                            reply.expect("accepted");
+                            reply.expect("server should accept digest credentials");
                         }
                     }
                     std::task::Poll::Ready(())
@@ -127,19 +127,22 @@ fn child_main(spec: &str) {
     }
 }
 
-/// Ends a child with the lock held; a panic of its is its own affair.
+/// Runs a child process that acquires the lock and exits as `mode` specifies.
 async fn run_child(server: SocketAddr, flavor: &str, mode: &str) {
     let spec = format!("{server} {flavor} {mode}");
-    let binary = std::env::current_exe().expect("this binary");
+    let binary = std::env::current_exe().expect("test binary path should be available");
     let run = move || {
         let mut command = Command::new(binary);
         command
             .args([
-                "client_leaving::fs_c16_main_may_end_without_close",
+                "client_exit::fs_c16_process_exit_without_close_releases_lock",
                 "--exact",
             ])
             .env(CHILD_ENV, &spec);
-        let output = command.stdin(Stdio::null()).output().expect("a process");
+        let output = command
+            .stdin(Stdio::null())
+            .output()
+            .expect("child process should start");
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(stdout.contains("running 1 test"), "{spec}: {stdout}");
         assert_eq!(
@@ -148,7 +151,9 @@ async fn run_child(server: SocketAddr, flavor: &str, mode: &str) {
             "{spec}: {stdout}"
         );
     };
-    tokio::task::spawn_blocking(run).await.expect("the child");
+    tokio::task::spawn_blocking(run)
+        .await
+        .expect("child process should exit as expected");
 }
 
 #[test]
@@ -180,7 +185,7 @@ async fn parent_main() {
     }
     run_child(proxy.addr(), "current_thread", "waits").await;
     assert_lock_is_released(&target, "waits").await;
-    // Nothing runs after this: here it is the timeout that ends the session.
+    // `process::exit` skips destructors, so only session expiry can release the lock.
     run_child(target.addr(), "multi_thread", "exits").await;
     assert_lock_is_released(&target, "exits").await;
 }
@@ -204,18 +209,18 @@ async fn fs_c16_runtime_shutdown_without_close_releases_lock() {
                 } else {
                     drop(runtime);
                 }
-                // Both outlive it.
+                // The client and the guard both outlive the runtime.
                 (client, guard)
             });
-            let (client, guard) = thread.join().expect("a thread");
-            let scenario = format!("{flavor}, in the background: {in_background}");
+            let (client, guard) = thread.join().expect("runtime thread should not panic");
+            let scenario = format!("{flavor}, background shutdown: {in_background}");
             assert_lock_is_released(&target, &scenario).await;
             let mut states = client.state_changes();
             let closed = states.wait_for(|state| *state == SessionState::Closed);
             tokio::time::timeout(WAIT_TIMEOUT, closed)
                 .await
-                .expect("the client knows")
-                .expect("its last state");
+                .expect("client should report Closed in time")
+                .expect("state stream should yield Closed before it ends");
             assert_eq!(client.state(), SessionState::Closed);
             drop(guard);
         }

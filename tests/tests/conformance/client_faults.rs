@@ -1,5 +1,6 @@
-//! The faults of a client's session (fs C1 to C20) that need a real server: what the client must report after each of
-//! them.
+//! Session fault scenarios (fs C1 to C20) that need a real server.
+//!
+//! Each test checks what the client reports after the fault.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use zk_client::{
     CreateMode, ErrorKind, EventKind, OneshotWatch, OpCode, Outcome, SessionState, WatchedEvent,
 };
 
-/// The event, if it is there now.
+/// Returns the watch's event if it has already arrived.
 async fn poll_event(watch: &mut OneshotWatch) -> Option<WatchedEvent> {
     tokio::time::timeout(Duration::ZERO, watch).await.ok()
 }
@@ -35,7 +36,8 @@ async fn fs_c2_protected_create_with_lost_reply_creates_one_node() {
             .mode(CreateMode::EphemeralSequential);
         let other = fixture.client.clone();
         let next_request = async move {
-            // A reply that is missing on a connection that stays is noticed by the one behind it.
+            // If the connection stays open, the client detects the missing reply when the next one
+            // arrives.
             let _ = other.exists("/").await;
         };
         let (created, ()) = tokio::join!(with_timeout(create.protected().send()), next_request);
@@ -45,7 +47,7 @@ async fn fs_c2_protected_create_with_lost_reply_creates_one_node() {
         let stat = fixture.direct.exists(&created.path).await.unwrap().unwrap();
         assert_eq!(stat.ephemeral_owner, fixture.client.session_id());
     }
-    // Without protection the caller is told that nobody knows.
+    // An unprotected create reports an unknown outcome.
     fixture.proxy.drop_next_reply(OpCode::CREATE2, true);
     let error = client
         .create("/a/n-", "")
@@ -64,7 +66,8 @@ async fn fs_c4_session_survives_rejection_by_lagging_server() {
             .into(),
     );
     let fixture = SessionFixture::on(server, Duration::from_secs(20)).await;
-    // A server alone: an ensemble that had to elect twice would be ahead.
+    // Use a standalone server, since an ensemble that needed two elections would have a higher
+    // zxid.
     let kind = match Kind::from_env() {
         Kind::Ensemble | Kind::LeaderChurn => Kind::Embedded,
         standalone => standalone,
@@ -73,7 +76,7 @@ async fn fs_c4_session_survives_rejection_by_lagging_server() {
     let directory = scratch.path().to_owned();
     let lagging = blocking(move || Target::start_in(kind, Options::default(), &directory)).await;
     let lagging = lagging.unwrap();
-    // A server of another history, of which it has seen almost nothing, is what a follower that lags looks like.
+    // Advance the client's zxid so that the fresh server looks like a lagging follower.
     for number in 0..50 {
         fixture
             .client
@@ -86,10 +89,12 @@ async fn fs_c4_session_survives_rejection_by_lagging_server() {
     fixture.proxy.set_upstream(lagging.addr());
     let before = fixture.proxy.accepted();
     fixture.proxy.disconnect_all();
-    // It is asked, more than once, and refuses each time by closing.
-    eventually("refused", WAIT_TIMEOUT, || async {
-        (fixture.proxy.accepted() >= before + 3).then_some(())
-    })
+    // The lagging server rejects each connection attempt by closing the socket.
+    eventually(
+        "three rejected connection attempts",
+        WAIT_TIMEOUT,
+        || async { (fixture.proxy.accepted() >= before + 3).then_some(()) },
+    )
     .await;
     assert_eq!(fixture.client.state(), SessionState::Suspended { session });
     fixture.proxy.set_upstream(fixture.server.addr());
@@ -98,7 +103,7 @@ async fn fs_c4_session_survives_rejection_by_lagging_server() {
     assert_eq!(
         events.next().await,
         Some(SessionState::Suspended { session }),
-        "and nothing else in between"
+        "expected Suspended as the first state change"
     );
     assert!(events.next().await.unwrap().is_connected());
     fixture.client.get_data("/a").await.unwrap();
@@ -115,7 +120,7 @@ async fn fs_c7_client_uses_negotiated_session_timeout() {
         healthy_for <= Duration::from_secs(2) * 2 / 3,
         "{healthy_for:?}"
     );
-    // Silence is noticed in that time, not after two thirds of a minute.
+    // The read timeout must derive from the negotiated 2 s, not the requested 60 s.
     let mut events = subscribe_state(&fixture.client).await;
     let start = tokio::time::Instant::now();
     fixture.proxy.stall(Direction::ToClient, true);
@@ -133,7 +138,7 @@ async fn fs_c7_client_uses_negotiated_session_timeout() {
 #[tokio::test]
 async fn fs_c9_watch_with_lost_reply_is_registered_at_most_once() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
-    // Set at the server, the reply lost with the connection: the server's watch is gone too.
+    // The server registers the watch, then discards it when the connection closes before the reply.
     fixture.proxy.drop_next_reply(OpCode::GET_DATA, true);
     let no_retries = fixture.client.without_retries();
     let error = no_retries.get_data("/a").watch().await.unwrap_err();
@@ -141,7 +146,7 @@ async fn fs_c9_watch_with_lost_reply_is_registered_at_most_once() {
     wait_connected(&fixture.client).await;
     let any_watch = zk_client::WatcherType::Any;
     assert!(!fixture.client.check_watches("/a", any_watch).await.unwrap());
-    // Repeated, it is one watch with one event.
+    // A retried request registers one watch, which fires once.
     fixture.proxy.drop_next_reply(OpCode::GET_DATA, true);
     let (_, watch) = retrying(&fixture.client)
         .get_data("/a")
@@ -150,7 +155,7 @@ async fn fs_c9_watch_with_lost_reply_is_registered_at_most_once() {
         .unwrap();
     fixture.direct.set_data("/a", "1").await.unwrap();
     assert_eq!(with_timeout(watch).await.kind, EventKind::DataChanged);
-    // The next one is another: nothing of the first two is left to fire it.
+    // The earlier attempts must not leave an event that fires a new watch.
     let (_, mut next) = fixture.client.get_data("/a").watch().await.unwrap();
     fixture.client.sync("/a").await.unwrap();
     assert_eq!(poll_event(&mut next).await, None);
@@ -167,14 +172,14 @@ async fn fs_c10_watch_event_arrives_before_change_is_visible() {
     );
     for round in 1..=200 {
         let (_, mut changed) = fixture.client.get_data("/a").watch().await.unwrap();
-        // Another's change: whatever read shows it, the event is there before.
+        // For another client's write, the event must arrive before any read returns the new data.
         let (direct, value) = (fixture.direct.clone(), round.to_string());
         let writing = tokio::spawn(async move { direct.set_data("/a", value).await.unwrap() });
         while fixture.client.get_data("/a").await.unwrap().data != round.to_string() {}
         let event = poll_event(&mut changed).await.map(|event| event.kind);
         assert_eq!(event, Some(EventKind::DataChanged), "round {round}");
         writing.await.unwrap();
-        // One's own change.
+        // For the client's own write, the event must arrive before the reply.
         fixture
             .client
             .set_data("/b", round.to_string())
@@ -203,7 +208,7 @@ async fn fs_c11_cancelled_requests_do_not_mismatch_replies() {
                 .get_data(format!("/a/{}", number % 10))
                 .send()
         };
-        // Polled once, so on its way or about to be, and dropped.
+        // Poll each request once, so that it is queued or in flight, and then drop it.
         for number in 0..5 {
             drop(tokio::time::timeout(Duration::ZERO, read(round + number)).await);
         }
@@ -231,7 +236,7 @@ async fn fs_c18_interrupted_pipeline_applies_only_prefix() {
         let creates: Vec<_> = (0..PIPELINE_LEN)
             .map(|number| {
                 let (client, path) = (fixture.client.clone(), format!("{parent}/{number}"));
-                // In the order of the first poll, which on one thread is the order of the spawns.
+                // Requests are sent in first-poll order, which is spawn order on a single thread.
                 tokio::spawn(async move { client.create(path, "").send().await })
             })
             .collect();
@@ -241,7 +246,8 @@ async fn fs_c18_interrupted_pipeline_applies_only_prefix() {
         }
         fixture.proxy.heal();
         wait_connected(&fixture.client).await;
-        // What the server still had of the old connection is done by now; an answer ends the waits between attempts.
+        // The server has finished with the old connection by now. Receiving a reply also resets the
+        // reconnect backoff.
         fixture.client.sync("/").await.unwrap();
         fixture.direct.sync("/").await.unwrap();
         let mut names = fixture.direct.get_children(&parent).await.unwrap().names;
@@ -251,7 +257,10 @@ async fn fs_c18_interrupted_pipeline_applies_only_prefix() {
         for (number, result) in results.iter().enumerate() {
             let was_applied = number < names.len();
             match result {
-                Ok(_) => assert!(was_applied, "round {round}: {number} is claimed"),
+                Ok(_) => assert!(
+                    was_applied,
+                    "round {round}: create {number} succeeded but was not applied"
+                ),
                 Err(error) if error.outcome() == Outcome::NotDone => {
                     assert!(!was_applied, "round {round}: {number}: {error}");
                 }
@@ -282,25 +291,26 @@ async fn fs_k3_delayed_reply_shortens_healthy_for() {
     fixture.client.get_data("/a").await.unwrap();
     let (elapsed, healthy_for) = (sent_at.elapsed(), fixture.client.healthy_for());
     assert!(elapsed >= delay);
-    // From the request on, not from its answer on; a ping in between may count from its own time.
+    // The time counts from when the request was sent, not from when the reply arrived. A ping in
+    // between may count from its own send time.
     assert!(
         healthy_for <= timeout - delay,
         "{healthy_for:?} after {elapsed:?}"
     );
 }
 
-/// How the network fails for a second.
+/// A kind of one-second network outage.
 #[derive(Clone, Copy, Debug)]
 enum Interruption {
-    /// Each connection is reset, and each new one is closed at once.
+    /// Open connections are reset, and new ones are closed immediately.
     Resets,
-    /// Packets are swallowed, and sent again by TCP when the network is back.
+    /// Packets are dropped, and TCP retransmits them when the network recovers.
     Stall,
-    /// Packets are swallowed, and the network has forgotten the connections when it is back.
+    /// Packets are dropped, and existing connections stay dead after the network recovers.
     HalfOpen,
 }
 
-/// What users get who set no option: all reads wait and succeed, whether they were on their way or came meanwhile.
+/// Covers both reads that were in flight and reads issued during the outage.
 #[tokio::test]
 async fn fs_c1_default_client_reads_survive_network_outage() {
     const READS: usize = 100;
@@ -309,13 +319,13 @@ async fn fs_c1_default_client_reads_survive_network_outage() {
         Interruption::Stall,
         Interruption::HalfOpen,
     ] {
-        // A silent connection is left after two thirds of it.
+        // The client abandons a stalled connection after two thirds of the session timeout.
         let fixture = SessionFixture::start(Duration::from_secs(4)).await;
         let read = || {
             let client = fixture.client.clone();
             tokio::spawn(async move { client.get_data("/a").await })
         };
-        // Half of them are on the wire when it happens.
+        // Half of the reads are in flight when the outage starts.
         fixture.proxy.stall(Direction::ToClient, true);
         let mut reads: Vec<_> = (0..READS / 2).map(|_| read()).collect();
         eventually("the reads are sent", WAIT_TIMEOUT, || async {
@@ -347,7 +357,7 @@ async fn fs_c1_default_client_reads_survive_network_outage() {
             let node = node.unwrap_or_else(|error| panic!("{interruption:?}: {error}"));
             assert_eq!(node.data, "0");
         }
-        // Nobody knows of a write that was on its way; one that was not sent waits as the reads do.
+        // A write that was in flight has an unknown outcome. An unsent write waits, like the reads.
         match written {
             Ok(_) => {}
             Err(error) => assert_eq!(

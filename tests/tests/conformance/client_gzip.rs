@@ -1,4 +1,4 @@
-//! A client that compresses: every way to write and to read data goes through it, and recipes do as it does.
+//! Tests that gzip compression applies to every read and write path, including recipes.
 
 use testkit::proxy::RequestFate;
 use testkit::wait::with_timeout;
@@ -23,7 +23,8 @@ async fn writes_are_compressed_and_reads_decompressed() {
         assert_eq!(gzip.get_data(path).await.unwrap().data, text);
     };
 
-    // What is recognised after a lost answer is what the server has.
+    // After a lost reply, an idempotent retry must compare against the compressed bytes on the
+    // server.
     proxy.disconnect_at_request(OpCode::CREATE2, 2, RequestFate::Delivered);
     let create = gzip.create(&a, text("a")).with_parents().idempotent();
     with_timeout(create.send()).await.unwrap();
@@ -46,7 +47,7 @@ async fn writes_are_compressed_and_reads_decompressed() {
     let (node, _changed) = gzip.get_data(&b).watch().await.unwrap();
     assert_eq!(node.data, text("d"));
 
-    // What others have written plainly, and what only looks compressed.
+    // Uncompressed data is returned as is. Corrupt data with a gzip header is an error.
     plain.set_data(&a, "plain").await.unwrap();
     assert_eq!(gzip.get_data(&a).await.unwrap().data, "plain");
     plain.set_data(&a, [0x1f, 0x8b, 8, 0]).await.unwrap();
@@ -86,7 +87,7 @@ async fn recipes_inherit_client_compression() {
     assert!(cache.get(path("bad")).is_none());
     let message = with_timeout(errors.next()).await.unwrap().to_string();
     assert!(
-        message.contains("left out") && message.contains("bad"),
+        message.contains("omitting the node from the cache") && message.contains("bad"),
         "{message}"
     );
     plain.set_data(path("bad"), "good").await.unwrap();
@@ -94,7 +95,7 @@ async fn recipes_inherit_client_compression() {
     assert_eq!(cache.get(path("bad")).unwrap().data(), b"good");
 }
 
-/// A few hundred bytes can become gigabytes.
+/// Guards against gzip bombs, where a few hundred bytes can expand to gigabytes.
 #[tokio::test]
 async fn decompressed_size_is_limited_by_max_reply_bytes() {
     let fixture = RecipeFixture::new("gzip-bomb").await;

@@ -1,25 +1,25 @@
-//! Requests and replies that are too long fail alone, and the connection stays.
+//! Tests that an oversized request or reply fails without dropping the connection.
 
 use testkit::options::Options;
 use tests::session_fixture::retrying;
 use tests::target::Target;
 use zk_client::{Client, ClientBuilder, CreateMode, Error, ErrorKind, Outcome, SessionState};
 
-/// What servers take by default.
+/// The server's default `jute.maxbuffer`.
 const MAX_REQUEST_BYTES: usize = 0xf_ffff;
-/// What a setData of `/a` has besides its data: header, path, length, version.
+/// Size of a setData request for `/a` without its data: header, path, data length and version.
 const SET_DATA_OVERHEAD_BYTES: usize = 8 + 4 + 2 + 4 + 4;
 
 fn builder(target: &Target) -> ClientBuilder {
-    Client::builder(target.addr().to_string()).expect("an address is a host")
+    Client::builder(target.addr().to_string()).expect("socket address is a valid connect string")
 }
 
-/// How often `client` lost its connection since `states` was asked for.
+/// Closes `client` and returns the number of disconnects that `states` recorded.
 async fn close_and_count_disconnects(
     client: &Client,
     mut states: zk_client::StateChanges,
 ) -> usize {
-    client.close().await.expect("the server confirms it");
+    client.close().await.expect("close should succeed");
     let mut disconnects = 0;
     while let Some(state) = states.next().await {
         disconnects += usize::from(matches!(state, SessionState::Suspended { .. }));
@@ -41,7 +41,7 @@ async fn oversized_request_fails_without_disconnect() {
     let lock = client.create("/lock", "").mode(CreateMode::Ephemeral);
     lock.await.unwrap();
 
-    // The longest that fits is written and read back.
+    // A request exactly at the limit succeeds.
     let largest = vec![b'x'; MAX_REQUEST_BYTES - SET_DATA_OVERHEAD_BYTES];
     client.set_data("/a", largest.clone()).await.unwrap();
     assert_eq!(client.get_data("/a").await.unwrap().data, largest);
@@ -80,7 +80,7 @@ async fn oversized_request_fails_without_disconnect() {
 #[tokio::test]
 async fn oversized_reply_fails_only_its_request() {
     let target = Target::start_async(Options::default()).await.unwrap();
-    // Two megabytes of names, written in several transactions.
+    // Create 2 MB of child names, split across several transactions.
     let writer = builder(&target).connect().await.unwrap();
     writer.create("/many", "").await.unwrap();
     let name = |number: usize| format!("/many/{number:0>200}");
@@ -91,16 +91,16 @@ async fn oversized_reply_fails_only_its_request() {
         }
         multi.commit().await.unwrap();
     }
-    // By default they are read.
+    // The default limit allows this reply.
     assert_eq!(
         writer.get_children("/many").await.unwrap().names.len(),
         10_000
     );
 
-    // As much as Java's client takes.
+    // Use the Java client's limit.
     let limited = builder(&target).max_reply_bytes(MAX_REQUEST_BYTES);
     let limited = limited.connect().await.unwrap();
-    // All of them are there, also at another member than the writer's.
+    // Sync in case this client is connected to a different server than the writer.
     limited.sync("/many").await.unwrap();
     let states = limited.state_changes();
     let retrying_client = retrying(&limited);
@@ -117,7 +117,10 @@ async fn oversized_reply_fails_only_its_request() {
     }
     read.unwrap();
     let has_watch = limited.check_watches("/many", zk_client::WatcherType::Children);
-    assert!(!has_watch.await.unwrap(), "an error leaves no watch");
+    assert!(
+        !has_watch.await.unwrap(),
+        "a failed read must not leave a watch"
+    );
     assert_eq!(close_and_count_disconnects(&limited, states).await, 0);
 }
 
@@ -135,7 +138,7 @@ async fn disconnect_after_large_request_hints_at_jute_maxbuffer() {
         message.contains("set_data of 200022 bytes") && message.contains("jute.maxbuffer"),
         "{message}"
     );
-    // Told of it, the client refuses by itself.
+    // With a matching `max_request_bytes`, the client rejects the request locally.
     let limited = builder(&target).max_request_bytes(100_000);
     let limited = limited.connect().await.unwrap();
     let states = limited.state_changes();
@@ -147,7 +150,7 @@ async fn disconnect_after_large_request_hints_at_jute_maxbuffer() {
         ),
         "{error}"
     );
-    // What is split by itself is split to fit: a subtree whose paths are longer together than one request may be.
+    // A recursive delete must split its batches to fit the limit. Together, these paths exceed it.
     let root = format!("/{}", "t".repeat(20_000));
     limited.create(&root, "").await.unwrap();
     for number in 0..20 {

@@ -1,6 +1,6 @@
-//! The operations of the client against Apache ZooKeeper, which must behave as the client's own tests assume.
+//! Checks that Apache ZooKeeper handles each client operation as the client's own tests assume.
 //!
-//! Each test has a root node of its own.
+//! Each group of checks uses a separate root node.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use testkit::options::Options;
 use testkit::process::Server;
 use zk_client::{Acl, Client, CreateMode, ErrorCode, EventKind, SessionId, WatcherType};
 
-/// A server and the scratch directory it lives in.
+/// A running server and its temporary data directory.
 struct ApacheServer {
     server: Server,
     _directory: tempfile::TempDir,
@@ -186,7 +186,8 @@ async fn check_watches(client: &Client) {
     );
     client.create("/v/tree", "").await.unwrap();
     assert_eq!(child.await.path.as_str(), "/v");
-    // Not on the path of the persistent watch: before 3.9 the two do not go together.
+    // Use a different path than the persistent watch, since servers before 3.9 cannot keep both on
+    // one.
     let (_, changed) = client.get_data("/v").watch().await.unwrap();
     client.set_data("/v", "x").await.unwrap();
     client.set_data("/v/tree", "x").await.unwrap();
@@ -203,7 +204,7 @@ async fn all_operations_behave_as_expected_on_apache() {
     let apache_server = start(&Options::default());
     let client = connect(&apache_server).await;
     for part in ["bare", "view"] {
-        // The same again below a namespace: no operation may see the difference.
+        // The second pass runs in a namespace, which must be transparent to every operation.
         let client = if part == "bare" {
             client.clone()
         } else {
@@ -248,36 +249,36 @@ async fn server_errors_suggest_fix() {
                 .await
                 .unwrap_err(),
             "create \"/x\": the chroot /none does not exist",
-            "whose connect string has none",
+            "connects without a chroot",
         ),
         (
             client.create("/a", "").await.unwrap_err(),
-            "create \"/a\": the node exists already",
+            "create \"/a\": the node already exists",
             "set_data()",
         ),
         (
             client.set_data("/a", "").version(7).await.unwrap_err(),
-            "set_data \"/a\": the node does not have version 7",
+            "set_data \"/a\": the node is not at version 7",
             "get_data()",
         ),
         (
             client.create("/shut/x", "").await.unwrap_err(),
-            "create \"/shut/x\": no permission on the parent node",
+            "create \"/shut/x\": permission denied on the parent node",
             "add_auth()",
         ),
         (
             client.set_data("/shut", "").await.unwrap_err(),
-            "set_data \"/shut\": no permission on the node",
+            "set_data \"/shut\": permission denied on the node",
             "add_auth()",
         ),
         (
             with_ttl.ttl(ttl).await.unwrap_err(),
-            "create \"/t\": nodes with a time to live are switched off",
+            "create \"/t\": TTL nodes are disabled",
             "extendedTypesEnabled=true",
         ),
         (
             multi.commit().await.unwrap_err().into(),
-            "multi, operation 1 of 1: create \"/t\": nodes with a time to live are switched off",
+            "multi, operation 1 of 1: create \"/t\": TTL nodes are disabled",
             "extendedTypesEnabled=true",
         ),
     ] {

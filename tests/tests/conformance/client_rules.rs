@@ -1,5 +1,4 @@
-//! What a view of a client adds to each create and each write: an access list that follows from the path, and schemas. And creates that set the
-//! data of the node if there is one.
+//! Tests for `or_set_data`, path-based ACLs and schemas.
 
 use testkit::proxy::RequestFate;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
@@ -15,7 +14,7 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("rules-{test}")).await
 }
 
-/// CURATOR-719: whether the request or its answer is lost, the data are written once.
+/// Regression test for CURATOR-719.
 #[tokio::test]
 async fn or_set_data_writes_once_despite_lost_request_or_reply() {
     let fixture = fixture("or-set-data").await;
@@ -33,7 +32,7 @@ async fn or_set_data_writes_once_despite_lost_request_or_reply() {
     .into_iter()
     .enumerate()
     {
-        // The first one creates the node, after its parent, and the others write it.
+        // The first call creates the parent and then the node. Later calls set its data.
         let (op, nth) = match version {
             0 => (OpCode::CREATE2, 3),
             _ => (OpCode::SET_DATA, 1),
@@ -52,7 +51,8 @@ async fn or_set_data_writes_once_despite_lost_request_or_reply() {
     }
 }
 
-/// Somebody else writes while the answer is on its way, or lost. His write is undone only if it came before ours.
+/// Another client writes while our request or its reply is lost. That write may be overwritten only
+/// if it came before ours.
 #[tokio::test]
 async fn or_set_data_retry_does_not_overwrite_later_write() {
     let fixture = fixture("others").await;
@@ -69,7 +69,7 @@ async fn or_set_data_retry_does_not_overwrite_later_write() {
             async move { client.create(&path, "ours").or_set_data().await }
         });
         let version_at_disconnect = before + i32::from(fate == RequestFate::Delivered);
-        eventually("the connection is cut", WAIT_TIMEOUT, async || {
+        eventually("the connection is dropped", WAIT_TIMEOUT, async || {
             let current = synced_stat(&other, &fixture.path).await.unwrap().version;
             (proxy.open() == 0 && current == version_at_disconnect).then_some(())
         })
@@ -78,10 +78,10 @@ async fn or_set_data_retry_does_not_overwrite_later_write() {
         proxy.refuse(false);
         let set = with_timeout(setting).await.unwrap();
         if fate == RequestFate::Withheld {
-            // Ours was not there, and is written behind theirs.
+            // Our write was not applied, so the retry applies it after theirs.
             assert_eq!(set.unwrap().stat.version, version_at_disconnect + 2);
         } else {
-            // Two versions more: one of them may be ours.
+            // The version advanced by two, so one of the writes may have been ours.
             let error = set.unwrap_err();
             assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
             let current = other.get_data(&fixture.path).await.unwrap();
@@ -90,7 +90,7 @@ async fn or_set_data_retry_does_not_overwrite_later_write() {
     }
 }
 
-/// Whoever looks first and then writes is always too late here.
+/// A versioned read-then-write loop would lose every race here and starve.
 #[tokio::test]
 async fn or_set_data_completes_under_write_contention() {
     let fixture = fixture("busy").await;
@@ -156,7 +156,7 @@ async fn acl_by_path_applies_to_parents_multi_and_recipes() {
         assert_eq!(is_open(&path).await, expected, "{path}");
     }
 
-    // Recipes do as their client does, parents included.
+    // Recipes inherit the client's ACLs, also for the parent nodes they create.
     let mutex = InterProcessMutex::new(&client, format!("{secret}/lock")).unwrap();
     let guard = with_timeout(mutex.acquire()).await.unwrap();
     let node = mutex.participants().await.unwrap().remove(0).path;
@@ -169,7 +169,9 @@ fn violation(error: &Error) -> &SchemaViolation {
         panic!("{error}");
     };
     assert_eq!(error.outcome(), Outcome::NotDone);
-    reason.downcast_ref().expect("a schema")
+    reason
+        .downcast_ref()
+        .expect("reason should be a SchemaViolation")
 }
 
 #[tokio::test]
@@ -179,7 +181,7 @@ async fn schema_violations_fail_without_sending_request() {
     let schema = |name: &str, path: &str| Schema::new(name, &[&fixture.path, path].concat());
     let is_number = |_: &str, data: &[u8]| match data.iter().all(u8::is_ascii_digit) {
         true => Ok(()),
-        false => Err("it is no number".to_owned()),
+        false => Err("data is not a number".to_owned()),
     };
     let schemas = [
         schema("limits", "/limits/**")
@@ -209,11 +211,11 @@ async fn schema_violations_fail_without_sending_request() {
         assert!(error.to_string().contains(reason), "{error}");
     };
     let error = client.create(path("limits/b"), "b").await.unwrap_err();
-    assert_violation(error, "limits", &path("limits/b"), "it is no number");
+    assert_violation(error, "limits", &path("limits/b"), "data is not a number");
     let error = client.set_data(&limit, "b").await.unwrap_err();
-    assert_violation(error, "limits", &limit, "it is no number");
+    assert_violation(error, "limits", &limit, "data is not a number");
     let error = client.create(&limit, "b").or_set_data().await.unwrap_err();
-    assert_violation(error, "limits", &limit, "it is no number");
+    assert_violation(error, "limits", &limit, "data is not a number");
     let error = client.delete(&limit).await.unwrap_err();
     assert_violation(error, "limits", &limit, "cannot be deleted");
     let error = client.create(path("workers/b"), "").await.unwrap_err();
@@ -244,7 +246,7 @@ async fn schema_violations_fail_without_sending_request() {
         "{requests:?}"
     );
 
-    // Nothing below is deleted either.
+    // A recursive delete that violates a schema deletes nothing.
     let error = client
         .delete(&fixture.path)
         .with_children()

@@ -1,4 +1,4 @@
-//! A session behind a faulty network, on a real server: the client reports what was lost, and nothing else.
+//! Tests that a session on a faulty network reports exactly what was lost.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use zk_client::{EventKind, Outcome, SessionState};
 async fn fs_c1_disconnect_mid_frame_reports_correct_or_unknown_outcome() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     let (mut known, mut unknown) = (0, 0);
-    // A setData frame of this size has 37 bytes, its reply 88: cuts before, within and after both.
+    // This setData request is 37 bytes and its reply is 88. Disconnect before, during and after
+    // each.
     let disconnect_points = (0..40)
         .step_by(3)
         .map(|offset| (Direction::ToServer, offset))
@@ -28,8 +29,8 @@ async fn fs_c1_disconnect_mid_frame_reports_correct_or_unknown_outcome() {
         let result = fixture.client.set_data("/a", "1").send().await;
         fixture.proxy.heal();
         if result.is_err() {
-            // What the server still had of the old connection is done before it attaches the session again. Something
-            // must be answered, too: a server that answers nothing is asked ever less often.
+            // The server finishes the old connection's requests before it reattaches the session.
+            // Also get one reply, because otherwise the reconnect backoff keeps growing.
             wait_connected(&fixture.client).await;
             fixture.client.exists("/").await.unwrap();
         }
@@ -57,7 +58,10 @@ async fn fs_c1_disconnect_mid_frame_reports_correct_or_unknown_outcome() {
         }
         known += 1;
     }
-    assert!(known > 0 && unknown > 10, "{known} sure, {unknown} unknown");
+    assert!(
+        known > 0 && unknown > 10,
+        "poor coverage: {known} known outcomes, {unknown} unknown"
+    );
 }
 
 #[tokio::test]
@@ -96,7 +100,7 @@ async fn fs_c6_session_expiry_closes_watches_and_starts_new_session() {
     .await;
     assert_eq!(lost, SessionState::Lost { session });
     assert_eq!(watch.await.kind, EventKind::Closed);
-    eventually("the ephemeral goes", WAIT_TIMEOUT, || async {
+    eventually("the ephemeral node is deleted", WAIT_TIMEOUT, || async {
         fixture
             .direct
             .exists("/mine")
@@ -108,7 +112,7 @@ async fn fs_c6_session_expiry_closes_watches_and_starts_new_session() {
     .await;
     fixture.proxy.heal();
     let new = wait_for_change(&mut events, SessionState::is_connected).await;
-    assert_ne!(new.session_id(), Some(session), "an epoch of its own");
+    assert_ne!(new.session_id(), Some(session), "expected a new session id");
     fixture.client.get_data("/a").await.unwrap();
 }
 
@@ -125,7 +129,7 @@ async fn fs_c8_change_while_disconnected_fires_watch_once() {
         .await
         .unwrap();
     assert_eq!(event.kind, EventKind::DataChanged);
-    // The other watch is there again too, and hears only what concerns it.
+    // The child watch was restored too, and it ignores data changes.
     fixture.direct.set_data("/a", "2").await.unwrap();
     fixture.direct.create("/a/child", "").await.unwrap();
     let event = tokio::time::timeout(WAIT_TIMEOUT, children_watch)
@@ -149,7 +153,7 @@ async fn fs_c16_close_and_drop_both_close_connection() {
         .await
         .unwrap();
     fixture.client.close().await.unwrap();
-    wait_disconnected("a closed client's connection ends").await;
+    wait_disconnected("the closed client disconnects").await;
     assert!(fixture.direct.exists("/mine").await.unwrap().is_none());
     assert!(fixture.client.get_data("/a").await.is_err());
     let another = fixture.proxy.client(Duration::from_secs(10)).await;
@@ -157,5 +161,5 @@ async fn fs_c16_close_and_drop_both_close_connection() {
     drop(another);
     clone.get_data("/a").await.unwrap();
     drop(clone);
-    wait_disconnected("a dropped client's connection ends").await;
+    wait_disconnected("the dropped client disconnects").await;
 }

@@ -1,6 +1,8 @@
-//! Watches of all kinds that one client has on one path: each is told what it is for, whichever come and go beside it.
+//! Tests that different kinds of watches on one path are independent.
 //!
-//! Servers before 3.9 keep one mode for each path and connection (client-protocol, 8.2), so this says most on Apache 3.8.
+//! Each watch must receive exactly its events while others are added and dropped. Servers before
+//! 3.9 keep only one watch mode per path and connection (client-protocol, 8.2), so this test is
+//! most useful on Apache 3.8.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -53,7 +55,7 @@ impl Watch {
         }
     }
 
-    /// What has come.
+    /// Returns the events that have already arrived.
     fn drain_events(&mut self) -> Vec<WatchedEvent> {
         match self {
             Self::Oneshot(watch) => poll_once(watch).into_iter().collect(),
@@ -64,7 +66,9 @@ impl Watch {
     }
 }
 
-/// What a watch of this kind is told of the change; `child_exists`: the child is there after it.
+/// Returns the event that a watch of this kind should receive for `change`.
+///
+/// `child_exists` is the state after the change.
 fn expected_event(
     kind: Kind,
     change: Change,
@@ -128,7 +132,7 @@ async fn watches_on_same_path_are_independent() {
             Change::Child => drop(writer.create(child, "").await.unwrap()),
         }
         child_exists ^= change == Change::Child;
-        // Its answer comes after all events of the change.
+        // The sync reply arrives after all events for the change.
         client.sync(path).await.unwrap();
         watches.retain_mut(|(kind, watch)| {
             let mut seen = watch.drain_events();
@@ -148,9 +152,12 @@ async fn watches_on_same_path_are_independent() {
                 Some((event, at)) => assert!(
                     (has_gap || !seen.is_empty())
                         && seen.iter().all(|seen| *seen == (*event, at.as_str())),
-                    "{kind:?} was told {seen:?} instead of {event:?}: {recent:?}"
+                    "{kind:?} watch received {seen:?}, expected {event:?}; recent steps: {recent:?}"
                 ),
-                None => assert!(seen.is_empty(), "{kind:?} was told {seen:?}: {recent:?}"),
+                None => assert!(
+                    seen.is_empty(),
+                    "{kind:?} watch received unexpected {seen:?}; recent steps: {recent:?}"
+                ),
             }
             matches!(watch, Watch::Persistent(_)) || expected.is_none()
         });

@@ -1,6 +1,6 @@
-//! Watches and credentials of a session that moves to another connection, or whose server restarts.
+//! Tests that watches and credentials survive reconnects and server restarts.
 //!
-//! Simulated time has the tests that need many histories.
+//! Tests that need many random schedules run in simulated time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -36,9 +36,9 @@ fn kind_and_path(event: &WatchedEvent) -> (EventKind, &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fs_c8_disconnect_during_watch_restore_loses_no_event() {
-    // More than one request that sets watches again may hold.
+    // More watches than fit in one setWatches request.
     const WATCHES: usize = 900;
-    // A handshake and the answers to so many of them.
+    // Wire sizes of the connect response and of one setWatches reply.
     const HANDSHAKE_BYTES: usize = 41;
     const REPLY_BYTES: usize = 20;
     let target = Target::start_async(Options::default()).await.unwrap();
@@ -61,7 +61,10 @@ async fn fs_c8_disconnect_during_watch_restore_loses_no_event() {
         proxy.refuse(false);
         let event = with_timeout(watches.pop().unwrap()).await;
         assert_eq!(kind_and_path(&event), (EventKind::DataChanged, &*last));
-        assert!(proxy.accepted() > before + 1, "the first connection died");
+        assert!(
+            proxy.accepted() > before + 1,
+            "expected the first reconnect to be interrupted"
+        );
         direct.delete(&last).await.unwrap();
     }
 }
@@ -72,7 +75,7 @@ async fn fs_c8_ten_thousand_watches_are_restored_in_batches() {
     let target = Target::start_async(Options::default()).await.unwrap();
     let proxy = Proxy::start(target.addr()).await.unwrap();
     let (client, direct) = (connect(proxy.addr()).await, connect(target.addr()).await);
-    // Long names: some megabytes of paths, far above the frame limit of the server.
+    // Long names add up to megabytes of paths, well above the server's frame limit.
     let path = |number: usize| format!("/{}-{number:05}", "n".repeat(200));
     let mut watches = Vec::new();
     for start in (0..WATCHES).step_by(500) {
@@ -93,7 +96,7 @@ async fn fs_c8_ten_thousand_watches_are_restored_in_batches() {
     let session = client.session_id();
     proxy.refuse(true);
     proxy.disconnect_all();
-    // One changes while the client is away, another one after it is back.
+    // Create one node while the client is disconnected, and another after it reconnects.
     direct.create(path(7), "").await.unwrap();
     proxy.refuse(false);
     wait_reconnected(&client).await;
@@ -113,7 +116,7 @@ async fn fs_c8_ten_thousand_watches_are_restored_in_batches() {
             (EventKind::Created, path(number).as_str())
         );
     }
-    // And none that did not change.
+    // A watch on an unchanged node must not fire.
     client.sync("/").await.unwrap();
     let unchanged = tokio::time::timeout(Duration::ZERO, &mut watches[8]).await;
     assert!(unchanged.is_err(), "{unchanged:?}");
@@ -130,7 +133,7 @@ async fn session_watches_and_ephemerals_survive_server_restart() {
         .unwrap();
     let session = client.session_id();
     let (_, child) = client.get_children("/").watch().await.unwrap();
-    // Not on one path: servers before 3.9 do not keep both there.
+    // Use a different path, since servers before 3.9 cannot keep both watches on one.
     let mut recursive = client.watch("/top").recursive().await.unwrap();
     let mut events = subscribe_state(&client).await;
     let target = tokio::task::spawn_blocking(move || {
@@ -172,15 +175,15 @@ async fn credentials_apply_to_every_connection() {
     let other = connect(target.addr()).await;
     let error = other.get_data("/bob").await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NO_AUTH));
-    // On another connection of the same session, before anything else.
+    // After a reconnect, the credentials are resent before any other request.
     proxy.disconnect_all();
     while let Err(error) = client.get_data("/bob").await {
         assert!(error.is_transient(), "{error}");
     }
-    // Later is as good as from the start.
+    // Credentials can also be added after connecting.
     other.add_auth("digest", "bob:secret").await.unwrap();
     assert_eq!(&other.get_data("/bob").await.unwrap().data[..], b"1");
-    // What no server accepts ends the client.
+    // Rejected credentials make the client permanently unusable.
     let error = other.add_auth("nonsense", "x").await.unwrap_err();
     assert!(
         matches!(error.kind(), zk_client::ErrorKind::AuthFailed),
@@ -190,8 +193,10 @@ async fn credentials_apply_to_every_connection() {
     assert!(other.get_data("/").await.is_err());
 }
 
-/// Reads of one node, each after the event of the one before, or sooner where it is `cancel_rng`. An event that shows nothing new
-/// was told twice.
+/// Rereads a node each time its watch fires, and panics on a duplicate event.
+///
+/// An event counts as a duplicate if the next read shows no change. With `cancel_rng`, the watch is
+/// also dropped and set again after a random timeout.
 async fn watch_node(
     client: Client,
     path: String,
@@ -205,21 +210,26 @@ async fn watch_node(
     loop {
         let (zxid, watch) = if children {
             let read = client.get_children(&*path).watch().await;
-            let (children, watch) = read.expect("the parent stays");
+            let (children, watch) = read.expect("parent is never deleted");
             (Some(children.stat.pzxid), watch)
         } else {
-            let (stat, watch) = client.exists(&*path).watch().await.expect("an answer");
+            let (stat, watch) = client
+                .exists(&*path)
+                .watch()
+                .await
+                .expect("exists is retried forever");
             (stat.map(|stat| stat.mzxid), watch)
         };
-        // Absent again: what came and went meanwhile cannot be seen.
+        // If the node is still absent, it may have been created and deleted between the reads.
         let is_fresh = zxid != last || zxid.is_none() || event.is_none();
-        assert!(is_fresh, "{path}: {event:?} is no news");
+        assert!(is_fresh, "{path}: duplicate event {event:?}");
         last = zxid;
         seen.lock()
-            .expect("nobody panics")
+            .expect("mutex is not poisoned")
             .insert((path.clone(), children), zxid);
         event = match &mut cancel_rng {
-            // Given up while others want it, or just set it.
+            // Drop the watch while other tasks are waiting on the same path or have just set a
+            // watch on it.
             Some(rng) => {
                 let timeout = Duration::from_millis(rng.u64(..1_000));
                 tokio::time::timeout(timeout, watch).await.ok()
@@ -229,26 +239,33 @@ async fn watch_node(
     }
 }
 
-/// Reads the nodes of a tree whenever its watch says anything, a gap included.
+/// Rereads the nodes under `root` after every event from a recursive watch, including gaps.
 async fn watch_tree(client: Client, root: &'static str, seen: Seen) {
     let client = client.with_retry(Retry::new(RetryForever::new(Duration::from_millis(20))));
-    let mut changes = client.watch(root).recursive().await.expect("a watch");
+    let mut changes = client
+        .watch(root)
+        .recursive()
+        .await
+        .expect("addWatch is retried forever");
     loop {
         for number in 0..5 {
             let path = format!("{root}/{number}");
-            let stat = client.exists(&*path).await.expect("an answer");
+            let stat = client
+                .exists(&*path)
+                .await
+                .expect("exists is retried forever");
             let zxid = stat.map(|stat| stat.mzxid);
             seen.lock()
-                .expect("nobody panics")
+                .expect("mutex is not poisoned")
                 .insert((path, false), zxid);
         }
-        changes.next().await.expect("the session stays");
+        changes.next().await.expect("session should not expire");
     }
 }
 
 type Seen = Arc<Mutex<BTreeMap<(String, bool), Option<Zxid>>>>;
 
-/// Changes and faults, with watches that take many requests to be set again.
+/// Uses a small request limit so that restoring the watches takes many setWatches requests.
 #[tokio::test(start_paused = true)]
 async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
     let seed = testkit::seed();
@@ -260,12 +277,15 @@ async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
     let builder = proxy
         .builder(Duration::from_secs(3_000))
         .max_request_bytes(300);
-    let client = builder.connect().await.expect("a session");
+    let client = builder.connect().await.expect("client should connect");
     let seen = Seen::default();
     let mut watchers = JoinSet::new();
     for number in 0..20 {
         let parent = format!("/parent-{number}");
-        writer.create(&*parent, "").await.expect("created");
+        writer
+            .create(&*parent, "")
+            .await
+            .expect("create should succeed");
         for (path, children) in [(format!("{parent}/child"), false), (parent, true)] {
             let cancel_rng = rng.fork();
             let (client, path) = (client.clone(), path.clone());
@@ -280,7 +300,10 @@ async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
             watchers.spawn(watch_node(client, path, children, None, seen.clone()));
         }
     }
-    writer.create("/tree", "").await.expect("created");
+    writer
+        .create("/tree", "")
+        .await
+        .expect("create should succeed");
     watchers.spawn(watch_tree(client.clone(), "/tree", seen.clone()));
     for _ in 0..testkit::scaled(8, 50) {
         for _ in 0..rng.u8(..20) {
@@ -288,7 +311,7 @@ async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
                 number @ ..20 => format!("/parent-{number}/child"),
                 number => format!("/tree/{}", number - 20),
             };
-            // Some are refused, for there is a node or none.
+            // `NoNode` and `NodeExists` errors are expected.
             let _ = match rng.u8(..4) {
                 0 => writer.delete(&*path).await,
                 1 => writer.create(&*path, "").await.map(drop),
@@ -298,7 +321,7 @@ async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
                 0 => proxy.disconnect_all(),
                 1 => {
                     proxy.disconnect_all();
-                    // Often within the answers to what sets the watches again.
+                    // This often disconnects partway through the setWatches replies.
                     proxy.disconnect_after_frames(rng.usize(..30));
                 }
                 2 => proxy.latency(Duration::from_millis(rng.u64(..50))),
@@ -322,15 +345,22 @@ async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
             let stat = writer.exists(&*path).await.unwrap();
             expected.insert((path, false), stat.map(|stat| stat.mzxid));
         }
-        let all_seen = eventually("all is seen", Duration::from_secs(600), async || {
-            (*seen.lock().unwrap() == expected).then_some(())
-        });
+        let all_seen = eventually(
+            "the watchers see the latest state",
+            Duration::from_secs(600),
+            async || (*seen.lock().unwrap() == expected).then_some(()),
+        );
         tokio::select! {
             () = all_seen => {}
-            result = watchers.join_next() => panic!("{result:?}"),
+            result = watchers.join_next() => panic!("watcher task exited: {result:?}"),
         }
     }
     watchers.shutdown().await;
     let no_watches = async || (server.watches() == 0).then_some(());
-    eventually("no watch is left", Duration::from_secs(600), no_watches).await;
+    eventually(
+        "all watches are removed",
+        Duration::from_secs(600),
+        no_watches,
+    )
+    .await;
 }

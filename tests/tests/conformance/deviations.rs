@@ -1,8 +1,8 @@
-//! A test for each difference that the differential test leaves out: between 3.8.0 and 3.9, and between Apache ZooKeeper
-//! and `zk-server`.
+//! One test for each known deviation that the differential test excludes.
 //!
-//! `zk-server` must answer as 3.9 does, or as documented; Apache ZooKeeper must still give the answer for which the
-//! exception was made.
+//! These are differences between Apache ZooKeeper 3.8.0 and 3.9, and between Apache ZooKeeper and
+//! `zk-server`. `zk-server` must match 3.9 or its documented behavior. Apache ZooKeeper must still
+//! show the behavior that justified the exclusion.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use zk_proto::session::{
 };
 use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid};
 
-/// Long enough for an answer that is coming.
+/// How long to wait before concluding that no reply is coming.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 
 struct Fixture {
@@ -29,7 +29,7 @@ struct Fixture {
     session: ConnectResponse,
 }
 
-/// What came back, with the events before it.
+/// A reply and the watch events that preceded it.
 struct Response {
     header: ReplyHeader,
     body: Bytes,
@@ -47,7 +47,7 @@ impl Fixture {
         }
     }
 
-    /// Whether the server is older than 3.9.
+    /// Returns `true` if the server is Apache ZooKeeper 3.8.
     fn is_38(&self) -> bool {
         self.target.kind() == Kind::Apache
     }
@@ -61,7 +61,7 @@ impl Fixture {
         let mut events = Vec::new();
         loop {
             let Received::Frame(frame) = self.connection.receive(WAIT_TIMEOUT) else {
-                panic!("no answer to {op:?}");
+                panic!("no reply to {op:?}");
             };
             let mut reader = Reader::new(&frame, "reply");
             let header = ReplyHeader::decode(&mut reader).unwrap();
@@ -123,7 +123,7 @@ fn read(path: &str, watch: bool) -> PathWatchRequest<'_> {
     }
 }
 
-/// Everything but reading.
+/// Returns an ACL that grants every permission except READ.
 fn unreadable() -> Acl {
     Acl {
         perms: Perms(Perms::ALL.0 & !Perms::READ.0),
@@ -182,7 +182,7 @@ fn recursive_watch_skips_events_of_unreadable_node() {
         mode: AddWatchMode::PERSISTENT_RECURSIVE,
     };
     assert_eq!(fixture.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
-    // The sources of 3.8.0 send it; Debian's 3.8.0 carries the filter of 3.8.4.
+    // Upstream 3.8.0 sends the event, but Debian's 3.8.0 backports the ACL filter from 3.8.4.
     assert_eq!(fixture.set("/a").events.len(), 0);
 }
 
@@ -292,7 +292,8 @@ fn check_watches_ignores_other_connections_since_3_9() {
     );
 }
 
-/// No difference for create, which makes a container there on all; 3.8.0 has the reverse for createContainer as well.
+/// A create with container flags makes a container on every server. On 3.8.0 the flags also decide
+/// for createContainer, which makes a regular node when they are 0.
 #[test]
 fn flagless_create_container_in_multi_returns_stat_since_3_9() {
     let mut fixture = Fixture::start();
@@ -324,7 +325,7 @@ fn check_outside_multi_is_unimplemented_since_3_9() {
         return;
     }
     let Received::Frame(frame) = fixture.connection.receive(WAIT_TIMEOUT) else {
-        panic!("no answer")
+        panic!("no reply to check")
     };
     let header = ReplyHeader::decode(&mut Reader::new(&frame, "reply")).unwrap();
     assert_eq!(header.err, ErrorCode::UNIMPLEMENTED);
@@ -340,7 +341,7 @@ fn add_watch_with_null_path_is_rejected_only_by_zk_server() {
     };
     let err = fixture.err(OpCode::ADD_WATCH, &body);
     match fixture.target.kind() {
-        // The sources of 3.8.0 refuse it; Debian's 3.8.0 stores null, as 3.9 does.
+        // Upstream 3.8.0 rejects the request. Debian's 3.8.0 stores the null path, as 3.9 does.
         Kind::Apache | Kind::Apache39 => assert_eq!(err, ErrorCode::OK),
         Kind::Embedded | Kind::Ensemble | Kind::LeaderChurn => {
             assert!(
@@ -370,7 +371,8 @@ fn malformed_write_consumes_zxid_only_on_3_8() {
     assert_eq!(zxids_used, i64::from(fixture.is_38()));
 }
 
-// From here on: hazards of Apache ZooKeeper. It is asked only where that ends nobody but the asking connection.
+// The remaining tests cover hazards in Apache ZooKeeper. They run against it only where the request
+// can harm nothing but its own connection.
 
 #[test]
 fn delete_container_from_client_is_rejected() {
@@ -387,7 +389,7 @@ fn delete_container_from_client_is_rejected() {
         .send(OpCode::DELETE_CONTAINER, &request)
         .unwrap();
     let Received::Frame(frame) = fixture.connection.receive(WAIT_TIMEOUT) else {
-        panic!("no answer")
+        panic!("no reply to deleteContainer")
     };
     let err = ReplyHeader::decode(&mut Reader::new(&frame, "reply"))
         .unwrap()
@@ -401,7 +403,7 @@ fn delete_container_from_client_is_rejected() {
     assert_eq!(
         header.err,
         ErrorCode::OK,
-        "a client deleted a node past its ACL"
+        "deleteContainer bypassed the ACL check and deleted the node"
     );
 }
 
@@ -433,7 +435,8 @@ fn create_ttl_with_non_ttl_flags_is_rejected() {
             );
         }
     }
-    // It is still there, also after a restart.
+    // Nothing was logged that could break recovery: the server restarts, and the node does not
+    // exist.
     fixture.target.kill().unwrap();
     fixture.target.restart().unwrap();
     let (mut other, _) = RawConnection::session(fixture.target.addr(), 60_000).unwrap();
@@ -455,7 +458,7 @@ fn create_session_from_client_is_rejected() {
         )
         .unwrap();
     let Received::Frame(frame) = fixture.connection.receive(WAIT_TIMEOUT) else {
-        panic!("no answer")
+        panic!("no reply to createSession")
     };
     let header = ReplyHeader::decode(&mut Reader::new(&frame, "reply")).unwrap();
     assert_eq!(header.err, ErrorCode::UNIMPLEMENTED);
@@ -478,13 +481,13 @@ fn wrong_session_password_disconnects_owner_only_on_apache() {
         .unwrap()
         .unwrap();
     assert!(response.timeout <= 0 && response.session_id.0 == 0);
-    // What was closed may still take bytes, and says so when it is read.
+    // Writing to a closed connection may succeed, so only the read shows whether it is still open.
     drop(fixture.connection.send_bytes(&raw::ping()));
     let reply = fixture.connection.receive(WAIT_TIMEOUT);
     assert_eq!(
         matches!(reply, Received::Frame(_)),
         fixture.is_ours(),
-        "the rightful connection: {reply:?}"
+        "session owner's connection received {reply:?}"
     );
 }
 
@@ -497,7 +500,7 @@ fn session_password_is_predictable_only_on_apache() {
     assert_eq!(passwd != derived, fixture.is_ours());
 }
 
-/// The password that Java derives from a session id, and anyone else can.
+/// Derives the session password from the session id, as Apache ZooKeeper does.
 fn java_password(id: i64) -> [u8; 16] {
     const MASK: u64 = (1 << 48) - 1;
     let mut state = (id.cast_unsigned() ^ 0xB341_5C00 ^ 0x5_DEEC_E66D) & MASK;

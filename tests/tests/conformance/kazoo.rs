@@ -1,7 +1,8 @@
-//! kazoo, the Python client, against the chosen server: nodes, watches, ephemerals, transactions, ACLs, and its Lock.
+//! Interoperability tests with kazoo, the Python client.
 //!
-//! The checks are in `tests/python/kazoo_judge.py`, and must pass on Apache ZooKeeper too. `ZK_TEST_PYTHON` names a
-//! Python that has kazoo; by default it is `python3`.
+//! `tests/python/kazoo_judge.py` checks nodes, watches, ephemerals, transactions, ACLs and kazoo's
+//! `Lock`. It must also pass on Apache ZooKeeper. Set `ZK_TEST_PYTHON` to an interpreter that has
+//! kazoo installed (default: `python3`).
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -40,7 +41,7 @@ fn kazoo_checks_pass() {
     );
 }
 
-/// kazoo's counter as it is with `support_curator`: both add to one number.
+/// kazoo's counter uses Curator's encoding when `support_curator` is set.
 #[tokio::test]
 #[ignore = "needs kazoo"]
 async fn atomic_integer_interoperates_with_kazoo_counter() {
@@ -67,7 +68,9 @@ counter = zk.Counter('/counter', support_curator=True); counter += -7; print(cou
     assert_eq!(number.increment().await.unwrap(), -1);
 }
 
-/// A script that works with `zk`, a client of kazoo. It says what it has done with `print`, and goes on when it is told to, after `input()`.
+/// A running Python script with a connected kazoo client named `zk`.
+///
+/// The script reports progress with `print`, and blocks in `input()` until the test resumes it.
 struct Script {
     lines: Lines<BufReader<ChildStdout>>,
     stdin: ChildStdin,
@@ -138,16 +141,19 @@ for _ in range(2):
         .await;
     };
     let release_reader = async {
-        // Else it could be back before the writer has its place.
-        wait_two_contenders("the writer waits").await;
+        // Otherwise the reader could reacquire the lock before the writer has queued.
+        wait_two_contenders("the writer is queued").await;
         reader.resume().await;
     };
     let ((), write_guard) = tokio::join!(release_reader, with_timeout(writer.acquire()));
-    wait_two_contenders("the reader comes back").await;
+    wait_two_contenders("the reader is queued again").await;
     {
         let mut reads = std::pin::pin!(reader.expect_line("reads"));
         let early = tokio::time::timeout(Duration::from_millis(100), &mut reads).await;
-        assert!(early.is_err(), "it reads beside the writer");
+        assert!(
+            early.is_err(),
+            "reader acquired the lock while the writer held it"
+        );
         write_guard.unwrap().release().await.unwrap();
         reads.await;
     }
@@ -155,7 +161,8 @@ for _ in range(2):
     reader.wait_exit().await;
 }
 
-/// Its `Lock` waits for nodes of its own names only, and so does our mutex.
+/// kazoo's `Lock` and our mutex each wait only for nodes with their own lock name, so by default
+/// they would not exclude each other.
 #[tokio::test]
 #[ignore = "needs kazoo"]
 async fn default_mutex_reports_conflict_with_kazoo_lock() {

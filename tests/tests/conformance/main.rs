@@ -1,7 +1,11 @@
-//! Tests that run on the server which the environment chooses (`ZK_TEST_SERVER`). They must pass on `zk-server` and on
-//! Apache ZooKeeper.
+//! Conformance tests, run against the server selected by `ZK_TEST_SERVER`.
+//!
+//! They must pass on both `zk-server` and Apache ZooKeeper.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "tests should panic at the point of failure"
+)]
 
 mod client_chaos;
 mod client_exit;

@@ -1,6 +1,8 @@
-//! What every recipe promises that lets one client hold at a time, first come first served: order and exclusion, whatever is dropped,
-//! cut or lost. One set of tests for all of them. What recipes with several holders promise, too, is in `queueing`, and what is
-//! special about a recipe in its own file.
+//! Shared tests for the exclusive, FIFO recipes.
+//!
+//! They check ordering and mutual exclusion under cancellation, disconnects and session expiry.
+//! Guarantees that also apply to recipes with several holders are tested in `queueing`.
+//! Recipe-specific behavior is tested in each recipe's file.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,7 +26,8 @@ use zk_recipes::{
     InterProcessSemaphoreMutex, LossReason,
 };
 
-/// Runs the tests of this file for these recipes: all of them, or those that need no guard.
+/// Instantiates this file's tests for each recipe. Recipes under `others` skip the tests that need
+/// a guard.
 macro_rules! check {
     (guarded: $($module:ident: $recipe:ty),* ; others: $($other:ident: $unguarded:ty),* $(;)?) => {
         $(mod $module {
@@ -82,7 +85,7 @@ check! {
         selector: SelectorRecipe;
 }
 
-/// Each grant has a greater token than the one before.
+/// Also checks that fencing tokens increase with each grant.
 async fn grants_are_fifo<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("fifo").await;
     let observer = fixture.client().await;
@@ -97,7 +100,7 @@ async fn grants_are_fifo<R: ExclusiveRecipe>() {
     for client in &clients[1..] {
         waiting.push(spawn_contender::<R>(client, &fixture.path).await);
     }
-    // Two contenders on one session are two contenders.
+    // A second contender on the holder's session queues like any other.
     waiting.push(spawn_contender::<R>(&clients[0], &fixture.path).await);
     let queue = synced_contender_sessions::<R>(&observer, &fixture.path).await;
     assert_eq!(queue.len(), 5);
@@ -147,7 +150,8 @@ async fn acquire_timeout_expires_and_removes_node<R: ExclusiveRecipe + TimedReci
     wait_clean::<R>(&fixture, &client).await;
 }
 
-/// A limit is for the wait behind others, not for the requests that it takes to find that there are none.
+/// The timeout limits only the wait for other contenders, not the requests needed to find that the
+/// lock is free.
 async fn zero_timeout_acquires_free_lock<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("no-time").await;
     let client = fixture.client().await;
@@ -157,7 +161,7 @@ async fn zero_timeout_acquires_free_lock<R: ExclusiveRecipe + TimedRecipe>() {
         let guard = with_timeout(recipe.acquire_timeout(Duration::ZERO))
             .await
             .unwrap();
-        let guard = guard.unwrap_or_else(|| panic!("round {round}: nobody else is there"));
+        let guard = guard.unwrap_or_else(|| panic!("round {round}: failed to acquire a free lock"));
         assert!(
             with_timeout(R::on(&other, &fixture.path).acquire_timeout(Duration::ZERO))
                 .await
@@ -165,7 +169,7 @@ async fn zero_timeout_acquires_free_lock<R: ExclusiveRecipe + TimedRecipe>() {
                 .is_none()
         );
         if round % 2 == 0 {
-            // The node is on its way out when the next round begins.
+            // The node is still being deleted when the next round starts.
             drop(guard);
         } else {
             guard.release().await.unwrap();
@@ -208,7 +212,6 @@ async fn concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes<
     }
 }
 
-/// A waiter that gives up is passed over.
 async fn cancelled_waiter_is_skipped<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("pass-over").await;
     let client = fixture.client().await;
@@ -248,7 +251,7 @@ async fn closing_client_fails_holder_and_waiters<R: ExclusiveRecipe + TimedRecip
     assert!(late.is_closed(), "{late:?}");
     wait_contenders::<R>(&fixture, &client, 1).await;
     client.close().await.unwrap();
-    // The server deletes the node before it confirms the close: either may be the first news.
+    // The server deletes the node before it confirms the close, so the guard may see either first.
     let loss = with_timeout(guard.lost()).await;
     assert!(
         matches!(loss, LossReason::ClientClosed | LossReason::NodeDeleted),
@@ -259,7 +262,8 @@ async fn closing_client_fails_holder_and_waiters<R: ExclusiveRecipe + TimedRecip
     wait_clean::<R>(&fixture, &after).await;
 }
 
-/// Exclusion and order under random schedules: holds, cancellations, drops, immediate and limited attempts.
+/// Mixes `acquire`, `try_acquire` and `acquire_timeout` with cancellation, drops and explicit
+/// releases.
 async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("random").await;
     let observer = fixture.client().await;
@@ -292,7 +296,7 @@ async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRe
                 assert_eq!(
                     holders.fetch_add(1, Ordering::SeqCst),
                     0,
-                    "two hold; seed {seed}"
+                    "two concurrent holders; seed {seed}"
                 );
                 let token = guard.fencing_token();
                 let before = last_token.lock().unwrap().replace(token);
@@ -316,13 +320,14 @@ async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRe
     for task in tasks {
         tokio::time::timeout(WAIT_TIMEOUT * 4, task)
             .await
-            .expect("no deadlock")
+            .expect("contenders should not deadlock")
             .unwrap();
     }
     wait_clean::<R>(&fixture, &observer).await;
 }
 
-/// CURATOR-206, K3, T5: silence longer than the session. The holder learns it from its own clock, before the other holds.
+/// CURATOR-206 (fs K3): the partitioned holder must detect the loss by its own clock, before
+/// another client acquires the lock.
 async fn curator_206_partition_longer_than_session_timeout_loses_lock<
     R: ExclusiveRecipe + TimedRecipe,
 >() {
@@ -339,7 +344,7 @@ async fn curator_206_partition_longer_than_session_timeout_loses_lock<
         let recipe = R::on(&other, &fixture.path);
         let next = async {
             let next = recipe.acquire().await.unwrap();
-            // Whoever asks the guard now must not hear that it is held.
+            // The old guard must already report that it is not held.
             (next, guard.is_held())
         };
         tokio::join!(guard.lost(), next)
@@ -347,7 +352,7 @@ async fn curator_206_partition_longer_than_session_timeout_loses_lock<
     .await;
     let (next, still_held) = next;
     assert_eq!(lost, LossReason::SessionEnded);
-    assert!(!still_held, "two at once");
+    assert!(!still_held, "two concurrent holders");
     assert!(next.fencing_token() > token);
     let error = guard.release().await.unwrap_err();
     assert!(
@@ -360,8 +365,8 @@ async fn curator_206_partition_longer_than_session_timeout_loses_lock<
     wait_clean::<R>(&fixture, &other).await;
 }
 
-/// The holder's network falls silent, both ways or one. Its work ends before that of the next holder begins: the time in which
-/// two are at work is zero.
+/// Stalls the holder's connection in one or both directions. The two critical sections must not
+/// overlap.
 async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
     R: ExclusiveRecipe + TimedRecipe,
 >() {
@@ -390,11 +395,12 @@ async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
         let (stopped, (next, next_start)) = with_timeout(async { tokio::join!(work, next) }).await;
         assert!(
             last_step < next_start,
-            "two at work for {:?}",
+            "critical sections overlapped by {:?}",
             last_step.duration_since(next_start)
         );
         let stopped = stopped.unwrap_err();
-        // Certainty comes later, unless the machine was busy with other things.
+        // The work is normally stopped before the loss is certain. On a busy machine, it may
+        // already be certain.
         let may_have_expired = matches!(stopped.kind(), ErrorKind::MayHaveExpired);
         assert!(may_have_expired || stopped.is_lost(), "{stopped}");
         assert_eq!(with_timeout(guard.lost()).await, LossReason::SessionEnded);
@@ -402,8 +408,8 @@ async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
     }
 }
 
-/// CURATOR-604, CURATOR-498, C3, R4: a waiter whose session ends queues again at the back, and holds only a node of its new
-/// session.
+/// CURATOR-604, CURATOR-498 (fs C3, R4): the waiter must acquire the lock only through a node owned
+/// by its new session.
 async fn curator_604_waiter_requeues_at_back_after_session_expiry<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("expired-waiter").await;
     let client = fixture.client().await;
@@ -424,7 +430,7 @@ async fn curator_604_waiter_requeues_at_back_after_session_expiry<R: ExclusiveRe
     wait_contenders::<R>(&fixture, &holder, 3).await;
     let queue = synced_contender_sessions::<R>(&holder, &fixture.path).await;
     fixture.kill_session(&client).await;
-    let new_session = eventually("queued again", WAIT_TIMEOUT, async || {
+    let new_session = eventually("the waiter is requeued", WAIT_TIMEOUT, async || {
         let sessions = synced_contender_sessions::<R>(&holder, &fixture.path).await;
         (sessions.len() == 3 && sessions[1] == queue[2]).then(|| sessions[2])
     })
@@ -467,7 +473,7 @@ async fn waiter_keeps_position_across_reconnects<R: ExclusiveRecipe>() {
         synced_contender_sessions::<R>(&holder, &fixture.path).await,
         queue
     );
-    // The hand-over happens while nobody listens.
+    // Release the lock while the waiter is disconnected.
     proxy.refuse(true);
     proxy.disconnect_all();
     wait_state(&client, |state| !state.is_connected()).await;
@@ -485,20 +491,19 @@ async fn waiter_keeps_position_across_reconnects<R: ExclusiveRecipe>() {
         .unwrap();
 }
 
-/// R7: one release wakes one waiter, however many there are.
+/// Checks that a release does not cause a herd effect among the waiters (fs R7).
 pub(super) async fn fs_r7_one_release_wakes_one_of_two_hundred<R: TimedRecipe>() {
     for use_timeout in [false, true] {
         one_release_wakes_one::<R>(use_timeout).await;
     }
 }
 
-/// With a limit for the wait, or without.
 async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
     const WAITERS: usize = 200;
     let fixture = fixture::<R>("herd").await;
     let observer = fixture.client().await;
     let recipe = R::on(&observer, &fixture.path);
-    // All that there is to hold.
+    // Take every lease, since a semaphore has more than one.
     let mut held = VecDeque::new();
     while let Some(guard) = with_timeout(recipe.try_acquire()).await.unwrap() {
         held.push_back(guard);
@@ -527,7 +532,7 @@ async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
         let is_counted = |op: &&OpCode| ![OpCode::PING, OpCode::SYNC].contains(op);
         requests.iter().filter(is_counted).count()
     };
-    // Everybody has looked whom to wait for when all is answered and nobody asks any more.
+    // Once the request count is stable, every waiter has set its watch.
     wait_stable("requests", async || {
         waiter_client.sync(&fixture.path).await.unwrap();
         requests()
@@ -537,12 +542,15 @@ async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
         let before = requests();
         held.pop_front().unwrap().release().await.unwrap();
         held.push_back(with_timeout(grants.recv()).await.unwrap());
-        // Whoever else was woken has asked something before this is answered a few times.
+        // A few round trips give any other woken waiters time to send their requests.
         for _ in 0..5 {
             waiter_client.sync(&fixture.path).await.unwrap();
         }
         let sent = requests() - before;
-        assert!(sent < 30, "{sent} requests of {WAITERS} who wait");
+        assert!(
+            sent < 30,
+            "one release caused {sent} requests from {WAITERS} waiters"
+        );
         assert!(grants.try_recv().is_err());
     }
     waiting.shutdown().await;
@@ -550,7 +558,8 @@ async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
     wait_clean::<R>(&fixture, &observer).await;
 }
 
-/// CURATOR-527, CURATOR-641, R7: whoever is in front when the queue is listed has gone when the answer comes.
+/// CURATOR-527, CURATOR-641 (fs R7): the predecessor is in the getChildren reply, but is deleted
+/// before that reply arrives.
 async fn curator_527_predecessor_deleted_before_watch_does_not_block<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("gone").await;
     let holder = fixture.client().await;
@@ -582,12 +591,15 @@ async fn curator_527_predecessor_deleted_before_watch_does_not_block<R: Exclusiv
         proxy.heal();
         guard.release().await.unwrap();
     }
-    // Not always: the holder's member may be faster than the one that was asked for the list.
-    assert!(relisted > 0, "nobody went in between");
+    // Not every round hits the race, since the holder's server may be ahead of the waiter's.
+    assert!(
+        relisted > 0,
+        "no round deleted the predecessor between the list and the watch"
+    );
     wait_clean::<R>(&fixture, &holder).await;
 }
 
-/// CURATOR-376: what tasks acquire from one instance, others of them release meanwhile.
+/// CURATOR-376: tasks acquire and release concurrently through one recipe instance.
 async fn curator_376_shared_instance_is_exclusive_across_tasks<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("hammer").await;
     let client = fixture.client().await;
@@ -599,7 +611,11 @@ async fn curator_376_shared_instance_is_exclusive_across_tasks<R: ExclusiveRecip
         tasks.spawn(async move {
             for round in 0..20 {
                 let guard = recipe.acquire().await.unwrap();
-                assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two hold");
+                assert_eq!(
+                    holders.fetch_add(1, Ordering::SeqCst),
+                    0,
+                    "two concurrent holders"
+                );
                 tokio::task::yield_now().await;
                 holders.fetch_sub(1, Ordering::SeqCst);
                 if (task + round) % 2 == 0 {
@@ -612,7 +628,7 @@ async fn curator_376_shared_instance_is_exclusive_across_tasks<R: ExclusiveRecip
     }
     while let Some(task) = tokio::time::timeout(WAIT_TIMEOUT * 2, tasks.join_next())
         .await
-        .expect("no deadlock")
+        .expect("contenders should not deadlock")
     {
         task.unwrap();
     }

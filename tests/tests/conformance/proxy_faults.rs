@@ -1,4 +1,6 @@
-//! Tests of the faulty network itself: a fault that does not happen would let all tests that use it pass.
+//! Tests for the fault-injecting proxy.
+//!
+//! If a fault silently failed to trigger, every test that relies on it would pass vacuously.
 
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ use testkit::wait::{WAIT_TIMEOUT, blocking, eventually};
 use tests::target::Target;
 use zk_proto::{ErrorCode, OpCode};
 
-/// Long enough to see that nothing comes, short enough to be done often.
+/// Long enough to show that no reply is coming, but short enough to keep the tests fast.
 const SHORT_WAIT: Duration = Duration::from_millis(300);
 
 fn exists(addr: std::net::SocketAddr, path: &'static str) -> bool {
@@ -17,7 +19,7 @@ fn exists(addr: std::net::SocketAddr, path: &'static str) -> bool {
     connection.exists(path, false) == ErrorCode::OK
 }
 
-/// A server, a proxy before it, and a session through the proxy.
+/// Starts a server behind a proxy and opens a session through the proxy.
 async fn proxied_session() -> (Target, Proxy, RawConnection) {
     let target = Target::start(Options::default()).unwrap();
     let proxy = Proxy::start(target.addr()).await.unwrap();
@@ -35,7 +37,7 @@ async fn drop_next_reply_loses_reply_but_applies_request() {
             .send(OpCode::CREATE, &create("/a", b"x", 0))
             .unwrap();
         let lost = connection.receive(SHORT_WAIT);
-        // The connection is good: the next one is answered.
+        // The connection stays open, so the next request gets a reply.
         let next = connection
             .call(OpCode::CREATE, &create("/a", b"x", 0))
             .unwrap();
@@ -163,7 +165,7 @@ async fn disconnect_reset_and_refuse_close_connections() {
     proxy.heal();
     assert!(blocking(move || RawConnection::session(addr, 10_000).is_ok()).await);
     assert_eq!(proxy.accepted(), 4);
-    eventually("all connections are gone", WAIT_TIMEOUT, async || {
+    eventually("all connections are closed", WAIT_TIMEOUT, async || {
         (proxy.open() == 0).then_some(())
     })
     .await;

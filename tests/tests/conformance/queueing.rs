@@ -1,6 +1,8 @@
-//! What every recipe with a queue promises, whether one client holds at a time or several: nothing is left behind and nothing is held
-//! in error, whatever is dropped, cut or lost. One set of tests for all of them; what recipes promise that let one client hold at a
-//! time is in `one_at_a_time`, and what is special about a recipe in its own file.
+//! Shared tests for all recipes that queue contenders, whether exclusive or not.
+//!
+//! They check that cancellation, disconnects and session expiry never leak a node or leave a lock
+//! wrongly held. Guarantees of the exclusive recipes are tested in `one_at_a_time`. Recipe-specific
+//! behavior is tested in each recipe's file.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -23,7 +25,8 @@ use zk_recipes::{
     InterProcessSemaphoreMutex, InterProcessSemaphoreV2, ReadLock,
 };
 
-/// Runs the tests of this file for these recipes: all of them, or those that need no guard.
+/// Instantiates this file's tests for each recipe. Recipes under `others` skip the tests that need
+/// a guard.
 macro_rules! check {
     (guarded: $($module:ident: $recipe:ty),* ; others: $($other:ident: $unguarded:ty),* $(;)?) => {
         $(mod $module {
@@ -99,12 +102,13 @@ async fn guard_can_be_released_from_another_task_or_thread<R: LockRecipe>() {
     let guard = with_timeout(R::on(&client, &fixture.path).acquire())
         .await
         .unwrap();
-    // Dropped on a thread that knows no runtime.
+    // Drop the guard on a thread that has no tokio runtime.
     std::thread::spawn(move || drop(guard)).join().unwrap();
     wait_clean::<R>(&fixture, &client).await;
 }
 
-/// R9: of guards that are released at the same moment one is the last, and says so only when the node is gone.
+/// When guards are released concurrently, the last release must not return before the node is
+/// deleted (fs R9).
 async fn concurrent_reentrant_releases_delete_node_before_returning<R: TimedRecipe>() {
     let fixture = fixture::<R>("reenter-race").await;
     let client = fixture.client().await;
@@ -137,19 +141,18 @@ async fn concurrent_reentrant_releases_delete_node_before_returning<R: TimedReci
     }
 }
 
-/// CURATOR-678 without a fault: the node of a dropped guard must not defeat an attempt that comes after.
+/// CURATOR-678 without a fault: a dropped guard's node must not make the next `try_acquire` fail.
 async fn curator_678_try_acquire_waits_for_dropped_guard_cleanup<R: TimedRecipe>() {
     let fixture = fixture::<R>("drop-try").await;
     let client = fixture.client().await;
     let recipe = R::on(&client, &fixture.path);
     for _ in 0..30 {
         let guard = with_timeout(recipe.try_acquire()).await.unwrap();
-        drop(guard.expect("nobody else is there"));
+        drop(guard.expect("lock has no other contenders"));
     }
     wait_clean::<R>(&fixture, &client).await;
 }
 
-/// CURATOR-161: watches must not pile up, however often a recipe is used.
 async fn curator_161_repeated_use_leaks_no_watches<R: LockRecipe>() {
     const INSTANCES: usize = 50;
     let uses = std::env::var("ZK_TEST_USES").map_or_else(
@@ -158,7 +161,7 @@ async fn curator_161_repeated_use_leaks_no_watches<R: LockRecipe>() {
     );
     let fixture = fixture::<R>("watches").await;
     let clients = [fixture.client().await, fixture.client().await];
-    // Five at each path: they also wait for each other.
+    // Five instances share each path, so they contend with each other.
     let mut running = JoinSet::new();
     // Holds the first path until a watch has been seen, to prove that `watches` finds them.
     let first = R::on(&clients[0], &format!("{}/0", fixture.path));
@@ -189,7 +192,7 @@ async fn curator_161_repeated_use_leaks_no_watches<R: LockRecipe>() {
         max_watches = max_watches.max(fixture.watches().await);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // One for each node that is waited for or held, and what is on its way.
+    // Allow for a watch on each awaited or held node, plus those being added or removed.
     assert!(max_watches <= INSTANCES * 4, "{max_watches} watches");
     eventually("no watches", WAIT_TIMEOUT, async || {
         (fixture.watches().await == 0).then_some(())
@@ -197,7 +200,7 @@ async fn curator_161_repeated_use_leaks_no_watches<R: LockRecipe>() {
     .await;
 }
 
-/// CURATOR-79, CURATOR-205, R6: an acquire that is dropped at any of its await points leaves nothing.
+/// Covers CURATOR-79 and CURATOR-205 (fs R6).
 async fn curator_79_acquire_cancelled_at_any_await_point_leaks_nothing<R: LockRecipe>() {
     let fixture = fixture::<R>("cancel").await;
     let client = fixture.client().await;
@@ -215,7 +218,8 @@ async fn curator_79_acquire_cancelled_at_any_await_point_leaks_nothing<R: LockRe
             };
             let recipe = R::on(&client, &fixture.path);
             let acquire = async {
-                // The holder lets go half-way through the sweep's reach, so that the hand-over is swept, too.
+                // Release once the contender has queued, so that cancellation during the handover
+                // is covered too.
                 let release = async {
                     if let Some(guard) = guard {
                         wait_contenders::<R>(&fixture, &other, 2).await;
@@ -229,7 +233,7 @@ async fn curator_79_acquire_cancelled_at_any_await_point_leaks_nothing<R: LockRe
             drop(done);
             wait_clean::<R>(&fixture, &other).await;
             if finished {
-                assert!(polls > 1, "nothing was swept");
+                assert!(polls > 1, "acquire completed before it could be cancelled");
                 break;
             }
         }
@@ -266,7 +270,6 @@ async fn cancelled_release_completes_in_background<R: LockRecipe>() {
     }
 }
 
-/// CURATOR-79 over a faulty network: dropped at any await point while replies get lost.
 async fn curator_79_acquire_cancelled_with_lost_replies_leaks_nothing<R: LockRecipe>() {
     let fixture = fixture::<R>("cancel-faults").await;
     let observer = fixture.client().await;
@@ -287,7 +290,7 @@ async fn curator_79_acquire_cancelled_with_lost_replies_leaks_nothing<R: LockRec
     }
 }
 
-/// Every request of an acquire and of a release loses its connection once, before and after it reached the server.
+/// Disconnects once at each request type, both before and after the request reaches the server.
 async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>() {
     let fixture = fixture::<R>("each-request").await;
     let observer = fixture.client().await;
@@ -306,7 +309,9 @@ async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>()
             let guard = with_timeout(recipe.acquire()).await.unwrap();
             let mut states = guard.watcher().state_changes();
             let held = states.wait_for(|state| *state == HoldState::Held);
-            with_timeout(held).await.expect("it is not lost");
+            with_timeout(held)
+                .await
+                .expect("hold should survive the disconnect");
             assert_eq!(contender_sessions(&recipe).await, [guard.session_id()]);
             with_timeout(guard.release()).await.unwrap();
             assert_eq!(synced_contender_sessions::<R>(&observer, &path).await, []);
@@ -315,7 +320,8 @@ async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>()
     }
 }
 
-/// R2: in doubt at once when the connection goes, held again only after a look.
+/// A disconnect suspends the hold immediately. It resumes only after the node has been read again
+/// (fs R2).
 async fn fs_r2_disconnect_suspends_hold_until_node_is_verified<R: TimedRecipe>() {
     let fixture = fixture::<R>("suspended").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -340,18 +346,20 @@ async fn fs_r2_disconnect_suspends_hold_until_node_is_verified<R: TimedRecipe>()
             .count()
     };
     let before = count_reads(&proxy);
-    // Doubt is no loss: the work goes on.
+    // Suspension is not a loss, so the work keeps running.
     let work = guard.run(async {
         proxy.refuse(false);
         with_timeout(guard.wait_resolved()).await
     });
     work.await.unwrap().unwrap();
     assert!(guard.is_held() && guard.fencing_token() == token);
-    assert!(count_reads(&proxy) > before, "trusted again without a look");
+    assert!(
+        count_reads(&proxy) > before,
+        "hold resumed without verifying the node"
+    );
     guard.release().await.unwrap();
 }
 
-/// R4, T4: the server ends the session of the holder.
 async fn fs_r4_session_expiry_loses_hold_and_reacquire_uses_new_session<R: TimedRecipe>() {
     let fixture = fixture::<R>("expired-holder").await;
     let client = fixture.client().await;
@@ -366,7 +374,7 @@ async fn fs_r4_session_expiry_loses_hold_and_reacquire_uses_new_session<R: Timed
         )
     })
     .await;
-    // The end of the session, or what the server does first about it: the end of the node.
+    // The guard may see either the session expiry or the node deletion that precedes it.
     assert!(work.as_ref().unwrap_err().is_lost(), "{work:?}");
     let next = with_timeout(recipe.acquire()).await.unwrap();
     assert_ne!(next.session_id(), session);
@@ -378,7 +386,7 @@ async fn fs_r4_session_expiry_loses_hold_and_reacquire_uses_new_session<R: Timed
     wait_clean::<R>(&fixture, &other).await;
 }
 
-/// CURATOR-678, R5, R9: a release that loses its connection says nothing before the node is gone.
+/// CURATOR-678 (fs R5, R9): an interrupted release must not return before the node is deleted.
 async fn curator_678_release_is_retried_after_disconnect<R: LockRecipe>() {
     let fixture = fixture::<R>("release-cut").await;
     let observer = fixture.client().await;
@@ -391,14 +399,15 @@ async fn curator_678_release_is_retried_after_disconnect<R: LockRecipe>() {
         assert_eq!(
             node_count::<R>(&observer, &fixture.path).await,
             0,
-            "success before the node was gone"
+            "release returned before the node was deleted"
         );
         let reacquired = with_timeout(recipe.acquire()).await.unwrap();
         reacquired.release().await.unwrap();
     }
 }
 
-/// CURATOR-678: a guard dropped while disconnected; the next acquire of the same instance is not stuck behind it.
+/// CURATOR-678: the next acquire on the same instance must not be stuck behind the dropped guard's
+/// node.
 async fn curator_678_guard_dropped_while_disconnected_is_cleaned_up<R: TimedRecipe>() {
     let fixture = fixture::<R>("drop-cut").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -415,19 +424,19 @@ async fn curator_678_guard_dropped_while_disconnected_is_cleaned_up<R: TimedReci
             with_timeout(recipe.try_acquire())
                 .await
                 .unwrap()
-                .expect("only our own node was there")
+                .expect("the dropped guard's node was the only contender")
         } else {
             with_timeout(recipe.acquire()).await.unwrap()
         };
         assert!(
             started.elapsed() < LONG_SESSION / 2,
-            "not by the end of the session"
+            "reacquire should not have to wait for session expiry"
         );
         reacquired.release().await.unwrap();
     }
 }
 
-/// kazoo 732, 760: an immediate attempt that is given up while suspended leaves no contender.
+/// Covers kazoo issues 732 and 760.
 async fn kazoo_732_try_acquire_cancelled_while_suspended_leaks_nothing<R: TimedRecipe>() {
     let fixture = fixture::<R>("try-suspended").await;
     let observer = fixture.client().await;
@@ -450,12 +459,12 @@ async fn kazoo_732_try_acquire_cancelled_while_suspended_leaks_nothing<R: TimedR
         let guard = with_timeout(recipe.try_acquire())
             .await
             .unwrap()
-            .expect("free");
+            .expect("lock should be free");
         guard.release().await.unwrap();
     }
 }
 
-/// Nothing of a recipe keeps its client alive.
+/// A recipe's background tasks must not keep the client alive.
 async fn client_closes_when_last_handle_is_dropped<R: LockRecipe>() {
     let fixture = fixture::<R>("last-handle").await;
     let observer = fixture.client().await;
@@ -463,7 +472,7 @@ async fn client_closes_when_last_handle_is_dropped<R: LockRecipe>() {
     let recipe = R::on(&client, &fixture.path);
     let guard = with_timeout(recipe.acquire()).await.unwrap();
     drop((recipe, client));
-    assert!(guard.is_held(), "a guard is a handle");
+    assert!(guard.is_held(), "a guard should keep the client alive");
     drop(guard);
     wait_clean::<R>(&fixture, &observer).await;
     eventually("the connection is closed", WAIT_TIMEOUT, async || {
@@ -472,7 +481,7 @@ async fn client_closes_when_last_handle_is_dropped<R: LockRecipe>() {
     .await;
 }
 
-/// R1: who has lost what he held writes nothing any more, though he does not know it yet.
+/// Fencing must reject the write even if the former holder has not noticed the loss yet (fs R1).
 async fn fs_r1_fenced_write_by_former_holder_fails<R: LockRecipe>() {
     let fixture = fixture::<R>("former").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
@@ -499,23 +508,27 @@ async fn fs_r1_fenced_write_by_former_holder_fails<R: LockRecipe>() {
     next.release().await.unwrap();
 }
 
-/// CURATOR-498, C3: the create is done and not answered, and the client has another session by its own clock, while the server still
-/// keeps the last one and its node. That node is not taken for the own one.
+/// CURATOR-498 (fs C3): the create is applied but its reply is lost, and the client expires the
+/// session locally.
+///
+/// The server still has the old session and its node. The recipe must not mistake that node for its
+/// own.
 async fn curator_498_node_of_previous_session_is_not_adopted<R: LockRecipe>() {
     let fixture = fixture::<R>("last-session").await;
     let observer = fixture.client().await;
-    // Long enough that the old node can be looked at between the end by the client's clock and that by the server's.
+    // The timeout leaves enough time to inspect the old node between client-side and server-side
+    // expiry.
     let (client, proxy) = fixture.proxied(SHORT_SESSION * 3).await;
-    // The parents are there, so that the create is the first request.
+    // Create the parents in advance, so that the contender's create is the first request.
     let before = with_timeout(R::on(&observer, &fixture.path).acquire())
         .await
         .unwrap();
     before.release().await.unwrap();
     let recipe = R::on(&client, &fixture.path);
-    // The server hears every attempt to come back, and the client nothing.
+    // The server receives every reconnect attempt, but the client receives no replies.
     proxy.stall(Direction::ToClient, true);
     let acquiring = tokio::spawn(async move { recipe.acquire().await });
-    eventually("the node", WAIT_TIMEOUT, async || {
+    eventually("the contender node is created", WAIT_TIMEOUT, async || {
         (node_count::<R>(&observer, &fixture.path).await == 1).then_some(())
     })
     .await;
@@ -524,7 +537,7 @@ async fn curator_498_node_of_previous_session_is_not_adopted<R: LockRecipe>() {
     let remaining = node_count::<R>(&observer, &fixture.path).await;
     assert_eq!(
         remaining, 1,
-        "the server keeps the node; else nothing is tested"
+        "the test requires the old node to still exist on the server"
     );
     proxy.heal();
     let guard = with_timeout(acquiring).await.unwrap().unwrap();
@@ -534,7 +547,8 @@ async fn curator_498_node_of_previous_session_is_not_adopted<R: LockRecipe>() {
     wait_clean::<R>(&fixture, &observer).await;
 }
 
-/// R20, CURATOR-724: the server collects the recipe's path between two uses of it, at any moment.
+/// CURATOR-724 (fs R20): the server may delete the empty container path at any point between two
+/// uses.
 async fn fs_r20_reaped_container_path_is_recreated<R: LockRecipe>() {
     let options = Options::default()
         .set("znode.container.checkIntervalMs", 10)
@@ -548,7 +562,7 @@ async fn fs_r20_reaped_container_path_is_recreated<R: LockRecipe>() {
         guard.assert_node_exists(&client).await;
         guard.release().await.unwrap();
         if round % 15 == 0 {
-            eventually("the path is collected", WAIT_TIMEOUT, async || {
+            eventually("the container path is deleted", WAIT_TIMEOUT, async || {
                 let found = client.exists(path).await.unwrap();
                 found.is_none().then_some(())
             })
@@ -559,7 +573,8 @@ async fn fs_r20_reaped_container_path_is_recreated<R: LockRecipe>() {
     }
 }
 
-/// R4: the session ends while its lock is let go: nobody can tell which was first, and nobody waits for ever.
+/// The client cannot know whether the delete or the expiry came first, but the release must not
+/// hang (fs R4).
 async fn fs_r4_session_expiry_during_release_reports_loss<R: TimedRecipe>() {
     let fixture = fixture::<R>("expired-release").await;
     let observer = fixture.client().await;

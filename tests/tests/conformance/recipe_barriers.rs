@@ -1,4 +1,5 @@
-//! `DistributedBarrier` and `DistributedDoubleBarrier`: nobody goes on early, and nobody is held up for ever.
+//! Tests that `DistributedBarrier` and `DistributedDoubleBarrier` neither open early nor block
+//! forever.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ fn double_barrier(
     DistributedDoubleBarrier::new(client, &fixture.path, members).unwrap()
 }
 
-/// Lets so many enter.
+/// Enters the barrier with `members` concurrent members.
 async fn enter(barrier: &DistributedDoubleBarrier, members: usize) -> Vec<DoubleBarrierGuard> {
     let mut entering = JoinSet::new();
     for _ in 0..members {
@@ -92,7 +93,7 @@ async fn members_enter_and_leave_together_repeatedly() {
     fixture.wait_clean(&client).await;
 }
 
-/// Neither a reconnect nor a new session of those who wait makes up for somebody who is missing.
+/// A waiter that reconnects or starts a new session must not count as an additional member.
 #[tokio::test]
 async fn enter_blocks_until_all_members_arrive() {
     let fixture = fixture("early").await;
@@ -116,7 +117,8 @@ async fn enter_blocks_until_all_members_arrive() {
     fixture.wait_clean(&observer).await;
 }
 
-/// The announcement, not the count, lets in: when the last one looks, the others are gone.
+/// A member enters because `ready` was created, not because of the member count. By the time the
+/// slow member lists the children, the others are gone.
 #[tokio::test]
 async fn fs_r21_slow_member_enters_after_others_have_left() {
     let fixture = fixture("late").await;
@@ -126,14 +128,18 @@ async fn fs_r21_slow_member_enters_after_others_have_left() {
         double_barrier(&fixture, &slow, 2),
     );
     let entering = tokio::spawn(async move { late.enter().await });
-    eventually("it looks who is there", WAIT_TIMEOUT, async || {
-        let requests = proxy.requests();
-        requests.contains(&OpCode::GET_CHILDREN2).then_some(())
-    })
+    eventually(
+        "the slow member lists the children",
+        WAIT_TIMEOUT,
+        async || {
+            let requests = proxy.requests();
+            requests.contains(&OpCode::GET_CHILDREN2).then_some(())
+        },
+    )
     .await;
     proxy.stall(Direction::ToClient, true);
     let first = enter(&barrier, 1).await;
-    // It does not wait for the others, and somebody deletes `ready`, as members of kazoo do.
+    // The first member leaves without waiting, and `ready` is deleted, as kazoo members do.
     drop(first);
     fixture.wait_children(&client, 2).await;
     client
@@ -163,7 +169,7 @@ async fn fs_r13_expired_member_does_not_block_leave() {
     fixture.wait_clean(&client).await;
 }
 
-/// All members died inside, and `ready` is there still.
+/// Simulates all members dying inside the barrier and leaving `ready` behind.
 #[tokio::test]
 async fn stale_ready_node_does_not_open_barrier() {
     let fixture = fixture("stale").await;
@@ -178,19 +184,19 @@ async fn stale_ready_node_does_not_open_barrier() {
             .is_none()
     );
     fixture.wait_clean(&client).await;
-    // While somebody is inside, whoever comes late enters.
+    // While any member is inside, a late arrival enters immediately.
     let inside = enter(&barrier, 2).await;
     let late = with_timeout(barrier.enter_timeout(SHORT_WAIT))
         .await
         .unwrap();
     drop(inside);
-    with_timeout(late.expect("it is open").leave())
+    with_timeout(late.expect("barrier should be open").leave())
         .await
         .unwrap();
     fixture.wait_clean(&client).await;
 }
 
-/// Whoever comes while somebody is inside enters, also when those have left for whom the barrier was opened.
+/// New members can enter while any member is inside, even after all the original members have left.
 #[tokio::test]
 async fn late_member_keeps_barrier_open() {
     let fixture = fixture("open").await;
@@ -199,7 +205,7 @@ async fn late_member_keeps_barrier_open() {
     let mut inside = enter(&barrier, 3).await;
     let last = inside.pop().unwrap();
     let leaving = tokio::spawn(leave(inside));
-    eventually("one has left", WAIT_TIMEOUT, async || {
+    eventually("one member has left", WAIT_TIMEOUT, async || {
         (fixture.children(&client).await.len() < 4).then_some(())
     })
     .await;
@@ -215,7 +221,8 @@ async fn late_member_keeps_barrier_open() {
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-318: members agree on the result. Here one gives up, and before its request is at the server the other one has counted it.
+/// CURATOR-318: members must agree on the outcome. One member times out, but the other counts it
+/// before its delete reaches the server.
 #[tokio::test]
 async fn curator_318_counted_member_enters_despite_timeout() {
     let fixture = fixture("agree").await;
@@ -235,21 +242,24 @@ async fn curator_318_counted_member_enters_despite_timeout() {
             let impatient = impatient.clone();
             async move { impatient.enter_timeout(SHORT_WAIT * 4).await.unwrap() }
         });
-        eventually("it looks who is there", WAIT_TIMEOUT, async || {
-            (requests(OpCode::GET_CHILDREN2) > before[0]).then_some(())
-        })
+        eventually(
+            "the impatient member lists the children",
+            WAIT_TIMEOUT,
+            async || (requests(OpCode::GET_CHILDREN2) > before[0]).then_some(()),
+        )
         .await;
         proxy.stall(Direction::ToServer, true);
-        // It does not watch any more, and then deletes its node.
+        // On timeout, a member removes its watch and then deletes its node. Retry if it timed out
+        // before the stall.
         if requests(OpCode::REMOVE_WATCHES) > before[1] {
             proxy.stall(Direction::ToServer, false);
             assert!(
                 with_timeout(entering).await.unwrap().is_none(),
-                "it was faster"
+                "a member that timed out alone must not enter"
             );
             continue;
         }
-        eventually("it gives up", WAIT_TIMEOUT, async || {
+        eventually("the impatient member times out", WAIT_TIMEOUT, async || {
             (requests(OpCode::REMOVE_WATCHES) > before[1]).then_some(())
         })
         .await;
@@ -258,7 +268,7 @@ async fn curator_318_counted_member_enters_despite_timeout() {
         let second = with_timeout(entering)
             .await
             .unwrap()
-            .expect("it was counted");
+            .expect("a member that was counted should enter");
         leave(vec![first, second]).await;
         break;
     }
@@ -275,7 +285,7 @@ async fn leave_timeout_leaves_even_if_others_remain() {
         let first = inside.remove(0);
         assert!(!with_timeout(first.leave_timeout(SHORT_WAIT)).await.unwrap());
     }
-    // Two have left: the last one does not wait.
+    // The other two have left, so the last member does not have to wait.
     let last = inside.pop().unwrap();
     assert!(
         with_timeout(last.leave_timeout(Duration::ZERO))
@@ -321,12 +331,13 @@ async fn curator_80_enter_cancelled_at_any_await_point_leaks_nothing() {
     let client = fixture.client().await;
     let barrier = double_barrier(&fixture, &client, 2);
     for point in drop_points(10) {
-        // One that is not woken so often waits for the other member, and is dropped there.
+        // If the drop point is never reached, `enter` blocks on the missing member until the
+        // timeout drops it.
         let entered = tokio::time::timeout(SHORT_WAIT, drop_at(barrier.enter(), point)).await;
         assert!(!matches!(entered, Ok(Some(_))));
         fixture.wait_clean(&client).await;
     }
-    // Somebody waits: the node of who gave up does not count.
+    // With another member waiting, a cancelled `enter` must also remove its node.
     let waiter_name = "870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11";
     let node = client.create(format!("{}/{waiter_name}", fixture.path), "");
     node.mode(CreateMode::Ephemeral)
@@ -334,15 +345,19 @@ async fn curator_80_enter_cancelled_at_any_await_point_leaks_nothing() {
         .await
         .unwrap();
     for point in drop_points(12) {
-        // It may have entered before it was dropped: both were there.
+        // Both members are present, so `enter` may complete before it is dropped.
         drop(tokio::time::timeout(SHORT_WAIT, drop_at(barrier.enter(), point)).await);
-        eventually("it is gone", WAIT_TIMEOUT, async || {
-            let names = fixture.children(&client).await;
-            names
-                .iter()
-                .all(|name| name == waiter_name || name == "ready")
-                .then_some(())
-        })
+        eventually(
+            "the cancelled member's node is deleted",
+            WAIT_TIMEOUT,
+            async || {
+                let names = fixture.children(&client).await;
+                names
+                    .iter()
+                    .all(|name| name == waiter_name || name == "ready")
+                    .then_some(())
+            },
+        )
         .await;
         let ready = client.delete(format!("{}/ready", fixture.path));
         ready.quietly().await.unwrap();

@@ -1,4 +1,4 @@
-//! What goes wrong around barriers: lost connections and replies, members that come too late or too many, and time that runs out.
+//! Barrier tests with disconnects, lost replies, late or extra members, and timeouts.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ fn double_barrier(
     DistributedDoubleBarrier::new(client, &fixture.path, members).unwrap()
 }
 
-/// How many requests there were, without pings.
+/// Returns the number of requests that the proxy has seen, excluding pings.
 fn request_count(proxy: &Proxy) -> usize {
     let requests = proxy.requests();
     requests.iter().filter(|op| **op != OpCode::PING).count()
 }
 
-/// R3: the barrier is set, or removed, once the answer says so.
+/// The change must have taken effect by the time `set` or `remove` returns (fs R3).
 #[tokio::test]
 async fn fs_r3_set_and_remove_survive_lost_replies() {
     let fixture = fixture("replies").await;
@@ -41,11 +41,15 @@ async fn fs_r3_set_and_remove_survive_lost_replies() {
         proxy.disconnect_at_request(OpCode::DELETE, 1, fate);
         with_timeout(barrier.remove()).await.unwrap();
         assert!(synced_stat(&observer, &fixture.path).await.is_none());
-        assert_eq!(proxy.accepted(), connections + 2, "{fate:?}: both were cut");
+        assert_eq!(
+            proxy.accepted(),
+            connections + 2,
+            "{fate:?}: expected a disconnect at both requests"
+        );
     }
 }
 
-/// R16, R17: also if the session ends meanwhile.
+/// Also covers the session expiring during the disconnect (fs R16, R17).
 #[tokio::test]
 async fn fs_r16_barrier_removed_during_disconnect_releases_waiter() {
     let fixture = fixture("removed").await;
@@ -77,7 +81,7 @@ async fn fs_r16_barrier_removed_during_disconnect_releases_waiter() {
     fixture.wait_clean(&other).await;
 }
 
-/// R3, R5: each request of a member loses its connection once, before or after the server has done it.
+/// Disconnects once at each request type, both before and after the server applies it (fs R3, R5).
 #[tokio::test]
 async fn fs_r3_enter_and_leave_survive_lost_replies() {
     let fixture = fixture("members").await;
@@ -95,7 +99,7 @@ async fn fs_r3_enter_and_leave_survive_lost_replies() {
     ] {
         for fate in [RequestFate::Withheld, RequestFate::Delivered] {
             proxy.disconnect_at_request(op, 1, fate);
-            // The later one lets both in.
+            // The second member to arrive opens the barrier.
             let waiting = tokio::spawn({
                 let barrier = theirs.clone();
                 async move { barrier.enter().await }
@@ -112,7 +116,6 @@ async fn fs_r3_enter_and_leave_survive_lost_replies() {
     }
 }
 
-/// R16: let in while the connection was lost.
 #[tokio::test]
 async fn fs_r16_member_enters_barrier_opened_during_disconnect() {
     let fixture = fixture("let-in").await;
@@ -130,7 +133,7 @@ async fn fs_r16_member_enters_barrier_opened_during_disconnect() {
         .await
         .unwrap();
     assert!(!waiting.is_finished());
-    // It has left at once, and so has `ready` if somebody takes that for his duty.
+    // The second member leaves immediately, so `ready` may be deleted before the first reconnects.
     drop(second);
     proxy.refuse(false);
     with_timeout(with_timeout(waiting).await.unwrap().unwrap().leave())
@@ -139,7 +142,7 @@ async fn fs_r16_member_enters_barrier_opened_during_disconnect() {
     fixture.wait_clean(&other).await;
 }
 
-/// Nobody goes on because something happened: only because all are there.
+/// A member must enter only when all members are present, not on any event that wakes it.
 #[tokio::test]
 async fn github_1290_reconnect_does_not_open_barrier() {
     let fixture = fixture("reconnect").await;
@@ -170,7 +173,7 @@ async fn github_1290_reconnect_does_not_open_barrier() {
     fixture.wait_clean(&other).await;
 }
 
-/// CURATOR-233, CURATOR-536: a member waits for an event, and does not ask again and again.
+/// CURATOR-233, CURATOR-536: a waiting member must block on a watch instead of busy-looping.
 #[tokio::test]
 async fn curator_233_waiting_member_does_not_poll() {
     let fixture = fixture("idle").await;
@@ -189,7 +192,8 @@ async fn curator_233_waiting_member_does_not_poll() {
     fixture.wait_clean(&other).await;
 }
 
-/// CURATOR-318: when the time of one runs out just as the other comes, both are in or neither is.
+/// CURATOR-318: if one member times out just as the other arrives, either both enter or neither
+/// does.
 #[tokio::test]
 async fn curator_318_members_agree_on_entry_when_timeouts_race() {
     let fixture = fixture("agree").await;
@@ -208,7 +212,7 @@ async fn curator_318_members_agree_on_entry_when_timeouts_race() {
             tokio::time::sleep(delay).await;
             theirs.enter_timeout(second).await
         };
-        // Whoever is in works until both know.
+        // A member that enters stays inside until both results are known.
         let (one, two) = tokio::join!(
             with_timeout(ours.enter_timeout(first)),
             with_timeout(entering)
@@ -220,14 +224,13 @@ async fn curator_318_members_agree_on_entry_when_timeouts_race() {
                 one.and(two).unwrap();
             }
             (None, None) => neither += 1,
-            (one, two) => panic!("one is in: {one:?}, {two:?}"),
+            (one, two) => panic!("only one member entered: {one:?}, {two:?}"),
         }
         fixture.wait_clean(&client).await;
     }
-    println!("{both} times both, {neither} times neither");
+    println!("both entered in {both} rounds, neither in {neither}");
 }
 
-/// Netflix 99: more members than expected are let in, and leave together.
 #[tokio::test]
 async fn netflix_99_extra_members_enter_and_leave() {
     let fixture = fixture("beyond").await;
@@ -249,7 +252,6 @@ async fn netflix_99_extra_members_enter_and_leave() {
     }
 }
 
-/// A watch that nobody waits for any more is not left with the server.
 #[tokio::test]
 async fn timed_out_or_cancelled_wait_leaks_no_watch() {
     let fixture = fixture("in-vain").await;
@@ -274,7 +276,7 @@ async fn timed_out_or_cancelled_wait_leaks_no_watch() {
     with_timeout(barrier.remove()).await.unwrap();
 }
 
-/// Children that others made are no members: they let nobody in early, and nobody waits for them to leave.
+/// An unrelated child node must neither open the barrier early nor block `leave`.
 #[tokio::test]
 async fn curator_43_stray_child_is_not_counted_as_member() {
     let fixture = fixture("stray").await;
@@ -286,7 +288,10 @@ async fn curator_43_stray_child_is_not_counted_as_member() {
         let early = with_timeout(barrier.enter_timeout(Duration::ZERO))
             .await
             .unwrap();
-        assert!(early.is_none(), "one of two is in");
+        assert!(
+            early.is_none(),
+            "barrier opened with only one of two members"
+        );
         let (one, two) = tokio::join!(with_timeout(barrier.enter()), with_timeout(barrier.enter()));
         let (one, two) = (one.unwrap(), two.unwrap());
         let (one, two) = tokio::join!(with_timeout(one.leave()), with_timeout(two.leave()));

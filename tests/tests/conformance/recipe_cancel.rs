@@ -1,5 +1,8 @@
-//! Each async function of elections, kept nodes, groups and barriers is dropped at each of its await points, and nothing is left that its
-//! documentation does not name. For the recipes with a queue that is in `queueing`, also for `LeaderSelector::run`.
+//! Cancellation tests for elections, persistent nodes, groups and barriers.
+//!
+//! Each async function is dropped at each of its await points, and must leave behind only what its
+//! documentation allows. Recipes that queue contenders, including `LeaderSelector::run`, are
+//! covered in `queueing`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,27 +15,28 @@ use zk_recipes::{
     LeaderSelector, PersistentNode, PersistentTtlNode,
 };
 
-/// Long enough for what does not wait for others.
+/// Long enough for any call that does not wait for other clients.
 const SHORT_WAIT: Duration = Duration::from_millis(50);
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("cancel-{test}")).await
 }
 
-/// Drops a call in one way after the other, until it is done earlier, or waits for others. `round` makes one call and drops it as it is
-/// told; what it returns is what [`cancel_at`] says.
+/// Cancels a call at each successive drop point, until it completes or blocks before reaching one.
+///
+/// `round` makes one call, drops it at the given point, and returns the result of [`cancel_at`].
 async fn sweep(mut round: impl AsyncFnMut(DropPoint) -> bool) {
     for polls in 0.. {
         let after = round(DropPoint::AfterPoll(polls)).await;
         let woken = round(DropPoint::OnWake(polls)).await;
         if !after && !woken {
-            assert!(polls > 0, "nothing was swept");
+            assert!(polls > 0, "the call was never cancelled");
             return;
         }
     }
 }
 
-/// Whether `call` was dropped; not if it was done earlier, or is not woken any more.
+/// Drops `call` at `point`. Returns `false` if the call completed or blocked before reaching it.
 async fn cancel_at<F: Future>(call: F, point: DropPoint) -> bool {
     matches!(
         tokio::time::timeout(SHORT_WAIT, drop_at(call, point)).await,
@@ -40,8 +44,8 @@ async fn cancel_at<F: Future>(call: F, point: DropPoint) -> bool {
     )
 }
 
-/// Sweeps questions, which change nothing.
-macro_rules! ask {
+/// Runs `sweep` on each of the given read-only calls.
+macro_rules! sweep_queries {
     ($($call:expr),* $(,)?) => {
         $(sweep(async |point| cancel_at($call, point).await).await;)*
     };
@@ -62,7 +66,7 @@ async fn cancelled_queries_leak_no_watches() {
     let leader = LeaderLatch::start(&client, child_path("latch")).unwrap();
     drop(with_timeout(leader.leadership()).await.unwrap());
     let follower = LeaderLatch::start(&querier, child_path("latch")).unwrap();
-    eventually("the second one waits", WAIT_TIMEOUT, async || {
+    eventually("the second latch is queued", WAIT_TIMEOUT, async || {
         (follower.position().await.unwrap() == Some(1)).then_some(())
     })
     .await;
@@ -75,14 +79,14 @@ async fn cancelled_queries_leak_no_watches() {
         DistributedBarrier::new(&querier, child_path("barrier")).unwrap(),
     );
     with_timeout(barrier.set()).await.unwrap();
-    // Everything that stays has its watches.
+    // Take a baseline once the long-lived recipes have set their watches.
     let watches = wait_stable("watches", async || {
         // A round trip, so that a slow reply is not mistaken for silence.
         client.sync("/").await.unwrap();
         fixture.watches().await
     })
     .await;
-    ask![
+    sweep_queries![
         follower.participants(),
         follower.leader(),
         follower.position(),
@@ -103,13 +107,12 @@ async fn cancelled_queries_leak_no_watches() {
         barrier.wait_timeout(WAIT_TIMEOUT),
     ];
     wait_watch_count(&fixture, watches).await;
-    // Whoever waited in vain has his place still.
+    // Cancelling `leadership` does not cost the latch its position.
     assert_eq!(follower.position().await.unwrap(), Some(1));
     with_timeout(leader.close()).await.unwrap();
     drop(with_timeout(follower.leadership()).await.unwrap());
 }
 
-/// To close, to leave and to remove goes on in the background.
 #[tokio::test]
 async fn cancelled_close_and_leave_complete_in_background() {
     let fixture = fixture("ends").await;
@@ -156,7 +159,7 @@ async fn cancelled_close_and_leave_complete_in_background() {
     .await;
 }
 
-/// What was to be written is written, however little of the call was left to run.
+/// One poll is enough for the write to complete in the background.
 #[tokio::test]
 async fn cancelled_set_data_still_writes() {
     let fixture = fixture("data").await;
@@ -175,7 +178,7 @@ async fn cancelled_set_data_still_writes() {
     sweep(async |point| {
         round += 1;
         let cancelled = cancel_at(member.set_data(round.to_string()), point).await;
-        // A call that never ran has done nothing.
+        // A future that was never polled has no effect.
         if !matches!(point, DropPoint::AfterPoll(0) | DropPoint::OnWake(0)) {
             wait_data(&round.to_string()).await;
         }
@@ -197,7 +200,7 @@ async fn cancelled_set_data_still_writes() {
     .await;
 }
 
-/// Whether a barrier was set or removed is unknown then; the next call works all the same.
+/// A cancelled `set` or `remove` has an unknown outcome, but the next call must still work.
 #[tokio::test]
 async fn barrier_is_usable_after_cancelled_set_or_remove() {
     let fixture = fixture("barrier").await;
@@ -220,7 +223,7 @@ async fn barrier_is_usable_after_cancelled_set_or_remove() {
     fixture.wait_clean(&client).await;
 }
 
-/// A member that gives up entering is not there; one that gives up leaving has left. The others wait for neither.
+/// Cancelling either `enter` or `leave` removes the member from the barrier.
 #[tokio::test]
 async fn cancelled_double_barrier_member_does_not_block_others() {
     let fixture = fixture("double").await;
@@ -242,7 +245,6 @@ async fn cancelled_double_barrier_member_does_not_block_others() {
     .await;
 }
 
-/// Streams whose `next` is dropped again and again tell everything all the same.
 #[tokio::test]
 async fn change_streams_lose_nothing_when_next_is_cancelled() {
     let fixture = fixture("changes").await;
@@ -267,7 +269,7 @@ async fn change_streams_lose_nothing_when_next_is_cancelled() {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     continue;
                 };
-                let change = change.expect("the stream goes on").unwrap();
+                let change = change.expect("stream should not end").unwrap();
                 for left in &change.left {
                     assert!(known.remove(&left.id), "{change:?}");
                 }
@@ -289,7 +291,7 @@ async fn change_streams_lose_nothing_when_next_is_cancelled() {
             let observed = async {
                 loop {
                     if let Some(change) = drop_after(leaders.next(), 1).await {
-                        let change = change.expect("the stream goes on").unwrap();
+                        let change = change.expect("stream should not end").unwrap();
                         if change.as_ref().map(|leader| leader.id()).as_deref() == expected {
                             return;
                         }

@@ -1,4 +1,6 @@
-//! Two recipes on one path whose nodes do not wait for each other: the one that comes second is refused, and the first one does not notice.
+//! Conflicts between recipes that share a path but do not exclude each other.
+//!
+//! The later recipe fails with `RecipeConflict`, and the earlier one is unaffected.
 
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
@@ -9,7 +11,7 @@ use zk_recipes::{
     LeaderLatch, LeaderSelector,
 };
 
-/// What the recipes of Curator and kazoo name their nodes, and what errors call them.
+/// Node name markers used by Curator and kazoo, and how error messages describe each recipe.
 const RECIPE_MARKERS: [(&str, &str); 6] = [
     ("lock-", "a mutex"),
     ("latch-", "a leader latch"),
@@ -19,7 +21,7 @@ const RECIPE_MARKERS: [(&str, &str); 6] = [
     ("__rlock__", "a kazoo lock"),
 ];
 
-/// The node of somebody else who queues there.
+/// Creates a contender node as another recipe would.
 async fn create_foreign_contender(client: &Client, path: &str, marker: &str) -> ZPathBuf {
     let create = client.create(
         format!("{path}/5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7{marker}"),
@@ -41,21 +43,25 @@ async fn acquire_fails_when_another_recipe_uses_path() {
     let selector = LeaderSelector::new(&client, path).unwrap();
     for (marker, kind) in RECIPE_MARKERS {
         let node = create_foreign_contender(&client, path, marker).await;
-        // The refused ones leave in the background, and those of the same recipe would wait for them.
-        let refused = async |refused: Result<(), Error>| {
-            let error = refused.unwrap_err();
+        // A rejected contender deletes its node in the background. Wait for that, or the next
+        // contender of the same recipe would queue behind it.
+        let assert_conflict = async |result: Result<(), Error>| {
+            let error = result.unwrap_err();
             assert!(
                 matches!(error.kind(), ErrorKind::RecipeConflict { node: found } if node.name() == Some(found)),
                 "{error}"
             );
             let text = error.to_string();
-            assert!(text.contains(&format!("is used by {kind}, ")), "{text}");
+            assert!(
+                text.contains(&format!("is in use by {kind} (node ")),
+                "{text}"
+            );
             fixture.wait_children(&client, 1).await;
         };
         if marker != "lock-" {
-            refused(with_timeout(mutex.try_acquire()).await.map(drop)).await;
-            refused(with_timeout(mutex.acquire()).await.map(drop)).await;
-            refused(
+            assert_conflict(with_timeout(mutex.try_acquire()).await.map(drop)).await;
+            assert_conflict(with_timeout(mutex.acquire()).await.map(drop)).await;
+            assert_conflict(
                 with_timeout(selector.run(async |_| Ok::<_, ()>(())))
                     .await
                     .map(drop),
@@ -63,15 +69,15 @@ async fn acquire_fails_when_another_recipe_uses_path() {
             .await;
         }
         if !kind.contains("read-write") {
-            refused(with_timeout(lock.read_lock().acquire()).await.map(drop)).await;
-            refused(with_timeout(lock.write_lock().acquire()).await.map(drop)).await;
+            assert_conflict(with_timeout(lock.read_lock().acquire()).await.map(drop)).await;
+            assert_conflict(with_timeout(lock.write_lock().acquire()).await.map(drop)).await;
         }
         if !kind.contains("kazoo") {
-            refused(with_timeout(kazoo.acquire()).await.map(drop)).await;
+            assert_conflict(with_timeout(kazoo.acquire()).await.map(drop)).await;
         }
         if marker != "latch-" {
             let latch = LeaderLatch::start(&client, path).unwrap();
-            refused(with_timeout(latch.leadership()).await.map(drop)).await;
+            assert_conflict(with_timeout(latch.leadership()).await.map(drop)).await;
         }
         client.delete(&node).await.unwrap();
     }
@@ -96,7 +102,7 @@ async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
     assert!(held.is_held() && lease.is_held());
 }
 
-/// The nodes of a semaphore are two levels below the path.
+/// Lease nodes are grandchildren of the path, so listing its children does not reveal them.
 #[tokio::test]
 async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
     let fixture = RecipeFixture::new("leases-there").await;
@@ -108,7 +114,7 @@ async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
         let lists = requests.iter().filter(|op| **op == OpCode::GET_CHILDREN2);
         lists.count()
     };
-    // The first one makes the path.
+    // The first acquire also creates the path.
     drop(with_timeout(mutex.acquire()).await.unwrap());
     fixture.wait_clean(&client).await;
     let before = list_count();
@@ -116,7 +122,7 @@ async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
     assert_eq!(
         list_count() - before,
         1,
-        "no semaphore is there to ask about"
+        "expected a single child listing when there is no semaphore"
     );
     fixture.wait_clean(&client).await;
 
@@ -129,7 +135,11 @@ async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
         matches!(error.kind(), ErrorKind::RecipeConflict { node } if *node == format!("leases/{name}")),
         "{error}"
     );
-    assert!(error.to_string().contains("is used by a semaphore, "));
+    assert!(
+        error
+            .to_string()
+            .contains("is in use by a semaphore (node ")
+    );
     lease.release().await.unwrap();
     other.sync(&fixture.path).await.unwrap();
     with_timeout(mutex.acquire())

@@ -1,4 +1,4 @@
-//! `CuratorCache`: what it has and what it tells, on servers with persistent watches and on older ones.
+//! Tests for `CuratorCache` contents and change events, with and without persistent watches.
 
 use testkit::proxy::Proxy;
 use testkit::wait::with_timeout;
@@ -12,7 +12,8 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("cache-{test}")).await
 }
 
-/// A client of a server as it is, and one of a server before 3.6.
+/// Returns two clients: one sees the server as it is, and the other sees an emulated pre-3.6
+/// server.
 async fn new_and_legacy_clients(fixture: &RecipeFixture) -> [(Client, Proxy); 2] {
     let new = fixture.proxied(LONG_SESSION).await;
     let proxy = fixture.server.proxy().await;
@@ -21,14 +22,14 @@ async fn new_and_legacy_clients(fixture: &RecipeFixture) -> [(Client, Proxy); 2]
     [new, (legacy, proxy)]
 }
 
-/// CURATOR-388: its path may be missing, deleted and made again.
+/// CURATOR-388: the root may be missing at first, and may be deleted and recreated.
 #[tokio::test]
 async fn curator_388_cache_tracks_server_and_reports_each_change() {
     let fixture = fixture("life").await;
     let writer = fixture.client().await;
     let root = &fixture.path;
     for (client, _proxy) in new_and_legacy_clients(&fixture).await {
-        // Before there is a node, and through its end and its return.
+        // Start the cache before the root exists.
         let cache = CuratorCache::start(&client, root).unwrap();
         with_timeout(cache.wait_live()).await.unwrap();
         assert!(cache.snapshot().is_empty() && cache.get(root).is_none());
@@ -79,7 +80,7 @@ async fn curator_388_cache_tracks_server_and_reports_each_change() {
     }
 }
 
-/// `NodeCache` and `PathChildrenCache`, in a namespace.
+/// Covers the equivalents of Curator's `NodeCache` and `PathChildrenCache`, in a namespace.
 #[tokio::test]
 async fn max_depth_and_without_data_limit_cache_contents() {
     let fixture = fixture("depth").await;
@@ -112,7 +113,7 @@ async fn max_depth_and_without_data_limit_cache_contents() {
             with_timeout(without_data.sync()).await.unwrap();
             let node = without_data.get("/top/a/b/c").unwrap();
             assert_eq!((node.data(), node.stat().data_length), (&[][..], 4));
-            // What comes further down is nothing to those that do not go there.
+            // Changes below a cache's maximum depth must not affect it.
             writer.delete(path("/a/b")).with_children().await.unwrap();
             writer
                 .create(path("/a/b/c"), "data")
@@ -152,7 +153,7 @@ async fn unreadable_nodes_are_omitted() {
         let found: Vec<_> = found.iter().map(|node| node.path().to_string()).collect();
         assert_eq!(found, [root.clone(), format!("{root}/open")]);
 
-        // Whoever may read nothing at all is told so, and goes on trying.
+        // A cache with an unreadable root reports the error and keeps retrying.
         let denied = CuratorCache::start(&client, &secret).unwrap();
         let error = with_timeout(denied.wait_live()).await.unwrap_err();
         assert_eq!(error.code(), Some(ErrorCode::NO_AUTH), "{error}");
@@ -177,11 +178,11 @@ async fn unreadable_nodes_are_omitted() {
     writer.delete(root).with_children().await.unwrap();
 }
 
-/// Many nodes are asked for at once. Each of them is short enough, and all together are not.
+/// The cache batches its reads. Each node fits within the reply limit, but a full batch does not.
 #[tokio::test]
 async fn cache_loads_all_nodes_with_small_reply_limit() {
     const NODE_BYTES: usize = 60_000;
-    let fixture = fixture("short-answers").await;
+    let fixture = fixture("small-replies").await;
     let writer = fixture.client().await;
     let path = |number: usize| format!("{}/{number:02}", fixture.path);
     for number in 0..30 {
@@ -204,7 +205,7 @@ async fn cache_loads_all_nodes_with_small_reply_limit() {
     assert_eq!(with_timeout(group.members()).await.unwrap().len(), 30);
 }
 
-/// CURATOR-690: more than 65,535 children. Each is read once, and many in one request.
+/// CURATOR-690: a node may have more than 65,535 children.
 #[tokio::test]
 #[ignore = "slow: 70,000 nodes"]
 async fn curator_690_cache_loads_70000_children_in_batches() {
@@ -236,7 +237,6 @@ async fn curator_690_cache_loads_70000_children_in_batches() {
     writer.delete(root).with_children().await.unwrap();
 }
 
-/// Two readers: one that reads, and one that does not.
 #[tokio::test]
 async fn slow_reader_receives_coalesced_changes() {
     let fixture = fixture("slow").await;
@@ -274,7 +274,7 @@ async fn slow_reader_receives_coalesced_changes() {
     fixture.wait_clean(&writer).await;
 }
 
-/// CURATOR-476: and leaves no watch.
+/// CURATOR-476: a stopped cache must also leave no watches behind.
 #[tokio::test]
 async fn curator_476_cache_stops_on_last_drop_or_client_close() {
     let fixture = fixture("end").await;
@@ -290,7 +290,7 @@ async fn curator_476_cache_stops_on_last_drop_or_client_close() {
     drop(cache);
     assert!(clone.state().is_live());
     drop(clone);
-    // What was there is told before the end.
+    // The stream delivers pending changes before it ends.
     assert!(with_timeout(changes.next()).await.unwrap().is_ok());
     while with_timeout(changes.next()).await.is_some() {}
     assert_eq!(snapshot.get(&fixture.path).unwrap().data(), b"on");
@@ -314,8 +314,8 @@ async fn curator_476_cache_stops_on_last_drop_or_client_close() {
     fixture.wait_clean(&writer).await;
 }
 
-/// Apache ZooKeeper rejects an unknown opcode ahead of the requests in its pipeline, and then closes
-/// the connection. Each cache must see its rejection, even while a write is in flight.
+/// Apache ZooKeeper rejects an unknown opcode ahead of the requests in its pipeline, and then
+/// closes the connection. Each cache must see its rejection, even while a write is in flight.
 #[tokio::test]
 async fn all_caches_on_busy_client_fall_back_to_oneshot_watches() {
     let fixture = fixture("fallback").await;

@@ -1,4 +1,5 @@
-//! `CuratorCache` when connections, replies and sessions are lost: in the end it is equal to the server, and has told all that happened.
+//! Fault tests for `CuratorCache`: after connection loss or session expiry, the cache converges to
+//! the server's state and reports what changed.
 
 use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::Proxy;
@@ -19,7 +20,8 @@ async fn proxied_client(fixture: &RecipeFixture, is_pre_3_6: bool) -> (Client, P
     (proxy.client(LONG_SESSION).await, proxy)
 }
 
-/// CURATOR-391, and what a version and a number of children do not show: a node that was deleted and made again looks as before.
+/// CURATOR-391. Comparing versions and child counts is not enough, because a node that was deleted
+/// and recreated can have the same values as before.
 #[tokio::test]
 async fn fs_r16_reconnect_reports_exactly_the_missed_changes() {
     let fixture = fixture("gap").await;
@@ -78,7 +80,7 @@ async fn fs_r16_reconnect_reports_exactly_the_missed_changes() {
             expected.sort();
             assert_eq!(
                 events, expected,
-                "old: {is_pre_3_6}, new session: {is_new_session}"
+                "pre-3.6 server: {is_pre_3_6}, new session: {is_new_session}"
             );
             assert!(cache.state().is_live());
             writer.delete(path("new")).with_children().await.unwrap();
@@ -93,7 +95,6 @@ async fn fs_r16_reconnect_reports_exactly_the_missed_changes() {
     }
 }
 
-/// CURATOR-328: it is started while there is no server.
 #[tokio::test]
 async fn curator_328_cache_starts_while_disconnected() {
     let fixture = fixture("offline").await;
@@ -113,12 +114,13 @@ async fn curator_328_cache_starts_while_disconnected() {
     writer.delete(&fixture.path).await.unwrap();
 }
 
-/// Any number of writers, connections and sessions that come and go: a reader who applies what he is told has what the server has.
+/// Mixes random writes with disconnects and session kills. Both the cache and a replay of its
+/// change stream must match the server.
 #[tokio::test]
 async fn fs_r16_cache_converges_after_random_faults() {
     let seed = testkit::seed();
     let mut rng = fastrand::Rng::with_seed(seed);
-    let fixture = fixture("weather").await;
+    let fixture = fixture("random-faults").await;
     let writer = fixture.client().await;
     let root = &fixture.path;
     let mut paths = vec![root.clone()];
@@ -132,7 +134,7 @@ async fn fs_r16_cache_converges_after_random_faults() {
         for round in 0..30 {
             for _ in 0..rng.u8(..20) {
                 let path = &*paths[rng.usize(..paths.len())];
-                // Some are refused, for there is a node or none.
+                // `NoNode`, `NodeExists` and `NotEmpty` errors are expected.
                 let _ = match rng.u8(..5) {
                     0 => writer.delete(path).await,
                     1 | 2 => writer.create(path, "").await.map(drop),
@@ -149,8 +151,8 @@ async fn fs_r16_cache_converges_after_random_faults() {
                 fixture.kill_session(&client).await;
             }
             let server_state = server_nodes(&writer, root).await;
-            // The same may have been there before, and what happened in between is still to come.
-            eventually("the cache is equal", WAIT_TIMEOUT, async || {
+            // The cache may match an earlier, identical state while events are still in flight.
+            eventually("the cache matches the server", WAIT_TIMEOUT, async || {
                 (snapshot_nodes(&cache.snapshot()) == server_state).then_some(())
             })
             .await;
@@ -164,7 +166,8 @@ async fn fs_r16_cache_converges_after_random_faults() {
     }
 }
 
-/// Several caches of one client do not disturb each other, nor do other watches.
+/// Caches that share a client also share server-side watches, so dropping one cache must not affect
+/// the others.
 #[tokio::test]
 async fn caches_sharing_session_are_independent() {
     let fixture = fixture("several").await;

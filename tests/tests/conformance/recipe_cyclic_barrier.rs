@@ -1,4 +1,5 @@
-//! `CyclicBarrier`: members pass one generation after the other together, whoever is lost, gives up, or does not hear an answer.
+//! Tests for `CyclicBarrier`: members pass each generation together despite lost members, cancelled
+//! waits and lost replies.
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ async fn join(barrier: &CyclicBarrier) -> CyclicMember {
     with_timeout(barrier.join()).await.unwrap()
 }
 
-/// Lets a member wait, and gives it back.
+/// Runs `wait` on a new task, which returns the member along with the result.
 fn spawn_wait(
     mut member: CyclicMember,
 ) -> JoinHandle<(CyclicMember, Result<PassedGeneration, Error>)> {
@@ -35,7 +36,7 @@ fn spawn_wait(
     })
 }
 
-/// How many have arrived.
+/// Returns the number of members that have arrived in the current generation.
 async fn arrival_count(barrier: &CyclicBarrier) -> usize {
     let participants = barrier.participants().await.unwrap();
     participants
@@ -45,15 +46,18 @@ async fn arrival_count(barrier: &CyclicBarrier) -> usize {
 }
 
 async fn wait_arrivals(barrier: &CyclicBarrier, count: usize) {
-    eventually(&format!("{count} have arrived"), WAIT_TIMEOUT, async || {
-        (arrival_count(barrier).await == count).then_some(())
-    })
+    eventually(
+        &format!("{count} members have arrived"),
+        WAIT_TIMEOUT,
+        async || (arrival_count(barrier).await == count).then_some(()),
+    )
     .await;
 }
 
-/// Nobody is there, and nothing is left but two containers, which the server deletes.
+/// Waits until no members or watches remain. The two container nodes are left for the server to
+/// delete.
 async fn wait_empty(fixture: &RecipeFixture, client: &Client) {
-    eventually("nothing is left", WAIT_TIMEOUT, async || {
+    eventually("no members or watches remain", WAIT_TIMEOUT, async || {
         let members = client.get_children(format!("{}/members", fixture.path));
         let members = members.await.unwrap().names;
         let is_empty = members.is_empty() && fixture.children(client).await == ["members"];
@@ -62,10 +66,10 @@ async fn wait_empty(fixture: &RecipeFixture, client: &Client) {
     .await;
 }
 
-/// What others put into the list takes no place, and nobody waits for it.
+/// Foreign nodes under `members` neither take a slot nor block the barrier.
 #[tokio::test]
 async fn foreign_children_are_not_members() {
-    let fixture = fixture("strangers").await;
+    let fixture = fixture("foreign-nodes").await;
     let client = fixture.client().await;
     let barrier = barrier(&fixture, &client, 2);
     let first = join(&barrier).await;
@@ -125,7 +129,7 @@ async fn members_pass_generations_in_lockstep() {
     wait_empty(&fixture, &client).await;
 }
 
-/// Whoever is not the last needs one write and two reads.
+/// Every member except the last to arrive needs one write and two reads.
 #[tokio::test]
 async fn generation_costs_three_requests_per_member() {
     let fixture = fixture("cost").await;
@@ -136,9 +140,11 @@ async fn generation_costs_three_requests_per_member() {
     for _ in 0..3 {
         let before = proxy.requests().len();
         let waiting = spawn_wait(first);
-        eventually("it sleeps", WAIT_TIMEOUT, async || {
-            (fixture.watches().await == 1).then_some(())
-        })
+        eventually(
+            "the first member has set its watch",
+            WAIT_TIMEOUT,
+            async || (fixture.watches().await == 1).then_some(()),
+        )
         .await;
         assert!(with_timeout(last.wait()).await.unwrap().is_leader);
         let (member, passed) = with_timeout(waiting).await.unwrap();
@@ -153,7 +159,7 @@ async fn generation_costs_three_requests_per_member() {
     }
 }
 
-/// Others wait for a replacement, and whoever was replaced does not get between them.
+/// The remaining members wait for a replacement, and the lost member cannot take part again.
 #[tokio::test]
 async fn lost_member_is_replaced() {
     let fixture = fixture("replaced").await;
@@ -195,7 +201,8 @@ async fn lost_member_is_replaced() {
     wait_empty(&fixture, &client).await;
 }
 
-/// All are told that a generation is broken: who waits, and who comes later. The next one begins with a replacement.
+/// Both waiting members and later arrivals get `BarrierBroken`. The next generation starts once a
+/// replacement joins.
 #[tokio::test]
 async fn break_on_loss_fails_generation_for_all_members() {
     let fixture = fixture("broken").await;
@@ -209,7 +216,7 @@ async fn break_on_loss_fails_generation_for_all_members() {
         |error: &Error| matches!(error.kind(), ErrorKind::BarrierBroken { generation: 1 });
     let first = spawn_wait(join(&barrier).await);
     wait_arrivals(&barrier, 1).await;
-    // Not all have been there yet: this is no loss.
+    // Leaving before the barrier has ever been full does not count as a loss.
     join(&barrier).await.leave().await.unwrap();
     let (second, victim) = (
         spawn_wait(join(&barrier).await),
@@ -262,7 +269,7 @@ async fn invalid_or_mismatched_config_is_rejected() {
             "{error}"
         );
     }
-    // What those agreed on who are gone binds nobody.
+    // The old configuration no longer applies once all members have left.
     member.leave().await.unwrap();
     join(&other_size).await.leave().await.unwrap();
     wait_empty(&fixture, &client).await;
@@ -274,7 +281,7 @@ async fn invalid_or_mismatched_config_is_rejected() {
     );
 }
 
-/// A member does not wait for a generation that cannot come any more.
+/// Otherwise the member would wait forever for the next generation.
 #[tokio::test]
 async fn wait_fails_when_barrier_node_is_overwritten() {
     let fixture = fixture("overwritten").await;
@@ -309,7 +316,6 @@ async fn participants_show_which_member_is_awaited() {
     with_timeout(second).await.unwrap().1.unwrap();
 }
 
-/// Dropped at any await point, a join leaves no member, and a wait no arrival.
 #[tokio::test]
 async fn cancelled_join_or_wait_leaves_no_member_or_arrival() {
     let fixture = fixture("dropped").await;
@@ -322,7 +328,7 @@ async fn cancelled_join_or_wait_leaves_no_member_or_arrival() {
     }
     let (mut first, mut second) = (join(&barrier).await, join(&barrier).await);
     for point in drop_points(8) {
-        // One that is not woken so often waits for the other member, and is dropped there.
+        // If the future blocks on the other member before reaching `point`, the timeout drops it.
         let passed = tokio::time::timeout(SHORT_TIMEOUT, drop_at(first.wait(), point)).await;
         assert!(!matches!(passed, Ok(Some(_))));
         wait_arrivals(&barrier, 0).await;
@@ -336,7 +342,7 @@ async fn cancelled_join_or_wait_leaves_no_member_or_arrival() {
     let second = spawn_wait(second);
     assert_eq!(with_timeout(first.wait()).await.unwrap().generation, 0);
     let mut second = with_timeout(second).await.unwrap().0;
-    // The last one to arrive, dropped anywhere: either both have passed, or none.
+    // Cancel the last arrival at every await point. Either both members pass or neither does.
     for (point, generation) in drop_points(12).zip(1..) {
         let waiting = spawn_wait(second);
         wait_arrivals(&barrier, 1).await;
@@ -355,7 +361,8 @@ async fn cancelled_join_or_wait_leaves_no_member_or_arrival() {
     wait_empty(&fixture, &client).await;
 }
 
-/// The others passed a generation with a member that had given up by then: it is told so at once, and is not a generation behind.
+/// A member cancels its wait, but the generation completes before its arrival is withdrawn. Its
+/// next `wait` must return that generation immediately so that it does not fall behind.
 #[tokio::test]
 async fn next_wait_returns_generation_passed_during_cancellation() {
     let fixture = fixture("behind").await;
@@ -366,7 +373,8 @@ async fn next_wait_returns_generation_passed_during_cancellation() {
     let (cancel_tx, cancel_rx) = oneshot::channel();
     let waiting = tokio::spawn(async move {
         tokio::select! {
-            passed = slow_member.wait() => panic!("{passed:?}, though the other one is not there"),
+            passed = slow_member.wait() => panic!("wait returned {passed:?} before the other \
+                member arrived"),
             signal = cancel_rx => signal.unwrap(),
         }
         slow_member
@@ -389,7 +397,8 @@ async fn next_wait_returns_generation_passed_during_cancellation() {
     with_timeout(waiting).await.unwrap().1.unwrap();
 }
 
-/// Each request of the last one to arrive loses its connection, before the server has it or after.
+/// Drops the connection at each request of the last member to arrive, both before and after the
+/// server receives it.
 #[tokio::test]
 async fn barrier_survives_connection_loss_at_each_request() {
     let fixture = fixture("lost").await;

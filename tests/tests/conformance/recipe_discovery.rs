@@ -1,4 +1,4 @@
-//! `ServiceDiscovery`: who is registered, what clients find, and which instance they take.
+//! Tests for `ServiceDiscovery`: registration, lookup and instance selection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ fn discovery(fixture: &RecipeFixture, client: &Client) -> ServiceDiscovery<Strin
     discovery.with_payload()
 }
 
-/// With the same id it is the same each time.
+/// Builds an instance with a fixed registration time, so that equal ids give equal instances.
 fn instance(id: &str) -> Instance {
     let instance = ServiceInstance::builder("web").id(id).address("10.0.0.7");
     let instance = instance.port(8080).payload("first".to_owned());
     instance.registration_time(SystemTime::UNIX_EPOCH).build()
 }
 
-/// Registers it, and waits until others can see it.
+/// Registers `instance` and waits until its node exists.
 async fn register(
     discovery: &ServiceDiscovery<String>,
     instance: Instance,
@@ -102,7 +102,7 @@ async fn register_lookup_update_and_unregister() {
     assert!(with_timeout(changes.next()).await.is_none());
 }
 
-/// CURATOR-94: what is to stay is not unregistered with the process that has registered it.
+/// A permanent instance must not be unregistered when the registering process exits.
 #[tokio::test]
 async fn curator_94_instance_lifetime_follows_service_type() {
     let fixture = fixture("types").await;
@@ -121,14 +121,14 @@ async fn curator_94_instance_lifetime_follows_service_type() {
             let registration = register(&discovery(&fixture, &client), template.clone()).await;
             while next_change(&mut changes).await.instances.is_empty() {}
             if is_killed {
-                // The process is gone, and then its session.
+                // Simulate a crash followed by session expiry.
                 proxy.refuse(true);
                 proxy.disconnect_all();
                 wait_state(&client, |state| !state.is_connected()).await;
                 fixture.kill_session(&client).await;
             }
             drop(registration);
-            // Behind the end of the registration, which the same client has sent.
+            // The client closes its session only after sending the registration's cleanup.
             drop(client);
             if !is_killed {
                 eventually("the connection is closed", WAIT_TIMEOUT, async || {
@@ -140,7 +140,7 @@ async fn curator_94_instance_lifetime_follows_service_type() {
             let left = synced_stat(&observer, &path).await;
             assert_eq!(left.is_some(), survives, "{service_type:?} {is_killed}");
             if survives {
-                // Whoever registers it again can end that.
+                // Another client can remove the leftover by registering it again and unregistering.
                 let client = fixture.client().await;
                 let again = discovery(&fixture, &client).register(template.clone());
                 with_timeout(again.unwrap().unregister()).await.unwrap();
@@ -174,7 +174,7 @@ async fn check_takeover(
     let mut other = instance("ada");
     other.port = Some(9090);
     let second = register(&discovery(fixture, late), other.clone()).await;
-    // Clients see no gap in between.
+    // The takeover appears as a single change, with no removal in between.
     let change = next_change(&mut changes).await;
     assert_eq!(*change.changed[0], other);
     assert!(change.added.is_empty() && change.removed.is_empty());
@@ -184,7 +184,7 @@ async fn check_takeover(
     with_timeout(first.unregister()).await.unwrap();
 }
 
-/// A process that starts again takes the place of the one before, and says the same: there is nothing to tell.
+/// A restarted process takes over its predecessor's node with identical data.
 #[tokio::test]
 async fn identical_reregistration_emits_no_change() {
     let fixture = fixture("same").await;
@@ -203,10 +203,10 @@ async fn identical_reregistration_emits_no_change() {
     assert!(change.changed.is_empty() && change.removed.is_empty());
 }
 
-/// CURATOR-574: an empty node, and others that are no instances or have another payload.
+/// Covers empty, malformed and unreadable nodes, and payloads of the wrong type.
 #[tokio::test]
 async fn curator_574_invalid_nodes_do_not_hide_valid_instances() {
-    let fixture = fixture("strangers").await;
+    let fixture = fixture("invalid-nodes").await;
     let client = fixture.client().await;
     let discovery = discovery(&fixture, &client);
     let web = discovery.cache("web").unwrap();
@@ -240,12 +240,12 @@ async fn curator_574_invalid_nodes_do_not_hide_valid_instances() {
         assert_eq!(error.to_string(), *message);
     }
     assert_eq!(discovery.instance("web", "empty").await.unwrap(), None);
-    // One that is written anew is there.
+    // An invalid node becomes visible once its data is fixed.
     let fixed = r#"{"name":"web","id":"number","payload":"5"}"#;
     client.set_data(node("number"), fixed).await.unwrap();
     with_timeout(web.sync()).await.unwrap();
     assert_eq!(ids(&web.instances()), ["ada", "number"]);
-    // Whoever does not care for the payload finds them all.
+    // Without a payload type, any payload is accepted.
     let untyped = ServiceDiscovery::new(&client, &fixture.path).unwrap();
     assert_eq!(untyped.instances("web").await.unwrap().len(), 2);
 }
@@ -262,7 +262,12 @@ async fn invalid_registrations_are_rejected() {
     for (name, id) in [("a/b", "c"), ("a", "b/c")] {
         let error = register_error(name, id);
         assert!(matches!(error.kind(), ErrorKind::BadName(_)), "{error}");
-        assert!(error.to_string().contains("no slash"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .contains("must not be empty or contain a slash"),
+            "{error}"
+        );
     }
     for (name, id) in [("", "c"), ("a", ""), ("a", ".."), ("zoo\0", "c")] {
         let error = register_error(name, id);
@@ -276,20 +281,25 @@ async fn invalid_registrations_are_rejected() {
     sequential.service_type = ServiceType::DynamicSequential;
     let error = discovery.register(sequential).unwrap_err();
     assert!(
-        error.to_string().contains("would be there twice"),
+        error
+            .to_string()
+            .contains("session expiry would create duplicates"),
         "{error}"
     );
     let ada = register(&discovery, instance("ada")).await;
     let error = with_timeout(ada.update(instance("ben"))).await.unwrap_err();
-    assert!(error.to_string().contains("an update leaves"), "{error}");
+    assert!(
+        error.to_string().contains("an update cannot change"),
+        "{error}"
+    );
 
-    // Keys that are no text.
+    // JSON cannot represent non-string map keys.
     let untyped = ServiceDiscovery::new(&client, &fixture.path).unwrap();
     let map = BTreeMap::from([((1, 2), 3)]);
     let map = ServiceInstance::builder("web").payload(map).build();
     let error = untyped.with_payload().register(map).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Serialize(_)), "{error}");
-    // Java programs can have instances whose node has another name than their id.
+    // Java clients can register instances whose node name differs from their id.
     let node = format!("{}/web/eve0000000001", fixture.path);
     let json = r#"{"name":"web","id":"eve","serviceType":"DYNAMIC_SEQUENTIAL"}"#;
     let create = client.create(node, json).mode(CreateMode::Ephemeral);
@@ -298,7 +308,7 @@ async fn invalid_registrations_are_rejected() {
     assert_eq!(found.unwrap().id, "eve");
 }
 
-/// An instance without an address has that of its host, as in Curator.
+/// Matches Curator's behavior.
 #[tokio::test]
 async fn address_defaults_to_local_host() {
     let fixture = fixture("address").await;
@@ -314,7 +324,7 @@ async fn address_defaults_to_local_host() {
     }
 }
 
-/// CURATOR-705: nobody is told that there is no instance before it is known who is there.
+/// A provider must not report "no instances" before its cache has loaded.
 #[tokio::test]
 async fn curator_705_first_lookup_waits_for_initial_load() {
     let fixture = fixture("first").await;
@@ -356,7 +366,7 @@ async fn provider_round_robins_over_many_instances() {
     }
     assert_eq!(picks.len(), CLIENTS * INSTANCES_PER_CLIENT);
     assert!(picks.values().all(|times| *times == 3), "{picks:?}");
-    // Half of them go.
+    // Unregister half of the instances.
     registrations.truncate(CLIENTS * INSTANCES_PER_CLIENT / 2);
     while next_change(&mut changes).await.instances.len() > CLIENTS * INSTANCES_PER_CLIENT / 2 {}
     assert_eq!(
@@ -391,7 +401,7 @@ async fn provider_skips_disabled_filtered_and_down_instances() {
     assert_eq!(web.instances().await.unwrap().len(), 2);
     web.note_error(&ada);
     assert_eq!(ids(&web.instances().await.unwrap()), ["ben"]);
-    // It says something else, and is the same process.
+    // Updating the payload does not clear the down status, because it is the same process.
     let mut second = ada.clone();
     second.payload = Some("second".to_owned());
     with_timeout(registrations["ada"].update(second))
@@ -399,7 +409,7 @@ async fn provider_skips_disabled_filtered_and_down_instances() {
         .unwrap();
     with_timeout(web.cache().sync()).await.unwrap();
     assert_eq!(ids(&web.instances().await.unwrap()), ["ben"]);
-    // Another one is not known to be down.
+    // A new registration under the same id is not considered down.
     let mut again = ada.clone();
     again.port = Some(9090);
     let again = ServiceInstance::builder("web").id("ada").port(9090).build();
@@ -423,9 +433,9 @@ async fn provider_skips_disabled_filtered_and_down_instances() {
     with_timeout(sticky.cache().sync()).await.unwrap();
     let other = sticky.instance().await.unwrap().unwrap();
     assert_ne!(other.id, first.id);
-    // All others go, and nobody is left who can be used.
+    // Unregister everything except the disabled instance.
     drop(registrations);
-    eventually("nobody", WAIT_TIMEOUT, async || {
+    eventually("no usable instance remains", WAIT_TIMEOUT, async || {
         let is_empty = sticky.instance().await.unwrap().is_none();
         is_empty.then_some(())
     })

@@ -1,4 +1,5 @@
-//! `ServiceDiscovery` when connections, replies and sessions are lost: clients are told of nothing that did not happen.
+//! Fault tests for `ServiceDiscovery`: lost connections, replies and sessions must not cause
+//! spurious changes.
 
 use std::time::SystemTime;
 
@@ -26,7 +27,7 @@ async fn next_change(changes: &mut ServiceChanges) -> ServiceChange {
     with_timeout(changes.next()).await.unwrap().unwrap()
 }
 
-/// Cuts the connection, and lets the client find another one.
+/// Drops the connection and waits for the client to reconnect.
 macro_rules! reconnect {
     ($client:expr, $proxy:expr) => {
         $proxy.refuse(true);
@@ -57,7 +58,7 @@ async fn curator_320_reconnect_does_not_reregister_instance() {
     for _ in 0..5 {
         reconnect!(&client, proxy);
     }
-    // What is written now is written behind whatever the reconnects have caused.
+    // This update is ordered after any writes that the reconnects triggered.
     with_timeout(ada.update(instance("ada", 2))).await.unwrap();
     let event = with_timeout(events.next()).await.unwrap();
     assert_eq!(
@@ -70,7 +71,7 @@ async fn curator_320_reconnect_does_not_reregister_instance() {
     assert_eq!(synced_stat(&observer, &path).await.unwrap().czxid, created);
 }
 
-/// R19; CURATOR-181: it says what it said last, not what it said first.
+/// The instance must be re-registered with its latest data, not its initial data.
 #[tokio::test]
 async fn curator_181_fs_r19_latest_data_is_reregistered_after_expiry() {
     let fixture = fixture("session").await;
@@ -89,7 +90,7 @@ async fn curator_181_fs_r19_latest_data_is_reregistered_after_expiry() {
         let session = client.session_id();
         fixture.kill_session(&client).await;
         let owner = eventually(
-            "the instance in the next session",
+            "the instance is re-registered in the new session",
             WAIT_TIMEOUT,
             async || {
                 let node = observer.exists(ada.path()).await.unwrap()?;
@@ -99,7 +100,7 @@ async fn curator_181_fs_r19_latest_data_is_reregistered_after_expiry() {
         assert_eq!(owner.await, client.session_id());
     }
     with_timeout(ada.update(instance("ada", 3))).await.unwrap();
-    // Whoever follows it has seen two ports, and is right in the end.
+    // The observer never sees the initial port again, and converges to the latest one.
     loop {
         let change = next_change(&mut changes).await;
         match change.instances.first().and_then(|instance| instance.port) {
@@ -109,7 +110,6 @@ async fn curator_181_fs_r19_latest_data_is_reregistered_after_expiry() {
     }
 }
 
-/// CURATOR-175: the first connection comes after the registration.
 #[tokio::test]
 async fn curator_175_register_while_disconnected_completes_on_reconnect() {
     let fixture = fixture("offline").await;
@@ -128,14 +128,14 @@ async fn curator_175_register_while_disconnected_completes_on_reconnect() {
         ada.wait_created().await.unwrap();
     };
     let (first, ()) = with_timeout(async { tokio::join!(first, connect) }).await;
-    // It was asked when nobody was registered yet, or a moment later.
+    // The lookup races with the registration, so it may or may not find the instance.
     first.unwrap();
     with_timeout(web.cache().sync()).await.unwrap();
     assert_eq!(web.instance().await.unwrap().unwrap().id, "ada");
     assert!(synced_stat(&observer, ada.path()).await.is_some());
 }
 
-/// CURATOR-164, CURATOR-617: whatever the connection does at the same time.
+/// Also covers CURATOR-617.
 #[tokio::test]
 async fn curator_164_unregister_during_connection_loss_is_final() {
     let fixture = fixture("unregister").await;
@@ -160,7 +160,8 @@ async fn curator_164_unregister_during_connection_loss_is_final() {
     }
 }
 
-/// A client without a connection goes on with whoever was there, and then hears of everything that it has missed.
+/// A disconnected provider keeps serving cached instances, and reports the missed changes after
+/// reconnecting.
 #[tokio::test]
 async fn fs_r16_disconnected_provider_serves_cached_instances() {
     let fixture = fixture("cut-off").await;
@@ -188,7 +189,7 @@ async fn fs_r16_disconnected_provider_serves_cached_instances() {
         }
         proxy.refuse(false);
         let change = next_change(&mut changes).await;
-        // Ada was there all the time.
+        // `ada` did not change, so it is not reported again.
         assert_eq!((change.added.len(), &*change.added[0].id), (1, "ben"));
         assert!(change.changed.is_empty() && change.removed.is_empty());
         with_timeout(ben.unregister()).await.unwrap();
@@ -198,7 +199,7 @@ async fn fs_r16_disconnected_provider_serves_cached_instances() {
     assert!(web.instance().await.unwrap_err().is_closed());
 }
 
-/// CURATOR-452, CURATOR-453: a cache that starts while instances come, change and go.
+/// Also covers CURATOR-453. The initial load races with registrations, updates and removals.
 #[tokio::test]
 async fn curator_452_cache_starts_during_concurrent_changes() {
     let fixture = fixture("race").await;
@@ -248,7 +249,7 @@ async fn cancelled_operations_leak_no_instance_or_watch() {
         drop(drop_at(discovery.instances("web"), point).await);
         drop(drop_at(ada.unregister(), point).await);
     }
-    eventually("nothing is left", WAIT_TIMEOUT, async || {
+    eventually("no instance or watch remains", WAIT_TIMEOUT, async || {
         let node = synced_stat(&observer, format!("{}/web/ada", fixture.path)).await;
         (node.is_none() && fixture.watches().await == 0).then_some(())
     })

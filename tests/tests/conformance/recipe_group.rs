@@ -1,4 +1,5 @@
-//! `Group` and `GroupMember`: who joins and leaves, told once and completely, whatever happens to the one who follows.
+//! Tests for `Group` and `GroupMember`: each join and leave is reported exactly once, even if the
+//! observer loses its connection or session.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,8 @@ async fn next_change(changes: &mut GroupChanges) -> GroupChange {
     with_timeout(changes.next()).await.unwrap().unwrap()
 }
 
-/// Applies changes to what is known until that is as wanted: what is told must add up.
+/// Applies changes to `known` until its ids equal `expected`, checking that each change is
+/// consistent with the previous state.
 async fn replay_until(
     changes: &mut GroupChanges,
     known: &mut BTreeMap<String, Member>,
@@ -72,7 +74,6 @@ async fn join_update_and_leave_are_reported() {
         (vec!["bob"], 0)
     );
     assert_eq!(&change.members[1].data[..], b"busy");
-    // What is below a member says nothing about the group.
     assert_eq!(ada.id(), "ada");
     with_timeout(ada.leave()).await.unwrap();
     let change = next_change(&mut changes).await;
@@ -99,7 +100,7 @@ async fn restarted_member_is_reported_as_changed_not_left() {
     let fixture = fixture("restart").await;
     let (client, observer) = (fixture.client().await, fixture.client().await);
     let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
-    // The process before this one, which the server believes to be alive.
+    // The previous process, whose session has not expired yet.
     let old_client = fixture.client().await;
     let node = format!("{}/ada", fixture.path);
     let create = old_client.create(node, "old").mode(CreateMode::Ephemeral);
@@ -130,7 +131,7 @@ async fn curator_320_member_survives_reconnect_and_rejoins_after_expiry() {
         proxy.refuse(false);
         with_timeout(ada.wait_created()).await.unwrap();
     }
-    // The first thing that others are told of since is what is written now, into the same node.
+    // The reconnects produced no events, so the next change is this write to the same node.
     with_timeout(ada.set_data("still here")).await.unwrap();
     let change = next_change(&mut observed).await;
     assert_eq!(ids(&change.changed), ["ada"], "{change:?}");
@@ -153,11 +154,11 @@ async fn curator_320_member_survives_reconnect_and_rejoins_after_expiry() {
         (&*rejoined.id, &rejoined.data[..]),
         ("ada", &b"still here"[..])
     );
-    // The member's own view has come through the same.
+    // The member's own change stream converges to the same state.
     while next_change(&mut changes).await.members != [rejoined.clone()] {}
 }
 
-/// Also when the earlier one has to look at the node again.
+/// The displaced member must not take the node back when it rechecks it after a reconnect.
 #[tokio::test]
 async fn displaced_member_does_not_reclaim_duplicate_id() {
     let fixture = fixture("one-id").await;
@@ -175,11 +176,13 @@ async fn displaced_member_does_not_reclaim_duplicate_id() {
     };
     let count_before = exists_count();
     proxy.disconnect_all();
-    eventually("another look", WAIT_TIMEOUT, async || {
-        (exists_count() > count_before).then_some(())
-    })
+    eventually(
+        "the displaced member rechecks its node",
+        WAIT_TIMEOUT,
+        async || (exists_count() > count_before).then_some(()),
+    )
     .await;
-    // Behind whatever followed from it.
+    // The sync is ordered after any request that the recheck triggered.
     early.sync(&node).await.unwrap();
     assert_eq!(late.exists(&node).await.unwrap(), before);
     assert_eq!(before.unwrap().ephemeral_owner, late.session_id());
@@ -201,7 +204,7 @@ async fn new_member_sees_all_members_on_first_read() {
     assert_eq!(first.members, members);
 }
 
-/// Servers before 3.9 would end the group's watch with the first event of another one on its path.
+/// Servers before 3.9 drop the group's watch when another watch on the same path fires.
 #[tokio::test]
 async fn other_watches_on_group_path_do_not_stop_change_stream() {
     let fixture = fixture("watches").await;
@@ -218,7 +221,7 @@ async fn other_watches_on_group_path_do_not_stop_change_stream() {
     let _ada = join(&fixture, &client, "ada").await;
     replay_until(&mut changes, &mut known, &["ada"]).await;
     with_timeout(children).await;
-    // One that is given up, too.
+    // Cancelling a watch must not affect the group either.
     drop(observer.exists(&fixture.path).watch().await.unwrap());
     let _bob = join(&fixture, &client, "bob").await;
     replay_until(&mut changes, &mut known, &["ada", "bob"]).await;
@@ -232,7 +235,7 @@ async fn fs_r16_changes_missed_while_disconnected_are_reported() {
     let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
     let mut known = BTreeMap::new();
     let mut members = Vec::new();
-    // More than are read in one request.
+    // More members than fit in one batched read.
     let names: Vec<_> = (0..70).map(|n| format!("{n:02}")).collect();
     for name in &names {
         members.push(join(&fixture, &client, name).await);
@@ -255,7 +258,7 @@ async fn fs_r16_changes_missed_while_disconnected_are_reported() {
     replay_until(&mut changes, &mut known, &all[1..]).await;
 }
 
-/// R15: what a change costs does not grow with the group.
+/// The cost of a change must not grow with the size of the group.
 #[tokio::test]
 async fn fs_r15_one_change_reads_one_member() {
     let fixture = fixture("large").await;

@@ -1,4 +1,4 @@
-//! Leadership that is handed over to somebody who is not the next one.
+//! Tests for handing leadership over to a participant that is not next in the queue.
 
 use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::{Proxy, RequestFate};
@@ -11,7 +11,8 @@ use zk_recipes::{
     LeaderState, LossReason, Participant,
 };
 
-/// Latches with these ids, each of a client of its own, in this order. The first one leads.
+/// Starts one latch per id, in order and each on a separate client, and waits until the first one
+/// leads.
 async fn start_latches<const N: usize>(
     fixture: &RecipeFixture,
     ids: [&str; N],
@@ -21,14 +22,14 @@ async fn start_latches<const N: usize>(
         latches.push(start_latch(fixture, fixture.client().await, id).await);
     }
     drop(with_timeout(latches[0].1.leadership()).await.unwrap());
-    latches.try_into().expect("as many as ids")
+    latches.try_into().expect("one latch was started per id")
 }
 
-/// Returns when the latch has its place.
+/// Starts a latch and waits until it is queued.
 async fn start_latch(fixture: &RecipeFixture, client: Client, id: &str) -> (Client, LeaderLatch) {
     let builder = LeaderLatch::builder(&client, &fixture.path).id(id);
     let latch = builder.start().unwrap();
-    eventually("a place in the queue", WAIT_TIMEOUT, async || {
+    eventually("the latch is queued", WAIT_TIMEOUT, async || {
         latch.position().await.unwrap()
     })
     .await;
@@ -48,11 +49,12 @@ async fn wait_participants(latch: &LeaderLatch, expected: &[&str]) {
     .await;
 }
 
-/// Closes each latch when it leads, in whichever order that is. Nobody waits for ever, and tokens grow.
+/// Closes each latch once it leads, in any order. Checks that every latch gets a turn and that
+/// fencing tokens increase.
 async fn assert_all_lead(latches: impl IntoIterator<Item = LeaderLatch>, mut last: FencingToken) {
     let mut latches: Vec<_> = latches.into_iter().collect();
     while !latches.is_empty() {
-        let leader = eventually("somebody leads", WAIT_TIMEOUT, async || {
+        let leader = eventually("a latch becomes leader", WAIT_TIMEOUT, async || {
             latches.iter().position(LeaderLatch::is_leading)
         })
         .await;
@@ -108,27 +110,31 @@ async fn successor_leads_and_skipped_latches_requeue() {
             reason: loss
         })
     );
-    // The work has ended, but its guard is there, and with it the node.
+    // The work has stopped, but the guard keeps the old leader's node alive.
     assert!(!successor.is_leading());
     drop(term);
     let next = with_timeout(successor.leadership()).await.unwrap();
     assert!(next.fencing_token() > token && !first.is_leading());
     let token = next.fencing_token();
     drop(next);
-    // Those three in the order in which they came back.
-    eventually("all are back", WAIT_TIMEOUT, async || {
+    // The three displaced latches requeue in no particular order.
+    eventually("all latches have requeued", WAIT_TIMEOUT, async || {
         let all = successor.participants().await.unwrap();
         assert_eq!(all[0].id(), "named");
         (all.len() == 5 && all[1].id() == "last").then_some(())
     })
     .await;
-    assert_eq!(requests(&proxy), before, "who is behind was disturbed");
+    assert_eq!(
+        requests(&proxy),
+        before,
+        "the latch queued after the successor sent requests"
+    );
     with_timeout(successor.close()).await.unwrap();
     assert_all_lead([first, second, third, last], token).await;
     fixture.wait_clean(&fixture.client().await).await;
 }
 
-/// As a process does that makes way for another one and ends.
+/// Models a process that hands over leadership and then exits.
 #[tokio::test]
 async fn leader_can_close_immediately_after_hand_over() {
     let fixture = RecipeFixture::new("hand-over-leave").await;
@@ -167,7 +173,7 @@ async fn selector_requeues_after_hand_over() {
     ];
     let terms = std::sync::Mutex::new(Vec::new());
     let wait_queue_len = async |count| {
-        eventually("a place in the queue", WAIT_TIMEOUT, async || {
+        eventually("the selector is queued", WAIT_TIMEOUT, async || {
             (first.participants().await.unwrap().len() == count).then_some(())
         })
         .await;
@@ -179,7 +185,7 @@ async fn selector_requeues_after_hand_over() {
         }
         wait_queue_len(3).await;
         first.hand_over("named").await.unwrap();
-        // Not reached: the work is dropped where it awaits.
+        // The hand-over cancels the work, so it never gets past this point.
         std::future::pending().await
     });
     let run_once = |name, selector: LeaderSelector, position| {
@@ -217,7 +223,7 @@ async fn selector_requeues_after_hand_over() {
 async fn rejected_hand_over_leaves_queue_unchanged() {
     let fixture = RecipeFixture::new("hand-over-refused").await;
     let [(client, first), (_b, second)] = start_latches(&fixture, ["first", "second"]).await;
-    // As Curator and older versions name theirs.
+    // A node named as Curator and older versions of this crate name them.
     let curator_node = format!(
         "{}/_c_870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11-latch-",
         fixture.path
@@ -244,10 +250,10 @@ async fn rejected_hand_over_leaves_queue_unchanged() {
     ));
     assert!(first.is_leading());
     assert_eq!(fixture.children(&client).await, before);
-    // It can be the one that is named.
+    // A Curator latch cannot be moved, but it can be the successor.
     with_timeout(first.hand_over("java")).await.unwrap();
-    // The other two in the order in which they came back.
-    eventually("all are back", WAIT_TIMEOUT, async || {
+    // The two displaced latches requeue in no particular order.
+    eventually("all latches have requeued", WAIT_TIMEOUT, async || {
         let all = third.participants().await.unwrap();
         let is_next = all.len() == 4 && all[0].id() == "java" && all[1].id() == "third";
         is_next.then_some(())
@@ -257,7 +263,7 @@ async fn rejected_hand_over_leaves_queue_unchanged() {
     drop(with_timeout(third.leadership()).await.unwrap());
 }
 
-/// A mutex on the path of selectors may be told to fail when it loses its node.
+/// A mutex that shares a path with selectors may be configured to fail if it loses its node.
 #[tokio::test]
 async fn set_successor_refuses_to_move_waiting_mutex() {
     let fixture = RecipeFixture::new("hand-over-mutex").await;
@@ -272,7 +278,7 @@ async fn set_successor_refuses_to_move_waiting_mutex() {
     let run = selector.run(async |_| Ok::<_, ()>(()));
     let set_successor = async {
         let observer = LeaderObserver::new(&client, &fixture.path).unwrap();
-        eventually("a place in the queue", WAIT_TIMEOUT, async || {
+        eventually("the selector is queued", WAIT_TIMEOUT, async || {
             (selector.position().await.unwrap() == Some(2)).then_some(())
         })
         .await;
@@ -289,7 +295,7 @@ async fn set_successor_refuses_to_move_waiting_mutex() {
     fixture.wait_clean(&client).await;
 }
 
-/// Whichever request or reply is lost, the outcome is the same.
+/// The outcome must be the same whichever request or reply is lost.
 #[tokio::test]
 async fn hand_over_survives_connection_loss() {
     for op in [OpCode::GET_CHILDREN2, OpCode::GET_DATA, OpCode::MULTI] {
@@ -316,7 +322,8 @@ async fn hand_over_survives_connection_loss() {
     }
 }
 
-/// Each of those who are concerned loses its session in the middle: when the named one is next, and the leader's work has not ended.
+/// Kills each participant's session in turn, after the successor is next in line but before the old
+/// leader releases its guard.
 #[tokio::test]
 async fn session_expiry_during_hand_over_does_not_block_election() {
     for victim in 0..4 {
@@ -327,7 +334,7 @@ async fn session_expiry_during_hand_over_does_not_block_election() {
         with_timeout(latches[0].1.hand_over("named")).await.unwrap();
         fixture.kill_session(&latches[victim].0).await;
         if victim == 0 {
-            // The leader's node went with its session, whoever has the guard.
+            // The leader's node expired with its session, even though the guard still exists.
             let next = with_timeout(latches[2].1.leadership()).await.unwrap();
             assert!(next.fencing_token() > token);
         } else {
@@ -368,14 +375,13 @@ async fn only_one_of_two_concurrent_hand_overs_succeeds() {
     assert_all_lead([first, second, third], token).await;
 }
 
-/// Dropped anywhere, a hand-over leaves one leader, and everybody in the queue.
 #[tokio::test]
 async fn cancelled_hand_over_keeps_leader_and_all_participants() {
     let fixture = RecipeFixture::new("hand-over-dropped").await;
     let latches = start_latches(&fixture, ["0", "1", "2", "3"]).await;
     let mut last = None;
     for point in drop_points(12) {
-        let leader = eventually("somebody leads", WAIT_TIMEOUT, async || {
+        let leader = eventually("a latch becomes leader", WAIT_TIMEOUT, async || {
             latches.iter().position(|(_, latch)| latch.is_leading())
         })
         .await;
@@ -386,7 +392,7 @@ async fn cancelled_hand_over_keeps_leader_and_all_participants() {
             .fencing_token();
         assert!(last <= Some(token), "{point:?}");
         last = Some(token);
-        let all = eventually("all in the queue", WAIT_TIMEOUT, async || {
+        let all = eventually("all latches are queued", WAIT_TIMEOUT, async || {
             let all = latch.participants().await.unwrap();
             (all.len() == latches.len()).then_some(all)
         })

@@ -1,5 +1,6 @@
-//! What is special about leader election: terms that follow each other, and what those are told who take part or look on. What it has
-//! in common with locks is in `queueing` and `one_at_a_time`.
+//! Tests for `LeaderLatch`: successive terms and the state changes that participants see.
+//!
+//! Behavior shared with locks is tested in `queueing` and `one_at_a_time`.
 
 use std::time::Duration;
 
@@ -22,13 +23,23 @@ async fn wait_leader_state(
     changes: &mut LeaderStateChanges,
     predicate: impl Fn(LeaderState) -> bool,
 ) {
-    with_timeout(async { while !predicate(changes.next().await.expect("a state")) {} }).await;
+    with_timeout(async {
+        while !predicate(
+            changes
+                .next()
+                .await
+                .expect("the state stream is still open"),
+        ) {}
+    })
+    .await;
 }
 
 async fn wait_position(latch: &LeaderLatch, position: usize) {
-    eventually("a place in the queue", WAIT_TIMEOUT, async || {
-        (latch.position().await.unwrap() == Some(position)).then_some(())
-    })
+    eventually(
+        "the latch reaches its queue position",
+        WAIT_TIMEOUT,
+        async || (latch.position().await.unwrap() == Some(position)).then_some(()),
+    )
     .await;
 }
 
@@ -53,7 +64,7 @@ async fn latches_report_participants_and_leader() {
     assert_eq!(states, [true, false, false]);
     let timed_wait = second.leadership_timeout(Duration::from_millis(50));
     assert!(with_timeout(timed_wait).await.unwrap().is_none());
-    // Whoever waited in vain keeps his place.
+    // A timed-out wait keeps the latch's position in the queue.
     with_timeout(first.close()).await.unwrap();
     drop(with_timeout(second.leadership()).await.unwrap());
     wait_position(&third, 1).await;
@@ -70,7 +81,7 @@ async fn leadership_lasts_until_latch_and_last_guard_are_gone() {
     let term = with_timeout(first.leadership()).await.unwrap();
     let second = start_latch(&client, &fixture, "second");
     wait_position(&second, 1).await;
-    // The latch leads on.
+    // Releasing a guard does not end the term while the latch is open.
     term.release().await.unwrap();
     let term = with_timeout(first.leadership()).await.unwrap();
     let mut changes = first.state_changes();
@@ -81,7 +92,7 @@ async fn leadership_lasts_until_latch_and_last_guard_are_gone() {
     first.close().await.unwrap();
     assert_eq!(changes.next().await, Some(LeaderState::Closed));
     assert_eq!(changes.next().await, None);
-    // The work under the guard goes on, and nobody else leads.
+    // The remaining guard keeps the term alive after the latch is closed.
     assert!(term.is_held() && !second.is_leading());
     let token = term.fencing_token();
     term.release().await.unwrap();
@@ -91,7 +102,6 @@ async fn leadership_lasts_until_latch_and_last_guard_are_gone() {
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-171: nobody leads without a node.
 #[tokio::test]
 async fn curator_171_leader_steps_down_when_its_node_is_deleted() {
     let fixture = RecipeFixture::new("leader-deleted").await;
@@ -121,7 +131,7 @@ async fn curator_171_leader_steps_down_when_its_node_is_deleted() {
     );
     let next = with_timeout(second.leadership()).await.unwrap();
     assert!(next.fencing_token() > token);
-    // It queues again, and leads a later term.
+    // The deposed latch requeues and wins a later term.
     wait_position(&first, 1).await;
     let token = next.fencing_token();
     drop(next);
@@ -134,7 +144,6 @@ async fn curator_171_leader_steps_down_when_its_node_is_deleted() {
     .await;
 }
 
-/// Whoever follows the states is told of each loss, and why.
 #[tokio::test]
 async fn lost_state_reports_loss_reason() {
     let fixture = RecipeFixture::new("leader-reasons").await;
@@ -173,7 +182,8 @@ async fn lost_state_reports_loss_reason() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// CURATOR-696, CURATOR-644, CURATOR-652: the next session leads with a node of its own only, and there is never more than one node.
+/// Also covers CURATOR-644 and CURATOR-652. A new session must lead only through a node that it
+/// created, and the latch never has more than one node.
 #[tokio::test]
 async fn curator_696_new_session_starts_new_term() {
     let fixture = RecipeFixture::new("leader-session").await;
@@ -199,7 +209,7 @@ async fn curator_696_new_session_starts_new_term() {
     assert_eq!(fixture.children(&client).await.len(), 1);
 }
 
-/// CURATOR-504, CURATOR-620: a connection that comes and goes creates no nodes, and the term goes on with its token.
+/// Also covers CURATOR-620. Reconnects must not create nodes or change the fencing token.
 #[tokio::test]
 async fn curator_504_flapping_connection_keeps_term_and_queue_position() {
     let fixture = RecipeFixture::new("leader-flapping").await;
@@ -230,7 +240,6 @@ async fn curator_504_flapping_connection_keeps_term_and_queue_position() {
     assert!(!waiting.is_leading());
 }
 
-/// A leader in a partition knows that it does not lead before the next one does.
 #[tokio::test]
 async fn curator_460_partitioned_leader_steps_down_before_successor_leads() {
     let fixture = RecipeFixture::new("leader-partition").await;
@@ -243,7 +252,7 @@ async fn curator_460_partitioned_leader_steps_down_before_successor_leads() {
     proxy.stall(Direction::ToServer, true);
     proxy.stall(Direction::ToClient, true);
     let next = with_timeout(second.leadership()).await.unwrap();
-    assert!(!first.is_leading(), "two lead");
+    assert!(!first.is_leading(), "two leaders at once");
     proxy.disconnect_all();
     proxy.heal();
     wait_state(&client, SessionState::is_connected).await;
@@ -251,7 +260,7 @@ async fn curator_460_partitioned_leader_steps_down_before_successor_leads() {
     assert!(next.is_held());
 }
 
-/// CURATOR-724: the path goes while the latch is cut off, and is made again.
+/// The election path is deleted while the latch is disconnected.
 #[tokio::test]
 async fn curator_724_deleted_election_path_is_recreated() {
     let fixture = RecipeFixture::new("leader-path").await;
@@ -291,7 +300,7 @@ async fn latch_on_lock_path_fails_with_recipe_conflict() {
     fixture.wait_clean(&client).await;
 }
 
-/// The other way round: the list that an acquire reads anyway shows the latch.
+/// The child listing that every acquire performs already reveals the latch.
 #[tokio::test]
 async fn lock_on_latch_path_detects_conflict_without_extra_request() {
     let fixture = RecipeFixture::new("leader-then-lock").await;
@@ -316,7 +325,8 @@ async fn lock_on_latch_path_detects_conflict_without_extra_request() {
             matches!(error.kind(), ErrorKind::RecipeConflict { node } if node.contains("latch-")),
             "{error}"
         );
-        // The node of whoever was refused is there for a moment, and is of another recipe than the next one.
+        // The rejected lock's node lingers briefly and would conflict with the next attempt's
+        // recipe.
         fixture.wait_children(&client, 1).await;
     }
     assert!(latch.is_leading());
@@ -329,7 +339,7 @@ async fn lock_on_latch_path_detects_conflict_without_extra_request() {
     assert_eq!(count(OpCode::GET_CHILDREN2), 1, "{sent:?}");
 }
 
-/// Curator's latches wait with a watch that any change of the node uses up.
+/// Curator's latches wait on a one-shot watch, which a write to the node would consume.
 #[tokio::test]
 async fn revoke_does_not_write_to_latch_node() {
     let fixture = RecipeFixture::new("leader-revoke").await;
@@ -342,7 +352,6 @@ async fn revoke_does_not_write_to_latch_node() {
     assert_eq!(client.get_data(term.path()).await.unwrap().stat.version, 0);
 }
 
-/// A client that is closed ends the latch, which says so.
 #[tokio::test]
 async fn leadership_fails_after_client_is_closed() {
     let fixture = RecipeFixture::new("leader-closed").await;

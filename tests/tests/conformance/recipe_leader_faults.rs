@@ -1,5 +1,7 @@
-//! What goes wrong around an election: leaders that end at an awkward moment, and lost connections and sessions of selectors and of those
-//! who only look on. What latches and selectors have in common with locks is in `queueing` and `one_at_a_time`.
+//! Fault tests for leader election: leaders that close mid-request, and selectors and observers
+//! that lose their connection or session.
+//!
+//! Behavior shared with locks is tested in `queueing` and `one_at_a_time`.
 
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use tokio::task::JoinHandle;
 use zk_client::{Client, OpCode};
 use zk_recipes::{GuardWatcher, LeaderLatch, LeaderObserver, LeaderSelector, LeaderState};
 
-/// So long does an answer take where a test has to act before it is there.
+/// Long enough for a test to act while a request is in flight.
 const REPLY_DELAY: Duration = Duration::from_millis(20);
 
 async fn fixture(test: &str) -> RecipeFixture {
@@ -24,13 +26,15 @@ fn start_latch(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderLatc
 }
 
 async fn wait_position(latch: &LeaderLatch, position: usize) {
-    eventually("a place in the queue", WAIT_TIMEOUT, async || {
-        (latch.position().await.unwrap() == Some(position)).then_some(())
-    })
+    eventually(
+        "the latch reaches its queue position",
+        WAIT_TIMEOUT,
+        async || (latch.position().await.unwrap() == Some(position)).then_some(()),
+    )
     .await;
 }
 
-/// How many requests there were, without pings.
+/// Returns the number of requests the proxy has seen, excluding pings.
 fn request_count(proxy: &Proxy) -> usize {
     let requests = proxy.requests();
     requests.iter().filter(|op| **op != OpCode::PING).count()
@@ -49,7 +53,8 @@ fn listing_count(proxy: &Proxy) -> usize {
     listings.count()
 }
 
-/// CURATOR-3, CURATOR-18: also while the node is being created, or the queue is being read.
+/// Also covers CURATOR-18. The latch is closed while creating its node, while reading the queue,
+/// and at every step in between.
 #[tokio::test]
 async fn curator_3_latch_closed_at_any_point_leaks_nothing() {
     let fixture = fixture("closed").await;
@@ -86,7 +91,7 @@ async fn curator_3_latch_closed_at_any_point_leaks_nothing() {
     }
 }
 
-/// CURATOR-358, CURATOR-394: the first of the list is gone when it is read.
+/// Also covers CURATOR-394. The first node in the listing is deleted before it can be read.
 #[tokio::test]
 async fn curator_358_leader_lookup_skips_concurrently_deleted_node() {
     let fixture = fixture("asked").await;
@@ -108,15 +113,15 @@ async fn curator_358_leader_lookup_skips_concurrently_deleted_node() {
             with_timeout(first.close()).await.unwrap();
         });
         proxy.heal();
-        let leader = leader.unwrap().expect("somebody leads all the time");
-        // Whoever is read before it goes is told.
+        let leader = leader.unwrap().expect("there is always a leader");
+        // The old leader is a valid result if its node was read before the delete.
         let leader: u32 = leader.id().parse().unwrap();
         assert!(leader == round || leader == round - 1, "{leader}");
         first = second;
     }
 }
 
-/// The same if all are gone who were in the list.
+/// Every node in the listing is deleted before it can be read.
 #[tokio::test]
 async fn leader_lookup_finds_leader_that_joined_after_listing() {
     let fixture = fixture("came-later").await;
@@ -133,7 +138,7 @@ async fn leader_lookup_finds_leader_that_joined_after_listing() {
         let next = start_latch(&client, &fixture, "next");
         wait_position(&next, 1).await;
         with_timeout(first.close()).await.unwrap();
-        // Another member may not know of it yet. What is read behind a sync does.
+        // The observer's server may lag. A read that follows a sync sees the change.
         let syncs = || {
             let requests = proxy.requests().into_iter();
             requests.filter(|op| *op == OpCode::SYNC).count()
@@ -149,11 +154,11 @@ async fn leader_lookup_finds_leader_that_joined_after_listing() {
         synced.unwrap();
         next
     });
-    let leader = leader.unwrap().expect("somebody leads all the time");
+    let leader = leader.unwrap().expect("there is always a leader");
     assert_eq!(leader.id(), "next");
 }
 
-/// CURATOR-468, CURATOR-337: whoever leads can end at once, and the next one does not wait for the end of a session.
+/// Also covers CURATOR-337. The next leader must not have to wait for a session to expire.
 #[tokio::test]
 async fn curator_468_closing_while_leading_succeeds() {
     let fixture = fixture("end").await;
@@ -171,7 +176,6 @@ async fn curator_468_closing_while_leading_succeeds() {
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-537: what fences a term is that of its own node, also when the latch has another one by then.
 #[tokio::test]
 async fn curator_537_old_term_keeps_its_token_after_latch_requeues() {
     let fixture = fixture("token").await;
@@ -192,7 +196,6 @@ async fn curator_537_old_term_keeps_its_token_after_latch_requeues() {
     current.fenced_multi().commit().await.unwrap();
 }
 
-/// R22: those who wait here go on waiting, and get their turn.
 #[tokio::test]
 async fn fs_r22_writes_to_latch_nodes_do_not_stall_election() {
     let fixture = fixture("written").await;
@@ -212,7 +215,8 @@ async fn fs_r22_writes_to_latch_nodes_do_not_stall_election() {
     drop(with_timeout(second.leadership()).await.unwrap());
 }
 
-/// R16, R17: an observer that was cut off tells who leads now, and not who led meanwhile.
+/// Also covers fs R17. After reconnecting, the observer reports the current leader and skips any
+/// intermediate ones.
 #[tokio::test]
 async fn fs_r16_observer_reports_current_leader_after_reconnect() {
     let fixture = fixture("cut-off").await;
@@ -248,13 +252,12 @@ async fn fs_r16_observer_reports_current_leader_after_reconnect() {
     assert_eq!(next().await, None);
 }
 
-/// Work that says which term it is in, and goes on until it is told to end with a number.
+/// A running term, and a sender that makes its work return the given value.
 type WorkHandle = (GuardWatcher, oneshot::Sender<u32>);
 
-/// What a run of a selector ends with.
 type RunResult = Result<Result<u32, ()>, zk_recipes::Error>;
 
-/// Runs a selector on a task; what it works at comes from the channel.
+/// Runs `selector` on a new task and returns a channel that yields a handle for each term.
 fn spawn_selector(
     selector: &LeaderSelector,
 ) -> (JoinHandle<RunResult>, mpsc::UnboundedReceiver<WorkHandle>) {
@@ -265,7 +268,7 @@ fn spawn_selector(
             let (finish_tx, finish_rx) = oneshot::channel();
             handles_tx
                 .send((term, finish_tx))
-                .expect("the test goes on");
+                .expect("the test holds the receiver");
             async move { finish_rx.await.map_err(drop) }
         };
         selector.run(work).await
@@ -273,7 +276,7 @@ fn spawn_selector(
     (running, handles)
 }
 
-/// R2: a lost connection is doubt, and the work goes on.
+/// Connection loss suspends the leadership but does not cancel the work.
 #[tokio::test]
 async fn fs_r2_selector_work_survives_connection_loss() {
     let fixture = fixture("work").await;
@@ -292,12 +295,12 @@ async fn fs_r2_selector_work_survives_connection_loss() {
         with_timeout(async { while states.next().await != Some(LeaderState::Leading(token)) {} })
             .await;
     }
-    finish_tx.send(7).expect("the work was not dropped");
+    finish_tx.send(7).expect("the work is still running");
     assert_eq!(with_timeout(running).await.unwrap().unwrap(), Ok(7));
     fixture.wait_clean(&client).await;
 }
 
-/// R4: the end of the session ends the term. Whether another one follows is the user's choice.
+/// The selector starts another term only if `auto_requeue` is set.
 #[tokio::test]
 async fn fs_r4_session_expiry_cancels_selector_work() {
     let fixture = fixture("session").await;
@@ -308,7 +311,7 @@ async fn fs_r4_session_expiry_cancels_selector_work() {
     fixture.kill_session(&client).await;
     let lost = with_timeout(running).await.unwrap().unwrap_err();
     assert!(lost.is_lost(), "{lost}");
-    assert!(finish_tx.is_closed(), "the work was dropped");
+    assert!(finish_tx.is_closed(), "the work should have been dropped");
 
     let requeuing = LeaderSelector::builder(&client, &fixture.path).auto_requeue();
     let (running, mut handles) = spawn_selector(&requeuing.build().unwrap());
@@ -326,7 +329,7 @@ async fn fs_r4_session_expiry_cancels_selector_work() {
     fixture.wait_clean(&client).await;
 }
 
-/// R4: the work is done, and the session ends while the leadership is given back.
+/// The session expires after the work has finished, while the selector is releasing leadership.
 #[tokio::test]
 async fn fs_r4_session_expiry_during_release_keeps_work_result() {
     let fixture = fixture("done").await;

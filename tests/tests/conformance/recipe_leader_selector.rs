@@ -1,4 +1,5 @@
-//! What is special about a leader selector: work that begins and ends with the leadership. It queues as a mutex does.
+//! Tests for `LeaderSelector`, whose work starts and stops with the leadership. It queues the same
+//! way as a mutex.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,7 +27,7 @@ fn requeuing_selector(client: &Client, fixture: &RecipeFixture) -> LeaderSelecto
     builder.build().unwrap()
 }
 
-/// Work that sends its term, and goes on until it is dropped.
+/// Returns work that sends its term to `terms` and then runs until it is dropped.
 fn endless_work(
     terms: &mpsc::UnboundedSender<GuardWatcher>,
 ) -> impl FnMut(GuardWatcher) -> std::pin::Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + use<>
@@ -58,7 +59,11 @@ async fn selectors_take_turns_and_never_run_concurrently() {
                 last = Some(term.fencing_token());
                 let (active, is_last_term) = (Arc::clone(&active), terms == TERMS);
                 async move {
-                    assert_eq!(active.fetch_add(1, Ordering::SeqCst), 0, "two lead");
+                    assert_eq!(
+                        active.fetch_add(1, Ordering::SeqCst),
+                        0,
+                        "two leaders at once"
+                    );
                     tokio::task::yield_now().await;
                     active.fetch_sub(1, Ordering::SeqCst);
                     if is_last_term { Err("enough") } else { Ok(()) }
@@ -74,7 +79,7 @@ async fn selectors_take_turns_and_never_run_concurrently() {
     fixture.wait_clean(&fixture.client().await).await;
 }
 
-/// CURATOR-518, CURATOR-671: an interrupt ends one term, however often it is asked for.
+/// Also covers CURATOR-671. Repeated interrupts during one term must not affect the next.
 #[tokio::test]
 async fn curator_518_interrupt_ends_only_current_term() {
     let fixture = RecipeFixture::new("selector-interrupt").await;
@@ -102,7 +107,7 @@ async fn curator_518_interrupt_ends_only_current_term() {
     let run = once.run(endless_work(&sender));
     let interrupt = async {
         with_timeout(terms.recv()).await.unwrap();
-        // Once more after this one.
+        // Request exactly one more term.
         assert!(once.requeue() && !once.requeue());
         assert!(once.interrupt_leadership());
         with_timeout(terms.recv()).await.unwrap();
@@ -114,7 +119,6 @@ async fn curator_518_interrupt_ends_only_current_term() {
     fixture.wait_clean(&client).await;
 }
 
-/// Another term that was asked for in a run that was dropped is not part of the next run.
 #[tokio::test]
 async fn requeue_request_does_not_outlive_cancelled_run() {
     let fixture = RecipeFixture::new("selector-asked").await;
@@ -137,7 +141,7 @@ async fn requeue_request_does_not_outlive_cancelled_run() {
     assert_eq!(terms, 1);
 }
 
-/// Only the first term has to come in time, and whoever does not get it is not in the way of others.
+/// The timeout applies only to the first term, and a selector that times out leaves the queue.
 #[tokio::test]
 async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
     let fixture = RecipeFixture::new("selector-limit").await;
@@ -152,10 +156,10 @@ async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
 
     let late = requeuing_selector(&client, &fixture);
     let timeouts = [0, 30].map(Duration::from_millis);
-    // The second one is the instance that leads.
+    // The second case reuses the selector that currently leads.
     for selector in [&late, &leader] {
         for timeout in timeouts {
-            let never = |_| async { panic!("two lead") };
+            let never = |_| async { panic!("two leaders at once") };
             let result = with_timeout(selector.run_timeout::<(), (), _>(timeout, never)).await;
             assert_eq!(result.unwrap(), None);
             assert_eq!(fixture.children(&client).await.len(), 1);
@@ -182,9 +186,11 @@ async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
     let between = async {
         is_leading.notified().await;
         let run_next = next.run(async |_| {
-            eventually("the first one waits", WAIT_TIMEOUT, async || {
-                (late.position().await.unwrap() == Some(1)).then_some(())
-            })
+            eventually(
+                "the first selector has requeued",
+                WAIT_TIMEOUT,
+                async || (late.position().await.unwrap() == Some(1)).then_some(()),
+            )
             .await;
             Ok::<_, ()>(())
         });
@@ -206,13 +212,15 @@ async fn cancelled_run_timeout_leaks_nothing() {
         fixture.wait_clean(&watcher).await;
         if let Some(result) = result {
             assert_eq!(result.unwrap(), Some(Ok(())));
-            assert!(polls > 1, "nothing was swept");
+            assert!(
+                polls > 1,
+                "the run finished on its first poll, so no cancellation was tested"
+            );
             break;
         }
     }
 }
 
-/// R9: whatever comes of the work, the next one leads.
 #[tokio::test]
 async fn fs_r9_failing_or_panicking_work_releases_leadership() {
     let fixture = RecipeFixture::new("selector-panic").await;
@@ -224,7 +232,7 @@ async fn fs_r9_failing_or_panicking_work_releases_leadership() {
 
     let panics = tokio::spawn(async move {
         first
-            .run(async |_| -> Result<(), ()> { panic!("the work panics on purpose") })
+            .run(async |_| -> Result<(), ()> { panic!("intentional panic in the work") })
             .await
     });
     let panicked = with_timeout(panics).await.unwrap_err();
@@ -235,7 +243,7 @@ async fn fs_r9_failing_or_panicking_work_releases_leadership() {
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-171: an operator ends a term by deleting the leader's node. The work is dropped, and the reason told.
+/// CURATOR-171. An operator ends a term by deleting the leader's node.
 #[tokio::test]
 async fn deleting_leader_node_cancels_work() {
     let fixture = RecipeFixture::new("selector-deleted").await;
@@ -281,7 +289,7 @@ async fn deleting_leader_node_cancels_work() {
     );
 }
 
-/// C-460: in a partition the work is dropped before that of the next leader begins, and the first one queues again.
+/// CURATOR-460. The old leader also requeues once the partition heals.
 #[tokio::test]
 async fn partition_cancels_work_before_successor_leads() {
     let fixture = RecipeFixture::new("selector-partition").await;
@@ -305,13 +313,17 @@ async fn partition_cancels_work_before_successor_leads() {
         }
     });
     let first = with_timeout(terms.recv()).await.unwrap();
-    // One here, one in the closure, one in the work.
+    // One reference is held here, one by the closure and one by the running work.
     assert_eq!(Arc::strong_count(&work_marker), 3);
     proxy.stall(Direction::ToServer, true);
     proxy.stall(Direction::ToClient, true);
     let second = selector(&other, &fixture, "second");
     let token = with_timeout(second.run(async |term| {
-        assert_eq!(Arc::strong_count(&work_marker), 2, "two at work");
+        assert_eq!(
+            Arc::strong_count(&work_marker),
+            2,
+            "the old leader's work is still running"
+        );
         Ok::<_, ()>(term.fencing_token())
     }));
     let token = token.await.unwrap().unwrap();
@@ -342,7 +354,6 @@ async fn selector_on_latch_path_fails_with_recipe_conflict() {
     fixture.wait_clean(&client).await;
 }
 
-/// An observer is told what the leader's node holds, and what somebody writes into it later.
 #[tokio::test]
 async fn observer_reports_changes_to_leader_data() {
     let fixture = RecipeFixture::new("selector-data").await;
@@ -373,7 +384,7 @@ async fn observer_reports_changes_to_leader_data() {
     assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None);
 }
 
-/// Who takes no part sees each leader, through lost connections and sessions, and leaves no watch.
+/// Also checks that the stream survives session expiry and leaks no watch.
 #[tokio::test]
 async fn observer_tracks_leaders_without_participating() {
     let fixture = RecipeFixture::new("selector-observer").await;
@@ -393,14 +404,14 @@ async fn observer_tracks_leaders_without_participating() {
         .unwrap();
     assert_eq!(leader.id(), "first");
     let second = start("second");
-    eventually("second in the queue", WAIT_TIMEOUT, async || {
+    eventually("the second latch is queued", WAIT_TIMEOUT, async || {
         (second.position().await.unwrap() == Some(1)).then_some(())
     })
     .await;
     let no_change = tokio::time::timeout(Duration::from_millis(50), leaders.next());
     assert!(
         no_change.await.is_err(),
-        "the queue grew, and the leader is the same"
+        "a new waiter must not be reported as a leader change"
     );
     fixture.kill_session(&other).await;
     with_timeout(first.close()).await.unwrap();
@@ -428,13 +439,16 @@ async fn observer_tracks_leaders_without_participating() {
     assert!(with_timeout(leaders.next()).await.is_none());
 }
 
-/// Curator queues again after an error of the work.
+/// Curator does requeue after an error, so the difference is logged.
 #[tokio::test]
 async fn auto_requeue_selector_warns_when_work_error_stops_it() {
     let (log, _guard) = LogCapture::start(Level::WARN);
     let fixture = RecipeFixture::new("selector-error").await;
     let client = fixture.client().await;
-    let warnings = || log.lines_with("does not queue again").len();
+    let warnings = || {
+        log.lines_with("leaving the election without requeuing")
+            .len()
+    };
     for (auto_requeue, expected) in [(false, 0), (true, 1)] {
         let mut selector = LeaderSelector::builder(&client, &fixture.path);
         if auto_requeue {

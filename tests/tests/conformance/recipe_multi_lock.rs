@@ -1,4 +1,6 @@
-//! `InterProcessMultiLock`: all of its locks or none. What it has in common with other locks is in `one_at_a_time`.
+//! Tests for `InterProcessMultiLock`, which acquires all of its locks or none.
+//!
+//! Behavior shared with other locks is tested in `one_at_a_time`.
 
 use std::time::Duration;
 
@@ -35,7 +37,7 @@ async fn mutex_read_lock_and_semaphore_are_acquired_together() {
     let guard = with_timeout(multi_lock.acquire()).await.unwrap();
     guard.verify().await.unwrap();
     guard.fenced_multi().commit().await.unwrap();
-    // Each lock has its own token, as whoever takes that lock alone would get it.
+    // Each lock has the fencing token that it would have if acquired separately.
     let tokens = guard.fencing_tokens();
     assert_eq!(tokens.len(), 3);
     assert!(tokens.is_sorted() && tokens[2] == guard.fencing_token());
@@ -45,7 +47,7 @@ async fn mutex_read_lock_and_semaphore_are_acquired_together() {
     assert!(rw_lock.write_lock().try_acquire().await.unwrap().is_none());
     assert!(rw_lock.read_lock().try_acquire().await.unwrap().is_some());
     assert!(semaphore.try_acquire().await.unwrap().is_none());
-    // One that is not free: the others are free again when that is said.
+    // If any lock is unavailable, the others are released before the call returns.
     let contender = InterProcessMultiLock::builder()
         .lock(&semaphore)
         .lock(&mutex);
@@ -62,7 +64,7 @@ async fn mutex_read_lock_and_semaphore_are_acquired_together() {
     let lease = with_timeout(semaphore.try_acquire())
         .await
         .unwrap()
-        .expect("free");
+        .expect("the lease was released");
     let waited = multi_lock.acquire_timeout(Duration::from_millis(50));
     assert!(with_timeout(waited).await.unwrap().is_none());
     assert!(mutex.try_acquire().await.unwrap().is_some());
@@ -91,7 +93,7 @@ async fn empty_duplicate_or_cross_namespace_locks_are_rejected() {
     }
 }
 
-/// The first lock is lost while the second is waited for: both are acquired again, the first one first.
+/// The first lock is lost while waiting for the second. Both are reacquired in the original order.
 #[tokio::test]
 async fn lock_lost_during_acquire_is_reacquired() {
     let fixture = fixture("lost").await;
@@ -104,14 +106,18 @@ async fn lock_lost_during_acquire_is_reacquired() {
     let both = InterProcessMultiLock::builder().lock(&first).lock(&second);
     let both = both.build().unwrap();
     let acquiring = tokio::spawn(async move { both.acquire().await });
-    let held = eventually("the first is held", WAIT_TIMEOUT, async || {
-        let queue = second.participants().await.unwrap();
-        let held = first.participants().await.unwrap().into_iter().next()?;
-        (queue.len() == 2).then_some(held)
-    })
+    let held = eventually(
+        "the first lock is held and the second is queued",
+        WAIT_TIMEOUT,
+        async || {
+            let queue = second.participants().await.unwrap();
+            let held = first.participants().await.unwrap().into_iter().next()?;
+            (queue.len() == 2).then_some(held)
+        },
+    )
     .await;
     other.delete(&held.path).await.unwrap();
-    eventually("it is held again", WAIT_TIMEOUT, async || {
+    eventually("the first lock is reacquired", WAIT_TIMEOUT, async || {
         let queue = first.participants().await.unwrap();
         (queue.len() == 1 && queue[0].path != held.path).then_some(())
     })
@@ -124,7 +130,7 @@ async fn lock_lost_during_acquire_is_reacquired() {
     assert_eq!(first.participants().await.unwrap(), []);
 }
 
-/// The connection is gone when the time is up, and what was acquired cannot be given back now.
+/// The timeout must fire even though the first lock cannot be released until the client reconnects.
 #[tokio::test]
 async fn acquire_times_out_while_disconnected() {
     let fixture = fixture("time").await;
@@ -138,9 +144,11 @@ async fn acquire_times_out_while_disconnected() {
     let both = both.build().unwrap();
     let acquiring = tokio::spawn(async move { both.acquire_timeout(Duration::from_secs(2)).await });
     let queue = mutex(&fixture, &other, "second");
-    eventually("the second is waited for", WAIT_TIMEOUT, async || {
-        (queue.participants().await.unwrap().len() == 2).then_some(())
-    })
+    eventually(
+        "the multi-lock is queued on the second lock",
+        WAIT_TIMEOUT,
+        async || (queue.participants().await.unwrap().len() == 2).then_some(()),
+    )
     .await;
     proxy.refuse(true);
     proxy.disconnect_all();

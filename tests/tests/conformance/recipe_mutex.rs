@@ -1,4 +1,4 @@
-//! `InterProcessMutex` without faults: its promises, and what it leaves behind. Faults are in `recipe_mutex_faults`.
+//! Tests for `InterProcessMutex` guarantees and cleanup. Fault tests are in `recipe_mutex_faults`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -52,7 +52,7 @@ async fn lock_node_matches_curator_format() {
     fixture.wait_clean(&client).await;
 }
 
-/// Netflix 29, 307: parents stay for ever unless they are containers.
+/// Also covers Netflix 307. Parent nodes accumulate forever unless they are containers.
 #[tokio::test]
 async fn netflix_29_parents_are_containers() {
     let fixture = RecipeFixture::new("containers").await;
@@ -62,7 +62,7 @@ async fn netflix_29_parents_are_containers() {
     let requests = proxy.requests();
     let count = |op| requests.iter().filter(|seen| **seen == op).count();
     assert!(count(OpCode::CREATE_CONTAINER) >= 3, "{requests:?}");
-    // The lock's own node, refused and then made; nothing else was.
+    // The only regular creates are for the lock node: one `NoNode` failure and its retry.
     assert_eq!(
         (count(OpCode::CREATE2), count(OpCode::CREATE)),
         (2, 0),
@@ -142,7 +142,7 @@ async fn concurrent_acquires_by_same_owner_share_one_node() {
     assert_eq!(one.path(), two.path());
     drop(one);
     two.release().await.unwrap();
-    // A hold that is over is not re-entered.
+    // A released lock is acquired anew rather than reentered.
     let next = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
     assert!(next.is_held());
     next.release().await.unwrap();
@@ -173,7 +173,7 @@ async fn try_acquire_on_held_lock_sends_no_writes() {
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-43, Netflix 281.
+/// Also covers Netflix 281.
 #[tokio::test]
 async fn curator_43_stray_child_neither_blocks_nor_breaks_exclusion() {
     let fixture = RecipeFixture::new("stray").await;
@@ -199,7 +199,6 @@ async fn curator_43_stray_child_neither_blocks_nor_breaks_exclusion() {
     with_timeout(second).await.unwrap().release().await.unwrap();
 }
 
-/// kazoo's names are waited for where that is asked for.
 #[tokio::test]
 async fn extra_lock_name_makes_mutex_wait_for_kazoo_node() {
     let fixture = RecipeFixture::new("respect").await;
@@ -232,7 +231,7 @@ async fn extra_lock_name_makes_mutex_wait_for_kazoo_node() {
         .unwrap();
 }
 
-/// CURATOR-211: an own node that is not in the list is no grant.
+/// A waiter whose node is missing from the listing must not conclude that it holds the lock.
 #[tokio::test]
 async fn curator_211_waiter_requeues_when_its_node_is_deleted() {
     let fixture = RecipeFixture::new("vanish").await;
@@ -246,14 +245,14 @@ async fn curator_211_waiter_requeues_when_its_node_is_deleted() {
         .await
         .pop()
         .unwrap();
-    eventually("the wait has begun", WAIT_TIMEOUT, async || {
+    eventually("the waiter has set its watches", WAIT_TIMEOUT, async || {
         (fixture.watches().await >= 3).then_some(())
     })
     .await;
-    // A change of the own data does not end the watch over the own node.
+    // The waiter must keep watching its node after a data change.
     Revoker::attempt_revoke(&client, &first).await.unwrap();
     client.delete(&first).await.unwrap();
-    let new_node = eventually("another node", WAIT_TIMEOUT, async || {
+    let new_node = eventually("the waiter has a new node", WAIT_TIMEOUT, async || {
         let queue = participant_paths(&fixture.mutex(&client)).await;
         queue.get(1).cloned()
     })
@@ -288,7 +287,7 @@ async fn deleting_holder_node_loses_lock_and_cancels_work() {
         ),
         "{stopped:?}"
     );
-    assert!(dropped.load(Ordering::SeqCst), "the work goes on");
+    assert!(dropped.load(Ordering::SeqCst), "the work was not dropped");
     assert_eq!(guard.state(), HoldState::Lost(LossReason::NodeDeleted));
     assert!(!guard.is_held() && guard.check_held().is_err());
     assert!(guard.verify().await.unwrap_err().is_lost());
@@ -341,12 +340,12 @@ async fn revocation_requests_reach_holders_and_waiters() {
     let mut requests = guard.revocations();
     let waiter = spawn_waiter(&fixture, &client, &revocable(&other)).await;
     let queue = participant_paths(&revocable(&other)).await;
-    eventually("the wait has begun", WAIT_TIMEOUT, async || {
+    eventually("the waiter has set its watches", WAIT_TIMEOUT, async || {
         (fixture.watches().await >= 3).then_some(())
     })
     .await;
 
-    // The one who waits is asked first, twice; then the holder, twice.
+    // Send two revocation requests to the waiter, then two to the holder.
     for path in [&queue[1], &queue[1], &queue[0]] {
         Revoker::attempt_revoke(&other, path).await.unwrap();
     }
@@ -359,7 +358,7 @@ async fn revocation_requests_reach_holders_and_waiters() {
     assert_eq!(
         with_timeout(requests.next()).await,
         Some(()),
-        "the watch is set again"
+        "the watch should be re-registered after a revocation request"
     );
     guard.release().await.unwrap();
     assert_eq!(with_timeout(requests.next()).await, None);
@@ -368,7 +367,7 @@ async fn revocation_requests_reach_holders_and_waiters() {
     assert_eq!(
         with_timeout(guard.revocations().next()).await,
         Some(()),
-        "a request that came while waiting"
+        "a request received while waiting should be delivered"
     );
     let gone = guard.path().to_owned();
     guard.release().await.unwrap();
@@ -376,7 +375,7 @@ async fn revocation_requests_reach_holders_and_waiters() {
     fixture.wait_clean(&client).await;
 }
 
-/// R7: one release wakes one waiter, however many there are.
+/// Guards against the herd effect.
 #[tokio::test]
 async fn fs_r7_release_wakes_one_of_200_waiters() {
     let fixture = RecipeFixture::new("herd").await;
@@ -392,14 +391,18 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
             let (mutex, holders) = (mutex.clone(), Arc::clone(&holders));
             tokio::spawn(async move {
                 let guard = mutex.acquire().await.unwrap();
-                assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two hold");
+                assert_eq!(
+                    holders.fetch_add(1, Ordering::SeqCst),
+                    0,
+                    "two holders at once"
+                );
                 holders.fetch_sub(1, Ordering::SeqCst);
                 guard.release().await.unwrap();
             })
         })
         .collect();
     fixture.wait_children(&watcher, 201).await;
-    // Each waiter reads and watches two nodes, its own and the one in front.
+    // Each waiter reads and watches two nodes: its own and its predecessor's.
     let reads = || {
         proxy
             .requests()
@@ -407,12 +410,14 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
             .filter(|op| **op == OpCode::GET_DATA)
             .count()
     };
-    eventually("all wait", WAIT_TIMEOUT, async || {
-        (reads() == 400).then_some(())
-    })
+    eventually(
+        "all waiters have sent their reads",
+        WAIT_TIMEOUT,
+        async || (reads() == 400).then_some(()),
+    )
     .await;
-    // All but the holder's are of one session, which has one watch on each node.
-    eventually("all are watched", WAIT_TIMEOUT, async || {
+    // The waiters share one session, so they add only one server-side watch per node.
+    eventually("all watches are set", WAIT_TIMEOUT, async || {
         (fixture.watches().await == 202).then_some(())
     })
     .await;
@@ -423,25 +428,27 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
     }
     let sent = proxy.requests().split_off(before);
     let count = |op| sent.iter().filter(|seen| **seen == op).count();
-    // A list for each who was woken, but for the first in line: a herd would need some 20 000. On a slow machine there is another one for each who
-    // has waited for its own client for so long that the log says so.
+    // Each woken waiter except the first lists the queue once; a herd would need about 20,000
+    // listings. On a slow machine, a waiter lists once more if it waits on its own client long
+    // enough for that to be logged.
     let lists = count(OpCode::GET_CHILDREN2);
-    assert!((199..400).contains(&lists), "{lists} lists");
+    assert!((199..400).contains(&lists), "{lists} listings");
     assert_eq!(count(OpCode::DELETE), 200);
     assert_eq!(
         count(OpCode::GET_DATA),
         0,
-        "the watches of the wait serve the guard"
+        "the guard should reuse the watch set while waiting"
     );
     assert_eq!(
         count(OpCode::EXISTS),
         0,
-        "never exists on a node that may be gone"
+        "exists must not be called on a node that may be gone"
     );
     fixture.wait_clean(&watcher).await;
 }
 
-/// Whoever has one other client ahead holds as soon as it hears that this one is gone. With two ahead it asks who is left.
+/// A waiter with one predecessor acquires the lock as soon as that node is deleted. With two
+/// predecessors it must list the queue again.
 #[tokio::test]
 async fn next_in_line_acquires_without_listing_again() {
     let fixture = RecipeFixture::new("first-in-line").await;
@@ -460,12 +467,12 @@ async fn next_in_line_acquires_without_listing_again() {
     };
     let wait_reads = async |reads| {
         eventually(
-            "the waiter watches the one ahead",
+            "the waiter watches its predecessor",
             WAIT_TIMEOUT,
             async || (requests(OpCode::GET_DATA) == reads).then_some(()),
         )
         .await;
-        // The one ahead may go as soon as this is answered, and with it the read.
+        // Once the sync returns, the read has completed and the predecessor can be deleted.
         client.sync(&fixture.path).await.unwrap();
     };
     wait_reads(2).await;
@@ -473,7 +480,7 @@ async fn next_in_line_acquires_without_listing_again() {
     with_timeout(middle.leave()).await.unwrap();
     wait_reads(3).await;
     assert_eq!(requests(OpCode::GET_CHILDREN2), lists + 1);
-    assert!(!waiter.is_finished(), "two hold");
+    assert!(!waiter.is_finished(), "two holders at once");
     guard.release().await.unwrap();
     with_timeout(waiter)
         .await
@@ -486,7 +493,6 @@ async fn next_in_line_acquires_without_listing_again() {
     fixture.wait_clean(&other).await;
 }
 
-/// CURATOR-41: the error that the user sees is the first one, not that of the clean-up.
 #[tokio::test]
 async fn curator_41_cleanup_failure_does_not_mask_original_error() {
     let fixture = RecipeFixture::new("refused").await;
@@ -502,7 +508,7 @@ async fn curator_41_cleanup_failure_does_not_mask_original_error() {
     assert_eq!(error.code(), Some(ErrorCode::NO_CHILDREN_FOR_EPHEMERALS));
     client.delete(&fixture.path).await.unwrap();
 
-    // The own node cannot be read, and cannot be deleted either: the parent lets nobody delete.
+    // The lock node cannot be read, and the parent's ACL makes the cleanup delete fail too.
     use zk_proto::{Acl, Perms};
     let mut no_delete = Acl::open_unsafe();
     no_delete.perms = Perms::READ | Perms::CREATE | Perms::ADMIN;
@@ -515,7 +521,9 @@ async fn curator_41_cleanup_failure_does_not_mask_original_error() {
     unreadable.perms = Perms::WRITE;
     let mutex = fixture.mutex(&client.with_acl(vec![unreadable]));
     let error = with_timeout(mutex.acquire()).await.unwrap_err();
-    let source = error.client_error().expect("the client's error");
+    let source = error
+        .client_error()
+        .expect("the error comes from the client");
     assert_eq!(
         (source.code(), source.op()),
         (Some(ErrorCode::NO_AUTH), OpCode::GET_DATA)
@@ -536,7 +544,7 @@ async fn invalid_paths_and_lock_names_are_rejected_locally() {
             .lock_name(name)
             .build()
     };
-    // Nodes of these names would not be recognised among the children, and an acquire would never end.
+    // Nodes with these names would not be recognized in the listing, so an acquire would hang.
     for name in ["", "-", "a/b/../", "a/b", "/"] {
         let error = with_name(name).unwrap_err();
         assert!(
@@ -546,7 +554,7 @@ async fn invalid_paths_and_lock_names_are_rejected_locally() {
     }
     let error = with_name("\u{1}").unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::BadPath(_)));
-    // Digits are a name like another.
+    // All-digit names are valid.
     for name in ["0", "10"] {
         let guard = with_timeout(with_name(name).unwrap().acquire())
             .await
@@ -555,7 +563,7 @@ async fn invalid_paths_and_lock_names_are_rejected_locally() {
     }
 }
 
-/// T12: a server closes the connection on which a frame comes that is too long, and would close the next one, too.
+/// The server closes the connection on an oversized frame, and would do so again on every retry.
 #[tokio::test]
 async fn oversized_node_data_is_rejected_locally() {
     let fixture = RecipeFixture::new("large").await;

@@ -1,5 +1,8 @@
-//! Drops every future of `InterProcessMutex` at every poll. Afterwards no node, no watch and no task may be left, and a
-//! lock that was held before must still be held. Replies come late and one by one, so that there are polls between them.
+//! Cancel safety tests for `InterProcessMutex`.
+//!
+//! Each future is dropped after every possible number of polls. No node, watch or task may leak,
+//! and a lock that was already held must stay held. Replies are delayed so that the future is
+//! polled between them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,13 +15,14 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, holder, participant_pat
 use zk_client::Client;
 use zk_recipes::{InterProcessMutex, Owner, Revoker};
 
-/// A path, a client behind a slow network whose futures are dropped, and one that looks.
+/// A client behind a slow proxy whose futures are cancelled, and a direct client that checks for
+/// leaks.
 struct Scenario {
     fixture: RecipeFixture,
     watcher: Client,
     client: Client,
     proxy: Proxy,
-    /// Tasks of this test while nothing goes on.
+    /// The number of live tasks when the test is idle.
     idle_tasks: usize,
 }
 
@@ -33,16 +37,20 @@ impl Scenario {
         let fixture = RecipeFixture::new(&format!("cancel-{name}")).await;
         let watcher = fixture.client().await;
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-        // The parents are there, so that later sweeps are alike.
+        // Create the parent nodes up front so that every run sends the same requests.
         let warm = with_timeout(fixture.mutex(&client).acquire())
             .await
-            .expect("a lock");
+            .expect("the lock is uncontended");
         let tasks_while_held = alive_tasks();
-        warm.release().await.expect("let go");
-        let idle_tasks = eventually("the keeper ends with its node", WAIT_TIMEOUT, async || {
-            let now = alive_tasks();
-            (now < tasks_while_held).then_some(now)
-        })
+        warm.release().await.expect("the lock is still held");
+        let idle_tasks = eventually(
+            "the hold task exits after release",
+            WAIT_TIMEOUT,
+            async || {
+                let now = alive_tasks();
+                (now < tasks_while_held).then_some(now)
+            },
+        )
         .await;
         proxy.delay(Direction::ToClient, Duration::from_millis(1));
         Self {
@@ -60,13 +68,16 @@ impl Scenario {
 
     async fn wait_no_leaks(&self) {
         self.fixture.wait_clean(&self.watcher).await;
-        eventually("no more tasks than before", WAIT_TIMEOUT, async || {
-            (alive_tasks() == self.idle_tasks).then_some(())
-        })
+        eventually(
+            "the task count returns to its baseline",
+            WAIT_TIMEOUT,
+            async || (alive_tasks() == self.idle_tasks).then_some(()),
+        )
         .await;
     }
 
-    /// Drops `op` after one poll, after two, and so on until one run comes to its end; `after` is told the number of polls.
+    /// Cancels `op` after one poll, then two, and so on until a run completes. Calls `after` with
+    /// the poll count after each run.
     async fn cancel_at_each_poll<T>(
         &self,
         mut op: impl AsyncFnMut() -> T,
@@ -78,7 +89,10 @@ impl Scenario {
             drop(done);
             after(polls).await;
             if finished {
-                assert!(polls > 1, "nothing was swept");
+                assert!(
+                    polls > 1,
+                    "the future finished on its first poll, so no cancellation was tested"
+                );
                 return;
             }
         }
@@ -108,7 +122,10 @@ async fn acquire_cancelled_while_creating_parents_leaks_nothing() {
         let left = scenario.watcher.get_children(&path).await;
         assert!(left.is_err() || left.unwrap().names.is_empty());
         if finished {
-            assert!(polls > 6, "the making of the parents was not swept");
+            assert!(
+                polls > 6,
+                "cancellation during parent creation was not tested"
+            );
             break;
         }
     }
@@ -125,7 +142,7 @@ async fn cancelled_contended_acquire_leaks_nothing() {
         let (fixture, watcher) = (&scenario.fixture, &scenario.watcher);
         let acquire = drop_after(mutex.acquire(), polls);
         let release_holder = async {
-            // It may have been dropped before it had a place: then there is nobody to hand over to.
+            // The acquire may be cancelled before it is queued, so this wait needs a timeout.
             let queued = async {
                 while fixture.children(watcher).await.len() < 2 {
                     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -139,7 +156,10 @@ async fn cancelled_contended_acquire_leaks_nothing() {
         drop(done);
         scenario.wait_no_leaks().await;
         if finished {
-            assert!(polls > 3, "neither the wait nor the hand-over was swept");
+            assert!(
+                polls > 3,
+                "cancellation while waiting for the holder was not tested"
+            );
             break;
         }
     }
@@ -153,7 +173,7 @@ async fn cancelled_or_expired_acquire_timeout_leaks_nothing() {
     scenario
         .cancel_at_each_poll(acquire, async |_| scenario.wait_no_leaks().await)
         .await;
-    // The limit itself ends a wait, wherever that is.
+    // The timeout itself can also cancel the acquire at any point.
     let rival = scenario.fixture.mutex(&scenario.watcher);
     let holder = with_timeout(rival.acquire()).await.unwrap();
     for micros in (0..6_000).step_by(100) {
@@ -176,7 +196,7 @@ async fn cancelled_acquire_as_does_not_block_owner() {
         scenario.wait_no_leaks().await;
     };
     scenario.cancel_at_each_poll(acquire, after).await;
-    // A task that waits for what another one of the same owner acquires goes on when that one gives up.
+    // A second acquire by the same owner must proceed when the first one is cancelled.
     for polls in 1..6 {
         let first = drop_after(mutex.acquire_as(&owner), polls);
         let (first, second) =
@@ -195,7 +215,7 @@ async fn cancelled_try_acquire_leaks_nothing() {
     scenario
         .cancel_at_each_poll(attempt, async |_| scenario.wait_no_leaks().await)
         .await;
-    // With the node of a dropped guard on its way out, which is waited for.
+    // Repeat while a dropped guard's node is being deleted, which `try_acquire` waits for.
     let again = async || {
         drop(mutex.try_acquire().await.unwrap());
         mutex.try_acquire().await.unwrap()
@@ -205,7 +225,7 @@ async fn cancelled_try_acquire_leaks_nothing() {
         .await;
 }
 
-/// Two immediate attempts at once: the one that comes second takes its node back, and may be dropped while it does.
+/// Of two concurrent attempts, the loser deletes its node and may be cancelled while doing so.
 #[tokio::test]
 async fn try_acquire_cancelled_after_losing_race_leaks_nothing() {
     let scenario = Scenario::new("try-second").await;
@@ -234,7 +254,6 @@ async fn cancelled_release_still_releases_lock() {
     }
 }
 
-/// What only looks at a hold may be dropped anywhere, and the hold stays.
 #[tokio::test]
 async fn cancelled_queries_leave_lock_held() {
     let scenario = Scenario::new("looks").await;
@@ -246,7 +265,7 @@ async fn cancelled_queries_leave_lock_held() {
         assert!(guard.is_held());
         assert_eq!(scenario.fixture.children(&scenario.watcher).await.len(), 1);
         eventually(
-            "no more tasks and watches than before",
+            "task and watch counts return to their baseline",
             WAIT_TIMEOUT,
             async || {
                 (alive_tasks() == tasks_while_held && scenario.fixture.watches().await == 1)
@@ -282,7 +301,7 @@ async fn cancelled_queries_leave_lock_held() {
     scenario.cancel_at_each_poll(work, after).await;
     assert!(drop_after(guard.lost(), 1).await.is_none());
     after(1).await;
-    // A request to let go is not lost with the future that waited for it.
+    // Cancelling `next` must not lose a revocation request.
     let mut requests = guard.revocations();
     assert!(drop_after(requests.next(), 1).await.is_none());
     Revoker::attempt_revoke(&scenario.watcher, &node)
@@ -304,7 +323,8 @@ async fn cancelled_queries_leave_lock_held() {
     scenario.wait_no_leaks().await;
 }
 
-/// In doubt: `wait_resolved`, `verify` and `release` wait for a connection, and may be dropped meanwhile.
+/// While the lock is suspended, `wait_resolved`, `verify` and `release` block until the client
+/// reconnects.
 #[tokio::test]
 async fn operations_cancelled_while_disconnected_leak_nothing() {
     let scenario = Scenario::new("doubt").await;

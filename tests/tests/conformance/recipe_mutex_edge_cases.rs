@@ -1,5 +1,5 @@
-//! `InterProcessMutex` together with other things: namespaces, owners and runtimes that end, panics, many requests at
-//! once, parents that are deleted, and nodes that are no contenders or that the client may not read.
+//! Edge cases for `InterProcessMutex`: namespaces, contended owners, panics, runtime shutdown,
+//! revocation floods, deleted parents, foreign children and ACLs.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use zk_recipes::{
     Error, Guard, HoldState, InterProcessMutex, LossReason, Owner, REVOKE_MESSAGE, Revoker,
 };
 
-/// Starts an acquire on a task and waits until the lock has `queue` nodes, its own among them.
+/// Starts an acquire on a task and waits until the queue has `queue_len` nodes, including the new
+/// one.
 async fn spawn_waiter(
     fixture: &RecipeFixture,
     watcher: &Client,
@@ -31,8 +32,8 @@ async fn spawn_waiter(
     let mutex = mutex.clone();
     let acquiring = tokio::spawn(async move { mutex.acquire().await });
     fixture.wait_children(watcher, queue_len).await;
-    // Its own node and the one in front are watched, and the holder's own.
-    eventually("the wait has begun", WAIT_TIMEOUT, async || {
+    // The waiter watches its own node and its predecessor, and the holder watches its own node.
+    eventually("the waiter has set its watches", WAIT_TIMEOUT, async || {
         (fixture.watches().await > queue_len).then_some(())
     })
     .await;
@@ -44,7 +45,7 @@ fn code_and_op(error: &Error) -> Option<(ErrorCode, OpCode)> {
     Some((source.code()?, source.op()))
 }
 
-// --- Views and roots
+// --- Namespaces and chroots
 
 #[tokio::test]
 async fn namespaced_mutex_uses_paths_relative_to_namespace() {
@@ -60,7 +61,7 @@ async fn namespaced_mutex_uses_paths_relative_to_namespace() {
         assert_eq!(holder(&mutex).await.unwrap().path.as_path(), guard.path());
         let full = format!("{}{}", fixture.path, guard.path());
         assert!(client.exists(&full).await.unwrap().is_some(), "{full}");
-        // Who contends there without the namespace contends for the same.
+        // A client outside the namespace contends for the same lock through the full path.
         let outside = format!("{}{}", fixture.path, path.trim_end_matches('/'));
         let outside = InterProcessMutex::new(&client, outside).unwrap();
         assert!(outside.try_acquire().await.unwrap().is_none());
@@ -79,7 +80,7 @@ async fn namespaced_mutex_uses_paths_relative_to_namespace() {
     }
 }
 
-/// The chroot of the connect string is the administrator's: it is not made, and its absence is told.
+/// Creating the chroot is the administrator's job, so the mutex must not create it as a parent.
 #[tokio::test]
 async fn missing_chroot_fails_with_no_node() {
     let fixture = RecipeFixture::real("chroot").await;
@@ -113,8 +114,8 @@ async fn missing_chroot_fails_with_no_node() {
 
 // --- Owners, tasks, runtimes
 
-/// CURATOR-376: one instance and few owners, hammered from many tasks: what was acquired can be released, and nobody is shut
-/// out.
+/// Many tasks share one mutex and two owners. Every acquire must be releasable, and no task may
+/// starve.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn curator_376_owners_shared_by_many_tasks_always_release() {
     let fixture = RecipeFixture::new("hammer").await;
@@ -136,7 +137,7 @@ async fn curator_376_owners_shared_by_many_tasks_always_release() {
                     {
                         let mut current_holder = current_holder.lock().unwrap();
                         let (owner, count) = current_holder.unwrap_or((owner_index, 0));
-                        assert_eq!(owner, owner_index, "two owners hold");
+                        assert_eq!(owner, owner_index, "two owners hold the lock at once");
                         *current_holder = Some((owner_index, count + 1));
                     }
                     tokio::task::yield_now().await;
@@ -172,7 +173,7 @@ async fn panicking_work_keeps_lock_until_guard_is_dropped() {
         .await
         .unwrap();
     {
-        let mut work = std::pin::pin!(guard.run(async { panic!("the work") }));
+        let mut work = std::pin::pin!(guard.run(async { panic!("intentional panic in the work") }));
         let caught = std::future::poll_fn(|cx| {
             let poll = || -> Poll<Result<(), Error>> { work.as_mut().poll(cx) };
             Poll::Ready(std::panic::catch_unwind(AssertUnwindSafe(poll)))
@@ -181,10 +182,10 @@ async fn panicking_work_keeps_lock_until_guard_is_dropped() {
     }
     assert!(guard.is_held());
     guard.verify().await.unwrap();
-    // In a task that owns the guard, the lock is let go with it.
+    // If the panicking task owns the guard, unwinding releases the lock.
     let task = tokio::spawn(async move {
         guard
-            .run(async { panic!("the work") })
+            .run(async { panic!("intentional panic in the work") })
             .await
             .map(|()| guard)
     });
@@ -192,7 +193,8 @@ async fn panicking_work_keeps_lock_until_guard_is_dropped() {
     fixture.wait_clean(&client).await;
 }
 
-/// A `main` that returns while a task computes: the runtime drops all tasks but that one, which does not know.
+/// Models `main` returning while a task is busy computing. The runtime drops every other task, but
+/// the busy one keeps running and still relies on the lock.
 #[tokio::test]
 async fn runtime_shutdown_keeps_lock_while_blocking_work_runs() {
     let fixture = RecipeFixture::real("computing").await;
@@ -218,20 +220,20 @@ async fn runtime_shutdown_keeps_lock_while_blocking_work_runs() {
     });
     let mut states = with_timeout(started_rx).await.unwrap();
     runtime.shutdown_background();
-    // The client is gone; its session must not be.
+    // The client has shut down, but its session must stay open.
     let closed = with_timeout(states.wait_for(|state| *state == SessionState::Closed));
     closed.await.unwrap();
-    // A goodbye would be said right after that, and heard within some of these.
+    // If the client closed its session now, one of these attempts would succeed.
     for _ in 0..200 {
         assert!(with_timeout(other.try_acquire()).await.unwrap().is_none());
     }
     finish_tx.send(()).unwrap();
-    // Long before the session's time is over.
+    // The lock must be released well before the session timeout.
     let guard = tokio::time::timeout(LONG_SESSION / 2, other.acquire()).await;
     guard.unwrap().unwrap().release().await.unwrap();
 }
 
-/// A runtime that is shut down under guards and waiters: nobody panics, the guards are lost, nothing stays.
+/// Nothing may panic, and no node or watch may leak.
 #[tokio::test]
 async fn runtime_shutdown_marks_guards_lost_and_fails_waiters() {
     let fixture = RecipeFixture::real("shutdown").await;
@@ -242,7 +244,8 @@ async fn runtime_shutdown_marks_guards_lost_and_fails_waiters() {
         .enable_all()
         .build()
         .unwrap();
-    // All of it on the other runtime: the client, a guard kept in a task, a waiter; and a guard that is taken out.
+    // The second runtime hosts a client, a task with a guard, and a waiter. Another guard is moved
+    // out of it.
     let addr = fixture.server.addr();
     let path = fixture.path.clone();
     let inner = runtime.spawn(async move {
@@ -258,7 +261,7 @@ async fn runtime_shutdown_marks_guards_lost_and_fails_waiters() {
         (client, guard)
     });
     let (inner_client, moved_guard) = with_timeout(inner).await.unwrap();
-    // And a hold of a client of ours whose keeper runs there.
+    // It also hosts the hold task for a lock whose client runs on the test's runtime.
     let mutex = InterProcessMutex::new(&outside, format!("{}-outside", fixture.path)).unwrap();
     let orphaned_guard = {
         let mutex = mutex.clone();
@@ -271,7 +274,7 @@ async fn runtime_shutdown_marks_guards_lost_and_fails_waiters() {
         let again = orphaned_guard.reenter();
         async move { again.lost().await }
     });
-    // Waits on this runtime, of the client whose runtime goes.
+    // This waiter runs on the test's runtime but uses the client that is about to shut down.
     let waiting = tokio::spawn({
         let mutex = fixture.mutex(&inner_client);
         async move { mutex.acquire().await }
@@ -308,7 +311,7 @@ async fn runtime_shutdown_marks_guards_lost_and_fails_waiters() {
     assert!(moved_guard.release().await.unwrap_err().is_lost());
     let late = fixture.mutex(&inner_client);
     assert!(with_timeout(late.acquire()).await.unwrap_err().is_closed());
-    // Our client lives: its node goes with the guard.
+    // This lock's client is still alive, so dropping the guard deletes the node.
     drop(orphaned_guard);
     with_timeout(mutex.acquire())
         .await
@@ -316,17 +319,18 @@ async fn runtime_shutdown_marks_guards_lost_and_fails_waiters() {
         .release()
         .await
         .unwrap();
-    // Nobody closed the other one's session: the server ends it.
+    // The other client's session was never closed, so the server expires it.
     fixture.wait_clean(&watcher).await;
 }
 
-// --- Storms
+// --- Revocation floods
 
-/// Requests to let go that come faster than they are read, at the holder and at a waiter: no place is lost, no watch and no
-/// queue grows, and the last one is heard of.
+/// Revocation requests reach the holder and a waiter faster than they are read. The queue order
+/// must not change, watches and pending requests must not pile up, and the last request must be
+/// delivered.
 #[tokio::test]
 async fn revocation_flood_is_coalesced_and_keeps_queue_order() {
-    let fixture = RecipeFixture::new("storm").await;
+    let fixture = RecipeFixture::new("revocation-flood").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
     let guard = with_timeout(fixture.mutex(&client).acquire())
@@ -353,14 +357,14 @@ async fn revocation_flood_is_coalesced_and_keeps_queue_order() {
     with_timeout(flood).await;
     assert_eq!(with_timeout(requests.next()).await, Some(()));
     eventually(
-        "each node has its watches, and one each",
+        "each watch is re-registered exactly once",
         WAIT_TIMEOUT,
         async || (fixture.watches().await == 3).then_some(()),
     )
     .await;
     assert!(guard.is_held() && !waiter.is_finished());
     assert_eq!(participant_paths(&fixture.mutex(&client)).await, queue);
-    // What was asked for before is one request, however often; the next one is another.
+    // Earlier requests are coalesced. Drain them, then check that a new one is still delivered.
     while !is_pending(std::pin::pin!(requests.next())).await {}
     Revoker::attempt_revoke(&other, &queue[0]).await.unwrap();
     assert_eq!(with_timeout(requests.next()).await, Some(()));
@@ -378,8 +382,8 @@ async fn revocation_flood_is_coalesced_and_keeps_queue_order() {
 
 // --- Parents
 
-/// Somebody deletes the lock's path with everything below: the holder has lost, the waiters queue again, and the path is
-/// made again.
+/// After a recursive delete of the lock path, the holder loses the lock and the waiter requeues
+/// under a recreated path.
 #[tokio::test]
 async fn deleted_lock_path_is_recreated_by_waiter() {
     let fixture = RecipeFixture::new("swept-away").await;
@@ -390,8 +394,9 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
         .unwrap();
     let token = guard.fencing_token();
     let waiter = spawn_waiter(&fixture, &client, &fixture.mutex(&other), 2).await;
-    // All at once: whoever deletes one by one meets those who queue again. The waiter's node goes first, so that its end is told
-    // first: told of the holder's end first, the waiter would get a guard that is lost a moment later.
+    // Delete atomically, because separate deletes would race with the requeuing waiter. Delete the
+    // waiter's node first; if the waiter saw the holder's deletion first, it would get a guard that
+    // is lost immediately.
     let queue = participant_paths(&fixture.mutex(&client)).await;
     let mut multi = client.multi();
     for path in [queue[1].as_str(), queue[0].as_str(), &fixture.path] {
@@ -402,12 +407,12 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
     let next = with_timeout(waiter).await.unwrap().unwrap();
     assert!(
         next.fencing_token() > token,
-        "numbers start anew, tokens do not"
+        "fencing tokens must keep increasing when sequence numbers restart"
     );
     assert!(next.is_held());
     drop(guard);
     next.verify().await.unwrap();
-    // Nobody there, not even the path.
+    // Queries and acquires also work when the lock path does not exist.
     next.release().await.unwrap();
     client.delete(&fixture.path).await.unwrap();
     let mutex = fixture.mutex(&client);
@@ -416,14 +421,15 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
     with_timeout(mutex.try_acquire())
         .await
         .unwrap()
-        .expect("free")
+        .expect("the lock is free")
         .release()
         .await
         .unwrap();
 }
 
-/// After 2^31 - 1 creates the parent's counter stands still: nodes share a number, and those whose creates were on their way
-/// together get negative ones. The lock goes on as before. (Before, the name decided, and two could hold.)
+/// After 2^31 - 1 creates the parent's sequence counter saturates: nodes share a number, and
+/// pipelined creates get negative ones. Ordering such nodes by name used to allow two holders at
+/// once.
 #[tokio::test]
 async fn queue_order_survives_sequence_counter_overflow() {
     let scratch = tempfile::TempDir::new().unwrap();
@@ -446,12 +452,12 @@ async fn queue_order_survives_sequence_counter_overflow() {
     let client = tests::recipe_fixture::connect(server.addr(), LONG_SESSION).await;
     let other = tests::recipe_fixture::connect(server.addr(), LONG_SESSION).await;
     let mutexes = [&client, &other].map(|client| InterProcessMutex::new(client, parent).unwrap());
-    // One after the other: who comes first is known.
+    // Queue the waiters one at a time so that the expected order is known.
     let mut waiting = std::collections::VecDeque::new();
     for position in 0..12 {
         let mutex = mutexes[position % 2].clone();
         waiting.push_back(tokio::spawn(async move { mutex.acquire().await.unwrap() }));
-        eventually("a place in the queue", WAIT_TIMEOUT, async || {
+        eventually("the waiter is queued", WAIT_TIMEOUT, async || {
             let queue = participant_paths(&mutexes[0]).await;
             (queue.len() == position + 1).then_some(())
         })
@@ -471,11 +477,11 @@ async fn queue_order_survives_sequence_counter_overflow() {
         assert_eq!(holder.path, *path);
         assert!(
             waiting.iter().all(|waiter| !waiter.is_finished()),
-            "two hold"
+            "two holders at once"
         );
         guard.release().await.unwrap();
     }
-    // All at once, so that creates are on their way together.
+    // Now acquire concurrently so that the creates are pipelined.
     let highest = Arc::new(std::sync::Mutex::new(None));
     let (holders, negative) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let tasks: Vec<_> = (0..200)
@@ -488,7 +494,11 @@ async fn queue_order_survives_sequence_counter_overflow() {
             );
             tokio::spawn(async move {
                 let guard = mutex.acquire().await.unwrap();
-                assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two hold");
+                assert_eq!(
+                    holders.fetch_add(1, Ordering::SeqCst),
+                    0,
+                    "two holders at once"
+                );
                 let token = guard.fencing_token();
                 let before = highest.lock().unwrap().replace(token);
                 assert!(before < Some(token), "token {token} after {before:?}");
@@ -507,11 +517,11 @@ async fn queue_order_survives_sequence_counter_overflow() {
     }
     assert!(
         negative.load(Ordering::SeqCst) > 0,
-        "no creates on their way together"
+        "no negative sequence numbers, so pipelined creates were not tested"
     );
 }
 
-// --- Children that do not belong there
+// --- Foreign children
 
 #[tokio::test]
 async fn malformed_child_names_neither_block_nor_break_exclusion() {
@@ -533,7 +543,7 @@ async fn malformed_child_names_neither_block_nor_break_exclusion() {
         "lock-٠٠٠٠٠٠٠٠٠١",
         "_c_870f69b4-5e3c-4dcb-94b0-278556d7761f-lease-0000000000",
         "__READ__",
-        // Numbers that nodes get once the counter has come to its end: behind us.
+        // Valid sequence numbers after counter overflow. These queue after our node.
         "lock-2147483647",
         "lock--2147483648",
     ] {
@@ -569,8 +579,8 @@ async fn malformed_child_names_neither_block_nor_break_exclusion() {
     fixture.wait_children(&client, 17).await;
 }
 
-/// A node in front that somebody made by hand is waited for, as Curator does; it is no session's, so it must be deleted by
-/// hand. It is a node like another in the meantime.
+/// As in Curator, a manually created node counts as a contender. It belongs to no session, so it
+/// blocks the lock until it is deleted manually.
 #[tokio::test]
 async fn manually_created_predecessor_blocks_until_deleted() {
     let fixture = RecipeFixture::new("by-hand").await;
@@ -596,23 +606,24 @@ async fn manually_created_predecessor_blocks_until_deleted() {
         .unwrap();
 }
 
-// --- Access lists
+// --- ACLs
 
 async fn authenticated_client(fixture: &RecipeFixture, user: &str) -> Client {
     let client = fixture.client().await;
     client
         .add_auth("digest", format!("{user}:secret"))
         .await
-        .expect("credentials are taken");
+        .expect("the server accepts digest credentials");
     client
 }
 
-/// Nodes that only their creator may read: those of one identity contend, others are told that they may not.
+/// Clients with the same identity contend normally, while other identities get `NoAuth`.
 #[tokio::test]
 async fn creator_only_acl_limits_contention_to_one_identity() {
     let fixture = RecipeFixture::new("creator-only").await;
     let watcher = fixture.client().await;
-    // Made by the first of them, it would be closed to the others.
+    // Create the parent here; otherwise it would get the first contender's ACL and lock out the
+    // rest.
     watcher.create(&fixture.path, "").await.unwrap();
     let mut locks = Vec::new();
     for user in ["ann", "ann", "bob"] {
@@ -626,7 +637,8 @@ async fn creator_only_acl_limits_contention_to_one_identity() {
         async move { mutex.acquire().await }
     });
     fixture.wait_children(&watcher, 2).await;
-    // The node in front cannot be watched: an error, and no node of ours for others to wait behind.
+    // The predecessor cannot be watched, so the acquire fails and must not leave a node in the
+    // queue.
     let error = with_timeout(locks[2].acquire()).await.unwrap_err();
     assert_eq!(
         code_and_op(&error),
@@ -647,15 +659,15 @@ async fn creator_only_acl_limits_contention_to_one_identity() {
         .release()
         .await
         .unwrap();
-    // Alone it is as good as any.
+    // Without contention, the other identity can acquire the lock.
     let guard = with_timeout(locks[2].acquire()).await.unwrap();
     guard.verify().await.unwrap();
     guard.release().await.unwrap();
     fixture.wait_clean(&watcher).await;
 }
 
-/// The own node's access list is changed under the holder: it stays held while the connection stands; after a reconnection
-/// nobody can tell, and that is said; letting go works all the same.
+/// The holder's node becomes unreadable. The lock stays held while the connection lasts, but after
+/// a reconnect it cannot be verified and remains suspended.
 #[tokio::test]
 async fn unreadable_lock_node_stays_suspended_after_reconnect() {
     let fixture = RecipeFixture::new("unreadable").await;
@@ -686,7 +698,7 @@ async fn unreadable_lock_node_stays_suspended_after_reconnect() {
         Some((ErrorCode::NO_AUTH, OpCode::GET_DATA))
     );
     assert_eq!(guard.state(), HoldState::Suspended);
-    // Readable again: a look brings the trust back.
+    // Once the node is readable again, `verify` restores the held state.
     watcher
         .set_acl(guard.path(), vec![Acl::open_unsafe()])
         .await
@@ -698,7 +710,6 @@ async fn unreadable_lock_node_stays_suspended_after_reconnect() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// A node cannot be made at all.
 #[tokio::test]
 async fn acquire_without_create_permission_fails_with_no_auth() {
     let fixture = RecipeFixture::new("no-create").await;

@@ -1,4 +1,5 @@
-//! `InterProcessMutex` with faults in the network: lost replies, connections that end or fall silent, sessions that end.
+//! Fault tests for `InterProcessMutex`: lost replies, dropped or stalled connections, and session
+//! expiry.
 
 use std::time::Duration;
 use tokio::time::Instant;
@@ -13,16 +14,16 @@ use zk_client::{ExpiryPolicy, SessionState};
 use zk_proto::OpCode;
 use zk_recipes::{ErrorKind, HoldState, InterProcessMutex, LossReason};
 
-/// The create of a lock's node on the wire.
+/// The opcode used to create a lock node.
 const CREATE: OpCode = OpCode::CREATE2;
 
-/// CURATOR-45, CURATOR-62, C2, R3: the node is there, its reply is not; it is found again.
+/// Also covers CURATOR-62, fs C2 and fs R3.
 #[tokio::test]
 async fn curator_45_lock_node_is_found_after_lost_create_reply() {
     let fixture = RecipeFixture::new("lost-reply").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    // The parents are there, so that the create is the first request.
+    // Create the parent nodes up front so that the lock node's create is the first request.
     with_timeout(fixture.mutex(&watcher).acquire())
         .await
         .unwrap()
@@ -45,7 +46,6 @@ async fn curator_45_lock_node_is_found_after_lost_create_reply() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// CURATOR-190: however often it is tried, a name has one prefix.
 #[tokio::test]
 async fn curator_190_retried_create_adds_protection_prefix_once() {
     let fixture = RecipeFixture::new("one-prefix").await;
@@ -66,7 +66,7 @@ async fn curator_190_retried_create_adds_protection_prefix_once() {
         .unwrap();
     let name = guard.path().name().unwrap();
     assert_eq!(name.matches("_c_").count(), 1, "{name}");
-    // Nobody cleans up after the attempts that failed: the same name is the last one's.
+    // Failed attempts must not be cleaned up, because the successful attempt uses the same name.
     client.sync(&fixture.path).await.unwrap();
     let sent = proxy.requests().split_off(before);
     let count = |op| sent.iter().filter(|seen| **seen == op).count();
@@ -76,7 +76,7 @@ async fn curator_190_retried_create_adds_protection_prefix_once() {
     guard.release().await.unwrap();
 }
 
-/// CURATOR-45: the one who gave up while the reply was lost leaves no node of his live session behind.
+/// The session stays alive, so an orphaned node would block the lock indefinitely.
 #[tokio::test]
 async fn curator_45_cancelled_create_with_lost_reply_leaves_no_orphan() {
     let fixture = RecipeFixture::new("abandoned").await;
@@ -89,7 +89,7 @@ async fn curator_45_cancelled_create_with_lost_reply_leaves_no_orphan() {
         .await
         .unwrap();
     let mutex = fixture.mutex(&client);
-    // Nothing comes back: the acquire is dropped while its create was done and not answered.
+    // Cancel the acquire after the server has applied the create but before the reply arrives.
     proxy.stall(Direction::ToClient, true);
     let waited = tokio::time::timeout(Duration::from_millis(200), mutex.acquire());
     assert!(waited.await.is_err());
@@ -102,14 +102,15 @@ async fn curator_45_cancelled_create_with_lost_reply_leaves_no_orphan() {
         .unwrap();
     assert!(
         started.elapsed() < LONG_SESSION / 2,
-        "not by the end of the session"
+        "the lock should be free well before the session timeout"
     );
     guard.release().await.unwrap();
     fixture.wait_clean(&watcher).await;
 }
 
-/// CURATOR-45: the same, and whoever gave up lets go of the client as well, while there is no connection. Nobody is left to
-/// look for the node; the client takes the moment to end its session, and the node does not stay for the session's timeout.
+/// The client is also dropped while disconnected, so no task remains to find the orphaned node. The
+/// client must still close its session so that the node does not linger until the session times
+/// out.
 #[tokio::test]
 async fn curator_45_cancelled_create_of_dropped_client_leaves_no_orphan() {
     let fixture = RecipeFixture::new("abandoned-gone").await;
@@ -136,7 +137,7 @@ async fn curator_45_cancelled_create_of_dropped_client_leaves_no_orphan() {
         .unwrap();
     assert!(
         started.elapsed() < LONG_SESSION / 2,
-        "not by the end of the session"
+        "the lock should be free well before the session timeout"
     );
     guard.release().await.unwrap();
     fixture.wait_clean(&watcher).await;
@@ -165,8 +166,8 @@ async fn node_deleted_while_disconnected_is_reported_lost_on_reconnect() {
     );
 }
 
-/// A node of the same name, made by somebody else while nobody could look, is not ours: neither for its holder, nor for one
-/// who waits.
+/// Another client recreates the holder's and the waiter's nodes while they are disconnected.
+/// Neither may mistake the new node for its own.
 #[tokio::test]
 async fn recreated_node_with_same_name_is_not_adopted() {
     let fixture = RecipeFixture::new("impostor").await;
@@ -176,7 +177,7 @@ async fn recreated_node_with_same_name_is_not_adopted() {
     let guard = with_timeout(mutex.acquire()).await.unwrap();
     let waiting = tokio::spawn(async move { mutex.acquire().await });
     fixture.wait_children(&watcher, 2).await;
-    eventually("the wait has begun", WAIT_TIMEOUT, async || {
+    eventually("the waiter has set its watches", WAIT_TIMEOUT, async || {
         (fixture.watches().await == 2).then_some(())
     })
     .await;
@@ -191,8 +192,8 @@ async fn recreated_node_with_same_name_is_not_adopted() {
     proxy.refuse(false);
     assert_eq!(with_timeout(guard.lost()).await, LossReason::NodeDeleted);
     assert!(guard.verify().await.unwrap_err().is_lost());
-    // The waiter queues again, behind what looks like other contenders.
-    let queue = eventually("queued again", WAIT_TIMEOUT, async || {
+    // The waiter requeues after the recreated nodes, which look like other contenders.
+    let queue = eventually("the waiter has requeued", WAIT_TIMEOUT, async || {
         let now = participant_paths(&fixture.mutex(&watcher)).await;
         (now.len() == 3).then_some(now)
     })
@@ -202,7 +203,7 @@ async fn recreated_node_with_same_name_is_not_adopted() {
         watcher
             .delete(path)
             .await
-            .expect("nobody deleted what is not his");
+            .expect("the mutex does not delete nodes that it did not create");
     }
     let next = with_timeout(waiting).await.unwrap().unwrap();
     assert_eq!(next.path(), queue[2].as_path());
@@ -210,8 +211,8 @@ async fn recreated_node_with_same_name_is_not_adopted() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// An owner that acquires again while it is in doubt gets the hold that is in doubt: queueing behind the own node would last as
-/// long as the doubt, and the session.
+/// Queuing a second node after the owner's suspended one would deadlock for the rest of the
+/// session.
 #[tokio::test]
 async fn owner_reenters_suspended_lock_but_not_lost_lock() {
     let fixture = RecipeFixture::new("owner-doubt").await;
@@ -230,7 +231,7 @@ async fn owner_reenters_suspended_lock_but_not_lost_lock() {
     proxy.refuse(false);
     with_timeout(again.wait_resolved()).await.unwrap();
     assert!(mutex.is_held_by(&owner));
-    // Lost: another one, though guards of the lost one are left.
+    // After a loss the owner gets a new node, even though guards for the old one still exist.
     watcher.delete(guard.path()).await.unwrap();
     with_timeout(guard.lost()).await;
     let next = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
@@ -241,7 +242,7 @@ async fn owner_reenters_suspended_lock_but_not_lost_lock() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// A server that takes no writes is cut off from the others: what it shows of the own node may be long over.
+/// A read-only server is partitioned from the quorum, so its view of the lock node may be stale.
 #[tokio::test]
 async fn lock_stays_suspended_on_read_only_server() {
     let fixture = RecipeFixture::new("read-only").await;
@@ -268,7 +269,7 @@ async fn lock_stays_suspended_on_read_only_server() {
     })
     .await;
     assert_eq!(guard.state(), HoldState::Suspended);
-    // The node is there, as this server says.
+    // The read-only server still shows the node, but that must not resolve the suspension.
     let resolved = tokio::time::timeout(Duration::from_millis(300), guard.wait_resolved());
     assert!(resolved.await.is_err());
     assert_eq!(guard.state(), HoldState::Suspended);
@@ -283,7 +284,6 @@ async fn lock_stays_suspended_on_read_only_server() {
     guard.release().await.unwrap();
 }
 
-/// CURATOR-604: first in the queue of a session that is over is not first.
 #[tokio::test]
 async fn curator_604_expiry_at_head_of_queue_does_not_grant_lock() {
     let fixture = RecipeFixture::new("expired-in-front").await;
@@ -296,7 +296,8 @@ async fn curator_604_expiry_at_head_of_queue_does_not_grant_lock() {
         .await
         .unwrap();
     let mutex = fixture.mutex(&client);
-    // The node is made and in front; what would confirm it does not come back before the session is ended.
+    // The node is created and first in the queue, but the session is killed before any reply
+    // confirms it.
     proxy.stall(Direction::ToClient, true);
     let acquiring = tokio::spawn(async move { mutex.acquire().await });
     fixture.wait_children(&watcher, 1).await;
@@ -308,18 +309,21 @@ async fn curator_604_expiry_at_head_of_queue_does_not_grant_lock() {
     let guard = with_timeout(acquiring).await.unwrap().unwrap();
     assert_ne!(guard.path().name(), Some(old[0].as_str()));
     assert_eq!(guard.session_id(), client.session_id());
-    let node = synced_stat(&watcher, guard.path()).await.expect("a node");
+    let node = synced_stat(&watcher, guard.path())
+        .await
+        .expect("the lock node exists");
     assert_eq!(node.ephemeral_owner, guard.session_id());
     guard.release().await.unwrap();
 }
 
-/// CURATOR-604, CURATOR-498, C3: the client has given its session up by its own clock and has another one, while the server
-/// still keeps the old one and its node, in front. That node is no longer ours.
+/// Also covers CURATOR-498 and fs C3. The client has expired its session locally and opened a new
+/// one, while the server still keeps the old session's node at the head of the queue. That node no
+/// longer belongs to the client.
 #[tokio::test]
 async fn curator_604_node_from_previous_session_does_not_grant_lock() {
     let fixture = RecipeFixture::new("last-session").await;
     let watcher = fixture.client().await;
-    // Long enough that the old node can be looked at between the end by the client's clock and that by the server's.
+    // Long enough to inspect the old node between client-side and server-side expiry.
     let (client, proxy) = fixture.proxied(SHORT_SESSION * 3).await;
     with_timeout(fixture.mutex(&watcher).acquire())
         .await
@@ -328,13 +332,14 @@ async fn curator_604_node_from_previous_session_does_not_grant_lock() {
         .await
         .unwrap();
     let mutex = fixture.mutex(&client);
-    // The create is answered, the list is not; then the server hears every attempt to come back, and the client nothing.
+    // Deliver the create's reply but drop the listing's. Once stalled, reconnect attempts keep the
+    // session alive on the server while the client receives nothing.
     proxy.drop_next_reply(OpCode::GET_CHILDREN2, false);
     let acquiring = tokio::spawn(async move { mutex.acquire().await });
     fixture.wait_children(&watcher, 1).await;
     let old = client.session_id();
-    // The client has nothing to send and pings: long before, the answer to the create has come.
-    eventually("a ping", WAIT_TIMEOUT, async || {
+    // A ping shows that the client is idle, so the create's reply has arrived.
+    eventually("the client sends a ping", WAIT_TIMEOUT, async || {
         let requests = proxy.requests();
         let list = requests
             .iter()
@@ -348,13 +353,15 @@ async fn curator_604_node_from_previous_session_does_not_grant_lock() {
     assert_eq!(
         left.len(),
         1,
-        "the server keeps the old session; else nothing is tested"
+        "test precondition: the server still keeps the old session"
     );
     proxy.heal();
     let guard = with_timeout(acquiring).await.unwrap().unwrap();
     assert_ne!(guard.session_id(), old);
     assert_eq!(guard.session_id(), client.session_id());
-    let node = synced_stat(&watcher, guard.path()).await.expect("a node");
+    let node = synced_stat(&watcher, guard.path())
+        .await
+        .expect("the lock node exists");
     assert_eq!(node.ephemeral_owner, guard.session_id());
     guard.release().await.unwrap();
     fixture.wait_clean(&watcher).await;
@@ -374,7 +381,7 @@ async fn fail_on_session_loss_fails_waiter_on_expiry() {
         .unwrap();
     let waiting = tokio::spawn(async move { mutex.acquire().await });
     fixture.wait_children(&holder, 2).await;
-    eventually("the wait has begun", WAIT_TIMEOUT, async || {
+    eventually("the waiter has set its watches", WAIT_TIMEOUT, async || {
         (fixture.watches().await >= 3).then_some(())
     })
     .await;
@@ -388,7 +395,7 @@ async fn fail_on_session_loss_fails_waiter_on_expiry() {
     guard.release().await.unwrap();
 }
 
-/// A client that is told to end with its session does not make its locks wait for another one.
+/// With `ExpiryPolicy::Close` there is no next session, so waiters must not wait for one.
 #[tokio::test]
 async fn waiters_fail_when_client_closes_on_expiry() {
     let fixture = RecipeFixture::new("end-with-session").await;

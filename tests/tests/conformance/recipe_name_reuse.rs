@@ -1,4 +1,4 @@
-//! A path can be deleted and created again. Checks, writes and deletes that were meant for the old
+//! Tests for paths that are deleted and recreated. Checks, writes and deletes meant for the old
 //! node must not affect its replacement.
 
 use std::pin::pin;
@@ -32,7 +32,7 @@ async fn race<T, U>(
     let before = proxy.requests().len();
     proxy.stall_at_request(ops);
     let interference = async {
-        eventually("the request", WAIT_TIMEOUT, async || {
+        eventually("the stalled request is sent", WAIT_TIMEOUT, async || {
             let sent = proxy.requests();
             sent[before..].iter().find(|op| ops.contains(op)).copied()
         })
@@ -44,7 +44,7 @@ async fn race<T, U>(
     with_timeout(async { tokio::join!(biased; call, interference) }).await
 }
 
-/// Runs `call`, loses the reply to its delete, and creates `path` again before it reconnects.
+/// Runs `call`, drops the reply to its delete, and recreates `path` before the client reconnects.
 async fn recreate_after_delete<T>(
     proxy: &Proxy,
     other: &Client,
@@ -54,7 +54,7 @@ async fn recreate_after_delete<T>(
     proxy.refuse(true);
     proxy.disconnect_at_request(OpCode::DELETE, 1, RequestFate::Delivered);
     let recreate = async {
-        eventually("the delete", WAIT_TIMEOUT, async || {
+        eventually("the delete is applied", WAIT_TIMEOUT, async || {
             synced_stat(other, path).await.is_none().then_some(())
         })
         .await;
@@ -76,7 +76,7 @@ async fn czxid(client: &Client, path: &str) -> Option<zk_proto::Zxid> {
     synced_stat(client, path).await.map(|stat| stat.czxid)
 }
 
-/// Takes the next item, with a consumer that is dropped so that it takes no other.
+/// Takes the next item and drops the consumer so that it claims no further items.
 async fn take(client: &Client, path: &str) -> Delivery {
     next_delivery(&mut consume(client, path)).await
 }
@@ -125,7 +125,7 @@ async fn lock_fence_fails_in_later_session() {
     fixture.kill_session(&client).await;
     with_timeout(guard.lost()).await;
     fixture.wait_children(&other, 0).await;
-    // For example, restored from an export.
+    // Recreate the lock node, as restoring an export would.
     let restore = other.create(guard.path(), "").with_parents();
     restore.await.unwrap();
     with_timeout(guard.fenced_multi().commit())
@@ -295,7 +295,8 @@ async fn slow_leave_keeps_ready_node_of_next_round() {
     let ready = format!("{}/ready", fixture.path);
     // Keeps the server from deleting the path.
     other.create(&fixture.path, "user data").await.unwrap();
-    // This name sorts first, so our member leaves at once and then waits for it.
+    // This name sorts first, so our member deletes its own node immediately and then waits for this
+    // one.
     let first = format!("{}/00000000-0000-0000-0000-000000000000", fixture.path);
     other.create(&first, "").await.unwrap();
     let barrier = DistributedDoubleBarrier::new(&client, &fixture.path, 2).unwrap();
@@ -343,7 +344,7 @@ async fn cyclic_barrier_recreated_during_join_assigns_unique_indexes() {
     let slow = CyclicBarrier::new(&client, &fixture.path, 3).unwrap();
     let fast = CyclicBarrier::new(&other, &fixture.path, 3).unwrap();
     for stays in [false, true] {
-        // Leaves a list at the version that the next one will reach, too.
+        // Bring the member list to the same version that its replacement will reach.
         let first = fast.join().await.unwrap();
         let second = fast.join().await.unwrap();
         first.leave().await.unwrap();
@@ -414,7 +415,7 @@ async fn dropping_persistent_node_keeps_its_replacement() {
     assert!(synced_stat(&other, &fixture.path).await.is_some());
 }
 
-/// The fences add writes that Curator does not make. An ACL that forbids them must not break a
+/// Fencing adds writes that Curator does not make. An ACL that forbids them must not break a
 /// recipe.
 #[tokio::test]
 async fn recipes_work_when_acl_forbids_fencing_writes() {
@@ -463,7 +464,8 @@ async fn atomic_update_restarts_when_value_is_recreated() {
     let fixture = fixture("atomic").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    // With and without a receipt from an earlier write, and before and after the receipt exists.
+    // Race with and without a commit marker from an earlier write, and both before and after the
+    // marker is created.
     let cases: [(bool, &[OpCode]); 3] = [
         (true, &[OpCode::MULTI]),
         (false, &[OpCode::MULTI]),

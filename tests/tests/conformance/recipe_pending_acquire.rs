@@ -1,5 +1,5 @@
-//! What all recipes with a queue give to those who want to see more: a place in the queue, and what is known of a guard without having
-//! it.
+//! Tests for features shared by the lock recipes: `PendingAcquire`, guard watchers, revocation and
+//! ACLs.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
     let queue = participant_paths(&mutex).await;
     assert_eq!(first.path(), Some(queue[1].as_path()));
     for polls in 1..6 {
-        // With its watches set it is not polled any more.
+        // Once its watches are set, the future is not polled again, so it needs a timeout.
         let wait = drop_after(first.wait(), polls);
         let waited = tokio::time::timeout(Duration::from_millis(20), wait).await;
         assert!(!matches!(waited, Ok(Some(_))));
@@ -39,7 +39,7 @@ async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
     let held = with_timeout(first.wait()).await.unwrap();
     assert_eq!(held.path(), queue[1].as_path());
     assert_eq!(first.path(), None);
-    // Another turn is another place, at the end.
+    // Waiting again rejoins at the back of the queue.
     let waited = first.wait_timeout(Duration::from_millis(20));
     assert!(with_timeout(waited).await.unwrap().is_none());
     let now = participant_paths(&mutex).await;
@@ -64,13 +64,13 @@ async fn cancelled_enter_leaks_no_node_or_watch() {
         drop(done);
         fixture.wait_clean(&observer).await;
         if finished {
-            assert!(polls > 1, "nothing was swept");
+            assert!(polls > 1, "too few await points were exercised");
             break;
         }
     }
 }
 
-/// The place is lost with its session; whoever waits has another one, at the end.
+/// The waiter loses its position with its session and rejoins at the back of the queue.
 #[tokio::test]
 async fn pending_acquire_requeues_after_session_expiry() {
     let fixture = fixture("expired").await;
@@ -90,7 +90,6 @@ async fn pending_acquire_requeues_after_session_expiry() {
     fixture.wait_clean(&holder).await;
 }
 
-/// Whoever watches knows what the owner knows, and keeps nothing.
 #[tokio::test]
 async fn guard_watcher_tracks_state_without_holding_lock() {
     let fixture = fixture("watcher").await;
@@ -119,7 +118,10 @@ async fn guard_watcher_tracks_state_without_holding_lock() {
     assert_eq!(with_timeout(changes.next()).await, Some(HoldState::Held));
     let reentered = guard.reenter();
     guard.release().await.unwrap();
-    assert!(watcher.is_held(), "there is another guard");
+    assert!(
+        watcher.is_held(),
+        "the reentrant guard should still hold the lock"
+    );
     reentered.release().await.unwrap();
     assert_eq!(with_timeout(watcher.ended()).await, HoldState::Released);
     assert_eq!(
@@ -127,7 +129,7 @@ async fn guard_watcher_tracks_state_without_holding_lock() {
         Some(HoldState::Released)
     );
     assert_eq!(changes.next().await, None);
-    // The watcher is still there, and the next attempt does not wait for it.
+    // The watcher is still alive but does not block the next acquire.
     assert!(with_timeout(mutex.try_acquire()).await.unwrap().is_some());
 
     let guard = with_timeout(mutex.acquire()).await.unwrap();
@@ -141,7 +143,6 @@ async fn guard_watcher_tracks_state_without_holding_lock() {
     wait_state(&client, zk_client::SessionState::is_connected).await;
 }
 
-/// Readers and writers are asked to let go like any other holder.
 #[tokio::test]
 async fn read_and_downgraded_guards_receive_revocations() {
     let fixture = fixture("revoked").await;
@@ -168,7 +169,7 @@ async fn read_and_downgraded_guards_receive_revocations() {
     fixture.wait_clean(&client).await;
 }
 
-/// Access lists are those of the client view, for the parents, too.
+/// The ACL also applies to the parents that the recipe creates.
 #[tokio::test]
 async fn recipe_nodes_use_client_acl() {
     use zk_client::{Acl, Perms};

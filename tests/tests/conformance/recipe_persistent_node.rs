@@ -1,5 +1,5 @@
-//! `PersistentNode` and `PersistentTtlNode`: the node is there for as long as a process wants it, whatever happens to connections,
-//! sessions and the node itself.
+//! Tests that `PersistentNode` and `PersistentTtlNode` keep their node alive across connection
+//! loss, session expiry and deletion.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use zk_client::{Acl, Client, CreateMode, ErrorCode, EventKind, OpCode, SessionId
 use zk_recipes::{ErrorKind, NodeState, PersistentNode, PersistentTtlNode};
 
 async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("presence-{test}")).await
+    RecipeFixture::new(&format!("persistent-node-{test}")).await
 }
 
 async fn start_node(client: &Client, path: &str) -> PersistentNode {
@@ -23,12 +23,14 @@ async fn start_node(client: &Client, path: &str) -> PersistentNode {
 }
 
 async fn stat(client: &Client, path: &str) -> Stat {
-    synced_stat(client, path).await.expect("a node")
+    synced_stat(client, path)
+        .await
+        .expect("the node should exist")
 }
 
-/// Waits until the node belongs to the session.
+/// Waits until `session` is the node's ephemeral owner.
 async fn wait_owned_by(observer: &Client, path: &str, session: impl Fn() -> SessionId) {
-    eventually("the node of the session", WAIT_TIMEOUT, async || {
+    eventually("a node owned by the session", WAIT_TIMEOUT, async || {
         let stat = observer.exists(path).await.unwrap()?;
         (stat.ephemeral_owner == session()).then_some(())
     })
@@ -81,7 +83,7 @@ async fn deleted_node_is_recreated() {
     assert_eq!(stat(&client, path).await.czxid, recreated);
 }
 
-/// CURATOR-258: the watch that tells of a deletion is there after each other event, too.
+/// CURATOR-258: the watch that detects deletion must be restored after every other event.
 #[tokio::test]
 async fn curator_258_node_is_recreated_after_external_writes_and_delete() {
     let fixture = fixture("written").await;
@@ -92,7 +94,7 @@ async fn curator_258_node_is_recreated_after_external_writes_and_delete() {
     for data in ["one", "two", "three"] {
         other.set_data(path, data).await.unwrap();
     }
-    // What this process writes comes after theirs, so that there is nothing of it in between.
+    // The version shows that the recipe wrote nothing between the external writes and this one.
     with_timeout(node.set_data("mine")).await.unwrap();
     let now = stat(&other, path).await;
     assert_eq!((now.czxid, now.version), (created, 4));
@@ -118,7 +120,7 @@ async fn curator_320_reconnect_does_not_modify_node() {
     assert_eq!(node.state(), NodeState::Suspended);
     proxy.refuse(false);
     wait_state(&client, |state| state.is_connected()).await;
-    // What is written now is written after everything that the reconnect could have caused.
+    // This write is ordered after anything that the reconnect could have triggered.
     with_timeout(node.set_data("more")).await.unwrap();
     assert_eq!(events.next().await.unwrap().kind, EventKind::DataChanged);
     let now = stat(&observer, path).await;
@@ -126,14 +128,14 @@ async fn curator_320_reconnect_does_not_modify_node() {
     assert_eq!(node.state(), NodeState::Present(created.czxid));
 }
 
-/// Also when the server keeps the old session for longer than its client does.
+/// The server may consider the old session alive after its client has given up on it.
 #[tokio::test]
 async fn fs_r19_node_from_previous_session_is_replaced_atomically() {
     let fixture = fixture("session").await;
     let observer = fixture.client().await;
     let path = &format!("{}/a", fixture.path);
 
-    // The process before this one, which the server believes to be alive.
+    // Simulates a previous process whose session has not expired yet.
     let previous = fixture.client().await;
     let create = previous.create(path, "old").mode(CreateMode::Ephemeral);
     create.with_parents().await.unwrap();
@@ -141,7 +143,8 @@ async fn fs_r19_node_from_previous_session_is_replaced_atomically() {
     let (client, _proxy) = fixture.proxied(SHORT_SESSION).await;
     let mut events = observer.watch(&fixture.path).recursive().await.unwrap();
     let node = start_node(&client, path).await;
-    // Both in one transaction: whoever reads at the first event finds the new node.
+    // The delete and the create share a transaction, so a read triggered by the first event already
+    // sees the new node.
     let deleted = with_timeout(events.next()).await.unwrap();
     assert_eq!(deleted.kind, EventKind::Deleted);
     assert_eq!(
@@ -185,17 +188,17 @@ async fn set_data_updates_in_place_and_survives_session_expiry() {
     with_timeout(node.set_data("second")).await.unwrap();
     let now = client.get_data(path).await.unwrap();
     assert_eq!((&now.data[..], now.stat.czxid), (&b"second"[..], created));
-    // A future that is dropped at once has told the keeper.
+    // A single poll is enough to hand the data to the background task.
     assert!(
         drop_at(node.set_data("third"), DropPoint::AfterPoll(1))
             .await
             .is_none()
     );
-    eventually("the data", WAIT_TIMEOUT, async || {
+    eventually("the updated data", WAIT_TIMEOUT, async || {
         (client.get_data(path).await.unwrap().data == "third").then_some(())
     })
     .await;
-    // What is refused does not keep the node from being made again.
+    // Rejected data must not prevent the node from being recreated.
     let error = with_timeout(node.set_data(vec![0; 2 << 20]))
         .await
         .unwrap_err();
@@ -206,7 +209,8 @@ async fn set_data_updates_in_place_and_survives_session_expiry() {
     assert_eq!(&observer.get_data(path).await.unwrap().data[..], b"third");
 }
 
-/// Each request that makes or deletes the node loses its connection once, before or after the server has done it.
+/// Drops the connection once at each request that creates or deletes the node, both before and
+/// after the server applies it.
 #[tokio::test]
 async fn create_and_close_survive_lost_requests_and_replies() {
     let fixture = fixture("replies").await;
@@ -230,12 +234,15 @@ async fn create_and_close_survive_lost_requests_and_replies() {
             assert_eq!(owner, client.session_id(), "{op} {fate:?}");
             with_timeout(node.close()).await.unwrap();
             assert_eq!(synced_stat(&observer, path).await, None, "{op} {fate:?}");
-            assert_eq!(proxy.accepted(), 2, "{op} {fate:?}: the connection was cut");
+            assert_eq!(
+                proxy.accepted(),
+                2,
+                "{op} {fate:?}: expected exactly one reconnect"
+            );
         }
     }
 }
 
-/// Whatever the keeper is at when nobody wants the node any more.
 #[tokio::test]
 async fn drop_at_any_point_leaks_no_node_or_watch() {
     let fixture = fixture("dropped").await;
@@ -246,7 +253,7 @@ async fn drop_at_any_point_leaks_no_node_or_watch() {
         drop(node);
     }
     fixture.wait_clean(&client).await;
-    // With its client: the session ends as soon as the node is gone.
+    // Drop the client too. Its session closes as soon as the node is deleted.
     let other = fixture.client().await;
     let node = start_node(&other, &format!("{}/b", fixture.path)).await;
     drop((node, other));
@@ -272,7 +279,7 @@ async fn node_kind_conflict_and_no_auth_are_reported() {
         ),
         "{error}"
     );
-    // Each who wants to write something else is told, too.
+    // Every `set_data` call reports the conflict too.
     for data in ["one", "two"] {
         let error = with_timeout(node.set_data(data)).await.unwrap_err();
         assert!(
@@ -281,7 +288,7 @@ async fn node_kind_conflict_and_no_auth_are_reported() {
         );
     }
     client.delete(path).version(0).await.unwrap();
-    eventually("the node", WAIT_TIMEOUT, async || {
+    eventually("node creation", WAIT_TIMEOUT, async || {
         node.wait_created().await.is_ok().then_some(())
     })
     .await;
@@ -318,16 +325,17 @@ async fn ttl_node_is_touched_periodically_and_recreated() {
     .await;
     assert_eq!(&client.get_data(path).await.unwrap().data[..], b"data");
     client.delete(path).with_children().await.unwrap();
-    eventually("both again", WAIT_TIMEOUT, async || {
-        client.exists(format!("{path}/touch")).await.unwrap()
-    })
+    eventually(
+        "recreation of the node and its touch child",
+        WAIT_TIMEOUT,
+        async || client.exists(format!("{path}/touch")).await.unwrap(),
+    )
     .await;
     drop(node);
-    // The server deletes it.
+    // Dropping the handle leaves the node for the server to delete.
     assert!(client.exists(path).await.unwrap().is_some());
 }
 
-/// Neither belongs to a session: both stay as they are.
 #[tokio::test]
 async fn non_ephemeral_nodes_are_unchanged_by_reconnect_and_expiry() {
     let fixture = fixture("lasting").await;
@@ -356,7 +364,7 @@ async fn non_ephemeral_nodes_are_unchanged_by_reconnect_and_expiry() {
         state.is_connected() && state.session_id() != Some(session)
     })
     .await;
-    // Written by keepers that have seen the new session.
+    // Once these writes complete, both background tasks have seen the new session.
     with_timeout(with_ttl.set_data("more")).await.unwrap();
     with_timeout(plain.set_data("more")).await.unwrap();
     let after = stats().await;

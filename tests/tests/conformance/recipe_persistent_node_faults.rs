@@ -1,4 +1,5 @@
-//! What goes wrong around nodes that a process keeps for others to see: ends at an awkward moment, former owners, and parents that go.
+//! Fault tests for persistent nodes: shutdown with requests in flight, stale owners and deleted
+//! parents.
 
 use std::any::Any;
 use std::time::Duration;
@@ -11,14 +12,14 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state
 use zk_client::{Client, OpCode};
 use zk_recipes::{Group, GroupMember, NodeState, PersistentNode, PersistentTtlNode};
 
-/// So long does an answer take where a test has to act before it is there.
+/// Reply delay that lets a test act while a request is in flight.
 const REPLY_DELAY: Duration = Duration::from_millis(20);
 
 async fn fixture(test: &str) -> RecipeFixture {
-    RecipeFixture::new(&format!("keeper-{test}")).await
+    RecipeFixture::new(&format!("node-faults-{test}")).await
 }
 
-/// Waits for so many requests, or until no more are sent.
+/// Waits briefly for `count` more requests after the first `before`. Gives up if they are not sent.
 async fn wait_for_requests(proxy: &Proxy, before: usize, count: usize) {
     let sent = eventually("the next request", WAIT_TIMEOUT, async || {
         (request_count(proxy) >= before + count).then_some(())
@@ -26,13 +27,13 @@ async fn wait_for_requests(proxy: &Proxy, before: usize, count: usize) {
     drop(tokio::time::timeout(REPLY_DELAY * 5, sent).await);
 }
 
-/// How many requests there were, without pings.
+/// Returns the number of requests sent, excluding pings.
 fn request_count(proxy: &Proxy) -> usize {
     let requests = proxy.requests();
     requests.iter().filter(|op| **op != OpCode::PING).count()
 }
 
-/// CURATOR-297: also while the node is being created.
+/// CURATOR-297: this includes closing while the create is in flight.
 #[tokio::test]
 async fn curator_297_close_at_any_point_deletes_node() {
     let fixture = fixture("closed").await;
@@ -49,13 +50,17 @@ async fn curator_297_close_at_any_point_deletes_node() {
             wait_for_requests(&proxy, before, sent).await;
             with_timeout(node.close()).await.unwrap();
             let leaked = synced_stat(&observer, path).await;
-            assert_eq!(leaked, None, "after {sent} requests, {persistent}");
+            assert_eq!(
+                leaked, None,
+                "node leaked after {sent} requests (persistent: {persistent})"
+            );
         }
     }
     fixture.wait_clean(&observer).await;
 }
 
-/// CURATOR-545: whatever a process had sent when it was gone, the server deletes the node when its time is over.
+/// CURATOR-545: no matter which requests a process sent before it died, the server must delete the
+/// node when the TTL elapses.
 #[tokio::test]
 async fn curator_545_ttl_node_expires_after_crash_at_any_point() {
     let options = Options::default()
@@ -74,7 +79,7 @@ async fn curator_545_ttl_node_expires_after_crash_at_any_point() {
         wait_for_requests(&proxy, before, sent).await;
         proxy.refuse(true);
         proxy.disconnect_all();
-        eventually("the server deletes it", WAIT_TIMEOUT, async || {
+        eventually("deletion of the expired node", WAIT_TIMEOUT, async || {
             let found = observer.exists(&path).await.unwrap();
             found.is_none().then_some(())
         })
@@ -83,10 +88,11 @@ async fn curator_545_ttl_node_expires_after_crash_at_any_point() {
     }
 }
 
-/// Keeps a node at a path, in one way or another, until what it returns is dropped.
+/// Starts a recipe that maintains a node at the path until the returned value is dropped.
 type StartRecipe = fn(&Client, &str, Duration) -> Box<dyn Any>;
 
-/// What keeps a node ends with it, and with that the client, whose last handle it has.
+/// The background task holds the last client handle, so the connection closes only if the task
+/// exits.
 #[tokio::test]
 async fn github_1263_dropping_recipe_stops_its_background_task() {
     let fixture = fixture("ended").await;
@@ -102,13 +108,13 @@ async fn github_1263_dropping_recipe_stops_its_background_task() {
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;
         let recipe = start(&client, path, ttl);
         drop(client);
-        eventually("the node", WAIT_TIMEOUT, async || {
+        eventually("node creation", WAIT_TIMEOUT, async || {
             observer.exists(path).await.unwrap()
         })
         .await;
-        assert_eq!(proxy.open(), 1, "what keeps a node is a handle");
+        assert_eq!(proxy.open(), 1, "the recipe should keep the client alive");
         drop(recipe);
-        eventually("the connection is closed", WAIT_TIMEOUT, async || {
+        eventually("connection shutdown", WAIT_TIMEOUT, async || {
             (proxy.open() == 0).then_some(())
         })
         .await;
@@ -121,7 +127,7 @@ async fn github_1263_dropping_recipe_stops_its_background_task() {
     }
 }
 
-/// R1: who had the node once, and was away while another client made one, writes nothing into that.
+/// Another client takes over the node while its owner is disconnected (fs R1).
 #[tokio::test]
 async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
     let fixture = fixture("former").await;
@@ -149,11 +155,11 @@ async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
             assert_eq!(&node.data[..], b"present");
             assert_eq!(
                 node.stat.mzxid, node.stat.czxid,
-                "written after its creation"
+                "the node was modified after its creation"
             );
             with_timeout(current.close()).await.unwrap();
         };
-        // Whoever was first has it again, with what was to be written.
+        // The original owner gets the node back and applies its pending write.
         let (written, ()) = tokio::join!(with_timeout(pending_write), takeover);
         written.unwrap();
         other.sync(path).await.unwrap();
@@ -161,7 +167,7 @@ async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
     }
 }
 
-/// The one that came later has the node, also if it came before the earlier one knew that its own was there.
+/// The later client wins even if it takes over before the earlier one receives its create reply.
 #[tokio::test]
 async fn node_taken_over_before_create_reply_is_not_reclaimed() {
     let fixture = fixture("overtaken").await;
@@ -171,12 +177,12 @@ async fn node_taken_over_before_create_reply_is_not_reclaimed() {
     other.create(&fixture.path, "").await.unwrap();
     proxy.delay(Direction::ToClient, REPLY_DELAY);
     let early = PersistentNode::start(&client, path, "early").unwrap();
-    eventually("the create", WAIT_TIMEOUT, async || {
+    eventually("the create request", WAIT_TIMEOUT, async || {
         proxy.requests().contains(&OpCode::CREATE2).then_some(())
     })
     .await;
     proxy.stall(Direction::ToClient, true);
-    eventually("the node", WAIT_TIMEOUT, async || {
+    eventually("node creation", WAIT_TIMEOUT, async || {
         other.exists(path).await.unwrap().map(drop)
     })
     .await;
@@ -190,7 +196,6 @@ async fn node_taken_over_before_create_reply_is_not_reclaimed() {
     with_timeout(early.wait_created()).await.unwrap();
 }
 
-/// R20: the node comes back with its parents.
 #[tokio::test]
 async fn fs_r20_deleted_parents_are_recreated() {
     let fixture = fixture("parents").await;
@@ -204,10 +209,10 @@ async fn fs_r20_deleted_parents_are_recreated() {
     with_timeout(node.wait_created()).await.unwrap();
     for _ in 0..10 {
         let before = synced_stat(&other, &path).await.expect("a node").czxid;
-        // Somebody may come back while others are deleted.
+        // The recursive delete can fail if it races with a node being recreated.
         let deleted = other.delete(&fixture.path).with_children().await;
         assert!(deleted.is_ok() || deleted.unwrap_err().code().is_some());
-        eventually("both are there again", WAIT_TIMEOUT, async || {
+        eventually("recreation of both nodes", WAIT_TIMEOUT, async || {
             let ada = other.exists(&path).await.unwrap()?;
             let node = other.exists(node.path()).await.unwrap()?;
             (ada.czxid > before && node.czxid > before).then_some(())

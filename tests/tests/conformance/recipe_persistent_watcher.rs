@@ -1,4 +1,5 @@
-//! `PersistentWatcher`: each change is told, or a gap is, whatever happens to connections, sessions and readers.
+//! Tests that `PersistentWatcher` reports either every change or a gap, despite connection loss,
+//! session expiry and slow readers.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -30,7 +31,7 @@ async fn assert_events(watcher: &mut PersistentWatcher, events: &[(EventKind, &s
     }
 }
 
-/// GitHub 1259: also in a namespace, whose paths the events have.
+/// GitHub 1259: under a namespace, event paths must be relative to the namespace.
 #[tokio::test]
 async fn github_1259_watch_survives_create_and_delete_of_path() {
     let fixture = fixture("life").await;
@@ -105,24 +106,25 @@ async fn fs_r17_reconnect_and_session_expiry_report_gap() {
     }
 }
 
-/// Whoever reads at the start and after each gap, and applies events in between, ends with what the server has.
+/// A reader that loads the tree at startup and after each gap, and applies events in between, must
+/// converge on the server's state.
 #[tokio::test]
 async fn fs_r17_reader_converges_under_random_faults() {
     let seed = testkit::seed();
     let mut rng = fastrand::Rng::with_seed(seed);
-    let fixture = fixture("weather").await;
+    let fixture = fixture("chaos").await;
     let writer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let root = fixture.path.clone();
     writer.create(&root, "").await.unwrap();
     let reader = fixture.client().await;
-    // Its server may lag, and tell of the creation later.
+    // Without a sync, a lagging server could report the creation as an event.
     client.sync(&root).await.unwrap();
-    // Small enough to run over now and then.
+    // The buffer is small enough to overflow occasionally.
     let watcher = PersistentWatcher::builder(&client, &root).recursive();
     let mut watcher = with_timeout(watcher.buffer(5).start()).await.unwrap();
     let mzxid = async |path: &str| {
-        // The watcher may be ahead of the reader's member.
+        // The reader's server may lag behind the watcher's.
         reader.sync(path).await.unwrap();
         let stat = reader.exists(path).await.unwrap();
         stat.map(|stat| stat.mzxid)
@@ -132,7 +134,7 @@ async fn fs_r17_reader_converges_under_random_faults() {
     for round in 0..40 {
         for _ in 0..rng.u8(..12) {
             let path = &*paths[rng.usize(..5)];
-            // Some are refused, for there is a node or none.
+            // Some of these fail with `NoNode` or `NodeExists`.
             let _ = match rng.u8(..3) {
                 0 => writer.delete(path).await,
                 1 => writer.create(path, "").await.map(drop),
@@ -178,7 +180,7 @@ async fn buffer_overflow_reports_gap_to_slow_reader_only() {
         for _ in 0..10 {
             writer.set_data(&fixture.path, "").await.unwrap();
         }
-        // Nobody else is held up.
+        // The slow reader does not block other watchers.
         assert_events(&mut other, &[changed; 10]).await;
         assert_events(&mut slow, &[changed; 3]).await;
         assert_eq!(next_event(&mut slow).await.kind, EventKind::Gap);
@@ -207,7 +209,7 @@ async fn dropping_watcher_keeps_other_watches_on_same_path() {
     fixture.wait_clean(&writer).await;
 }
 
-/// GitHub 1292: nothing of a watcher outlives it, also where the server cannot be told.
+/// GitHub 1292: the watch must not leak even if the client cannot send the removal request.
 #[tokio::test]
 async fn github_1292_drop_while_disconnected_leaks_no_watch() {
     let fixture = fixture("cut-off").await;
@@ -219,12 +221,12 @@ async fn github_1292_drop_while_disconnected_leaks_no_watch() {
     wait_state(&client, |state| !state.is_connected()).await;
     drop((node.unwrap(), tree));
     proxy.refuse(false);
-    // Whatever is set again is set before this is answered.
+    // The client restores its watches before this request completes.
     with_timeout(client.exists("/").send()).await.unwrap();
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-729: a client that is closed while the watch is being set ends the watcher, and until then the attempts have pauses.
+/// CURATOR-729: retries must back off, and must stop when the client is closed.
 #[tokio::test]
 async fn curator_729_closing_client_stops_add_watch_retries() {
     let fake = FakeServer::start().await;
@@ -266,7 +268,7 @@ async fn cancelled_next_loses_no_event() {
     writer.create(&fixture.path, "").await.unwrap();
     client.sync(&fixture.path).await.unwrap();
     let mut watcher = watch_recursive(&client, &fixture.path).await;
-    // In the second round the watch has to be set in a new session.
+    // In the second round, the watch must be re-added in a new session.
     for round in 0..2 {
         for drop_point in drop_points(8) {
             if round == 1 {
@@ -313,11 +315,14 @@ async fn watcher_fails_when_server_lacks_persistent_watches() {
     let error = with_timeout(PersistentWatcher::start(&client, "/a")).await;
     let error = error.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::UNIMPLEMENTED));
-    assert!(error.to_string().contains("since ZooKeeper 3.6"), "{error}");
+    assert!(
+        error.to_string().contains("require ZooKeeper 3.6 or later"),
+        "{error}"
+    );
     let error = PersistentWatcher::start(&client, "a").await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::BadPath(_)), "{error}");
 
-    // The same in a later session, as the last item.
+    // If a later session rejects the watch, the error is the last item of the stream.
     fake.set_rejected(None);
     let mut watcher = with_timeout(PersistentWatcher::start(&client, "/a"))
         .await

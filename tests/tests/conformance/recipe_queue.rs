@@ -1,4 +1,5 @@
-//! Queues of work without faults: orders, what becomes of an item, what several clients do with one queue, and what is left behind.
+//! Work queue tests without network faults: ordering, the delivery lifecycle, concurrent clients
+//! and cleanup.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -14,33 +15,32 @@ use zk_recipes::{
     DistributedQueue, Error, ErrorKind, QueueConsumer,
 };
 
-/// Long enough to find out that nothing comes.
+/// How long to wait before concluding that no item will arrive.
 const SHORT_WAIT: Duration = Duration::from_millis(100);
-/// After which time a consumer gives back what it has claimed ahead.
+/// Idle time after which a consumer releases its prefetched claims.
 const PREFETCH_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// `path` is that of the queue; what belongs to it begins with the same text.
+/// Returns a fixture whose `path` is the queue path and a prefix of the queue's auxiliary paths.
 pub(super) async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("work-{test}")).await
 }
 
-/// The next item.
 pub(super) async fn next_delivery(consumer: &mut QueueConsumer) -> Delivery {
     with_timeout(consumer.next())
         .await
-        .expect("the stream goes on")
+        .expect("the stream should not end")
         .unwrap()
 }
 
-/// The next event that is no item.
+/// Returns the consumer's next result, which must be an error.
 pub(super) async fn next_error(consumer: &mut QueueConsumer) -> Error {
     with_timeout(consumer.next())
         .await
-        .expect("the stream goes on")
+        .expect("the stream should not end")
         .unwrap_err()
 }
 
-/// Takes so many items and acknowledges them.
+/// Receives and acknowledges `count` items, and returns their text.
 pub(super) async fn drain(consumer: &mut QueueConsumer, count: usize) -> Vec<String> {
     let mut taken = Vec::new();
     for _ in 0..count {
@@ -51,7 +51,8 @@ pub(super) async fn drain(consumer: &mut QueueConsumer, count: usize) -> Vec<Str
     taken
 }
 
-/// The children of a path, with everything that was done before, also by clients of other members of an ensemble.
+/// Lists the children of `path` after a sync, so that writes made through other servers are
+/// visible.
 pub(super) async fn child_names(client: &Client, path: &str) -> Vec<String> {
     client.sync(path).await.unwrap();
     match client.get_children(path).await {
@@ -61,10 +62,10 @@ pub(super) async fn child_names(client: &Client, path: &str) -> Vec<String> {
     }
 }
 
-/// Waits until no claim, no receipt and no watch is left, and so many items.
+/// Waits until the queue has exactly `items` items and no claims, commit markers or watches remain.
 pub(super) async fn wait_remaining(fixture: &RecipeFixture, client: &Client, items: usize) {
     eventually(
-        &format!("{items} items and nothing else"),
+        &format!("{items} items and no claims or watches"),
         WAIT_TIMEOUT,
         async || {
             let locks = format!("{}-locks", fixture.path);
@@ -86,7 +87,7 @@ pub(super) async fn wait_remaining(fixture: &RecipeFixture, client: &Client, ite
     .await;
 }
 
-/// On several threads, because the answers to what is claimed together are then taken in any order.
+/// Uses multiple threads so that the replies to a batch of claims can be processed in any order.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_queue_type_delivers_in_expected_order() {
     let fixture = fixture("order").await;
@@ -148,7 +149,10 @@ async fn each_queue_type_delivers_in_expected_order() {
         drain(&mut delay_queue.consume(), 3).await,
         ["first", "second", "third"]
     );
-    assert!(SystemTime::now() >= due, "delivered before its time");
+    assert!(
+        SystemTime::now() >= due,
+        "item was delivered before it was due"
+    );
 
     let id_queue = DistributedIdQueue::new(&client, path("id")).unwrap();
     for (item, id) in [("1", "z"), ("2", "a"), ("3", "m/n|o")] {
@@ -165,7 +169,6 @@ async fn each_queue_type_delivers_in_expected_order() {
     }
 }
 
-/// An item that comes while others wait, and is more urgent, is the next one.
 #[tokio::test]
 async fn higher_priority_item_overtakes_queued_items() {
     let fixture = fixture("urgent").await;
@@ -200,7 +203,7 @@ async fn items_can_be_acked_out_of_order() {
     with_timeout(three.ack()).await.unwrap();
     with_timeout(one.ack()).await.unwrap();
     assert_eq!(queue.len().await.unwrap(), 2);
-    // Nobody else gets what is being worked on.
+    // Unacknowledged items are not delivered to another consumer.
     let other_queue = DistributedQueue::new(&other, &fixture.path).unwrap();
     let mut other = other_queue.consume();
     assert!(
@@ -217,8 +220,7 @@ async fn items_can_be_acked_out_of_order() {
     wait_remaining(&fixture, &client, 0).await;
 }
 
-/// What is dropped keeps its place: it comes again before those behind it, unless they are had already.
-/// Nobody waits for each, and all are out of the queue when `flush` returns; it tells if one was not.
+/// `flush` waits for all background acks and reports any that failed.
 #[tokio::test]
 async fn flush_completes_background_acks_and_reports_failure() {
     let fixture = fixture("background-ack").await;
@@ -238,7 +240,7 @@ async fn flush_completes_background_acks_and_reports_failure() {
     assert!(queue.is_empty().await.unwrap());
     queue.put("another").await.unwrap();
     let delivery = next_delivery(&mut consumer).await;
-    // An operator is faster.
+    // An operator deletes the item before it is acknowledged.
     let node = format!("{}/{}", fixture.path, delivery.node());
     client.delete(&node).await.unwrap();
     delivery.ack_in_background().await;
@@ -246,6 +248,8 @@ async fn flush_completes_background_acks_and_reports_failure() {
     with_timeout(queue.flush()).await.unwrap();
 }
 
+/// A dropped item keeps its position, so it is redelivered ahead of later items that have not been
+/// claimed yet.
 #[tokio::test]
 async fn dropped_delivery_is_redelivered() {
     let fixture = fixture("dropped").await;
@@ -267,7 +271,7 @@ async fn dropped_delivery_is_redelivered() {
         seen.insert(item_text(&delivery));
         with_timeout(delivery.ack()).await.unwrap();
     }
-    // Deliveries that outlive their consumer are given back too.
+    // A delivery that outlives its consumer is also released on drop.
     with_timeout(queue.put("3").send()).await.unwrap();
     let last = next_delivery(&mut consumer).await;
     drop(consumer);
@@ -278,7 +282,8 @@ async fn dropped_delivery_is_redelivered() {
     wait_remaining(&fixture, &client, 0).await;
 }
 
-/// CURATOR-56, CURATOR-224, CURATOR-250: neither longer names nor a lost id, priority or time, however often an item is put back.
+/// CURATOR-56, CURATOR-224, CURATOR-250: repeated requeues must not grow the node name or lose the
+/// id, priority or due time.
 #[tokio::test]
 async fn curator_56_requeue_preserves_item_attributes() {
     let fixture = fixture("requeue").await;
@@ -347,7 +352,7 @@ async fn requeued_item_moves_to_back_of_queue() {
     assert_eq!(drain(&mut consumer, 3).await, ["2", "3", "1"]);
 }
 
-/// What is set aside is in a queue of its own, with its id.
+/// Dead-lettered items move to a separate queue and keep their id.
 #[tokio::test]
 async fn dead_lettered_item_can_be_consumed_from_dead_letter_queue() {
     let fixture = fixture("aside").await;
@@ -374,7 +379,8 @@ async fn dead_lettered_item_can_be_consumed_from_dead_letter_queue() {
     with_timeout(delivery.ack()).await.unwrap();
 }
 
-/// Somebody else's nodes in the queue: what cannot be read is moved out of the way and told, what has another name stays.
+/// A malformed item is dead-lettered and reported. A node that is not named like an item is
+/// ignored.
 #[tokio::test]
 async fn malformed_item_does_not_block_queue() {
     let fixture = fixture("unreadable").await;
@@ -412,7 +418,7 @@ async fn malformed_item_does_not_block_queue() {
     }
 }
 
-/// A node with three items, as Java's `putMulti` makes it.
+/// Node data holding three items, as written by Curator's `putMulti`.
 const THREE_ITEM_NODE: &[u8] = b"\0\x01\0\x01\x01\0\0\0\x01x\x01\0\0\0\x01y\x01\0\0\0\x01z\x02";
 
 #[tokio::test]
@@ -439,10 +445,10 @@ async fn multi_item_node_redelivers_only_unacked_items() {
     );
     assert_eq!([&x, &y, &z].map(item_text), ["x", "y", "z"]);
     with_timeout(y.ack()).await.unwrap();
-    // One of them is put back, which makes it an item of its own.
+    // Requeuing one of the items moves it to a separate node.
     with_timeout(x.requeue()).await.unwrap();
     assert_eq!(fixture.children(&client).await.len(), 2);
-    // Its process dies with the last one.
+    // The consumer crashes while it holds the last item.
     fixture.kill_session(&client).await;
     let other_queue = DistributedQueue::new(&other, &fixture.path).unwrap();
     let mut consumer = other_queue.consume();
@@ -453,8 +459,8 @@ async fn multi_item_node_redelivers_only_unacked_items() {
     assert!(other_queue.is_empty().await.unwrap());
 }
 
-/// Items that were taken out of the queue before somebody works on them are lost with their process, and not otherwise: neither a user who
-/// does something else for a while nor one who stops taking items loses any.
+/// At-most-once delivery may lose items in a crash, but not when the caller pauses or stops
+/// consuming.
 #[tokio::test]
 async fn at_most_once_consumer_loses_no_items_when_idle_or_dropped() {
     let fixture = fixture("at-most-once").await;
@@ -472,13 +478,13 @@ async fn at_most_once_consumer_loses_no_items_when_idle_or_dropped() {
     assert!(first.watcher().is_none());
     assert!(
         queue.is_empty().await.unwrap(),
-        "taken before it is worked on"
+        "the item should be deleted before it is delivered"
     );
-    // Longer than a consumer keeps what it has claimed ahead.
+    // Sleep past the point where prefetched claims are released.
     tokio::time::sleep(2 * PREFETCH_IDLE_TIMEOUT).await;
     assert_eq!(drain(&mut consumer, 1).await, ["y"]);
     assert_eq!(drain(&mut consumer, 1).await, ["z"]);
-    // Nobody waits any more when the item comes.
+    // The next item arrives after this call has been cancelled.
     assert!(
         tokio::time::timeout(SHORT_WAIT, consumer.next())
             .await
@@ -497,7 +503,7 @@ async fn at_most_once_consumer_loses_no_items_when_idle_or_dropped() {
     wait_remaining(&fixture, &client, 0).await;
 }
 
-/// Producers wait while the queue is full, and none of them is forgotten.
+/// Every blocked producer must resume once there is room.
 #[tokio::test]
 async fn full_queue_applies_backpressure_to_producers() {
     const LIMIT: usize = 5;
@@ -512,7 +518,7 @@ async fn full_queue_applies_backpressure_to_producers() {
         producers.spawn(async move {
             for number in 0..ITEMS_PER_PRODUCER {
                 let item = format!("{producer}-{number}");
-                // The background has the same limit.
+                // The limit also applies to background puts.
                 if producer == 0 {
                     queue.put(item).in_background().await.unwrap();
                 } else {
@@ -524,12 +530,13 @@ async fn full_queue_applies_backpressure_to_producers() {
     }
     let client = fixture.client().await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
-    eventually("so many items", WAIT_TIMEOUT, async || {
+    eventually("a full queue", WAIT_TIMEOUT, async || {
         (queue.len().await.unwrap() as usize >= LIMIT).then_some(())
     })
     .await;
-    let full = wait_stable("items", async || queue.len().await.unwrap()).await as usize;
-    // Each may add a put that it had room for, and the background puts several at once.
+    let full = wait_stable("queue length", async || queue.len().await.unwrap()).await as usize;
+    // The limit is soft. Each producer may complete a put that it saw room for, and background puts
+    // are batched.
     assert!(
         (LIMIT..2 * LIMIT + PRODUCERS).contains(&full),
         "{full} items"
@@ -557,7 +564,7 @@ async fn full_queue_applies_backpressure_to_producers() {
     );
 }
 
-/// Items in the background go into whatever room there is: they do not wait until all of them fit at once, which may never be.
+/// Background puts must not wait for the whole batch to fit, because it may never fit.
 #[tokio::test]
 async fn background_puts_progress_when_queue_is_partly_full() {
     let fixture = fixture("full-background").await;
@@ -582,7 +589,7 @@ async fn background_puts_progress_when_queue_is_partly_full() {
     with_timeout(long.ack()).await.unwrap();
 }
 
-/// One item that is refused takes no others with it, though many share a transaction.
+/// Background puts share a transaction, so one invalid item could fail the whole batch.
 #[tokio::test]
 async fn rejected_background_put_is_reported_without_failing_batch() {
     let fixture = fixture("refused").await;
@@ -596,7 +603,9 @@ async fn rejected_background_put_is_reported_without_failing_batch() {
     }
     let error = with_timeout(queue.flush()).await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Request(_)), "{error}");
-    with_timeout(queue.flush()).await.expect("told once");
+    with_timeout(queue.flush())
+        .await
+        .expect("the error should be reported only once");
     let expected: Vec<_> = (0..20)
         .filter(|n| *n != 7)
         .map(|n: i32| n.to_string())
@@ -610,7 +619,6 @@ async fn rejected_background_put_is_reported_without_failing_batch() {
     );
 }
 
-/// Items that somebody is at work on are not removed.
 #[tokio::test]
 async fn remove_by_id_skips_claimed_items() {
     let fixture = fixture("remove").await;
@@ -631,7 +639,7 @@ async fn remove_by_id_skips_claimed_items() {
     assert_eq!(drain(&mut consumer, 1).await, ["3"]);
 }
 
-/// A consumer that nobody asks for items claims none, however fast its user was before.
+/// An idle consumer must hold no claims, however fast it was being drained before.
 #[tokio::test]
 async fn idle_consumer_releases_claims_and_sends_no_requests() {
     let fixture = fixture("quiet").await;
@@ -644,9 +652,9 @@ async fn idle_consumer_releases_claims_and_sends_no_requests() {
     let mut consumer = queue.consume();
     drain(&mut consumer, 100).await;
     stable_request_count(&proxied, &proxy).await;
-    // What was claimed ahead is given back, and nothing is claimed instead.
+    // The consumer releases its prefetched claims and makes no new ones.
     let claims = format!("{}-locks", fixture.path);
-    eventually("no claims", WAIT_TIMEOUT, async || {
+    eventually("release of all claims", WAIT_TIMEOUT, async || {
         let claims = child_names(&client, &claims).await;
         claims
             .iter()
@@ -661,7 +669,7 @@ async fn idle_consumer_releases_claims_and_sends_no_requests() {
     assert_eq!(drain(&mut consumer, 200).await, items[100..]);
 }
 
-/// Several clients, and two consumers of one client: each item goes to one of them, and is acknowledged once.
+/// Covers consumers on separate clients as well as two that share a client.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_consumers_receive_each_item_once() {
     let items: usize = testkit::scaled(300, 1_500);
@@ -706,7 +714,6 @@ async fn concurrent_consumers_receive_each_item_once() {
     wait_remaining(&fixture, &client, 0).await;
 }
 
-/// A client that is closed ends the stream, whatever its consumer was waiting for.
 #[tokio::test]
 async fn closing_client_ends_stream_and_releases_claims() {
     let fixture = fixture("closed").await;

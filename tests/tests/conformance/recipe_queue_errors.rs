@@ -1,5 +1,5 @@
-//! What stands in the way of queues of work for good: answers that are too long, items that somebody may not read, paths that do not go
-//! together, and a session or a claim that ends while an answer is on its way.
+//! Work queue errors that retrying cannot fix: oversized replies, restrictive ACLs, conflicting
+//! paths, and a session or claim lost with a request in flight.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use zk_recipes::{
 
 use super::recipe_queue::{child_names, drain, fixture, next_delivery, next_error};
 
-/// R15: a client that does not take the list of all items is told so, and what needs no list goes on.
+/// Operations that do not list the items, such as `put_all` and `len`, must keep working.
 #[tokio::test]
 async fn fs_r15_oversized_child_list_reports_reply_too_large() {
     let fixture = fixture("long-list").await;
@@ -42,16 +42,15 @@ async fn fs_r15_oversized_child_list_reports_reply_too_large() {
         assert!(error.to_string().contains("max_reply_bytes"), "{error}");
     }
     assert!(with_timeout(consumer.next()).await.is_none());
-    // Whoever takes more brings it down to what the other takes.
+    // A client with a higher limit drains the queue until the listing fits the lower limit.
     let unlimited = DistributedQueue::new(&client, &fixture.path).unwrap();
     assert_eq!(drain(&mut unlimited.consume(), 200).await, items[..200]);
-    // The first of them may have been claimed ahead by the other, and come last.
+    // The other consumer may have prefetched the first of these items, so they can arrive last.
     let mut rest = drain(&mut queue.consume(), 100).await;
     rest.sort();
     assert_eq!(rest, items[200..]);
 }
 
-/// An item with an access list of its own is told to those whom it keeps out, and keeps them from no other item.
 #[tokio::test]
 async fn unreadable_item_reports_no_auth_without_blocking_queue() {
     let fixture = fixture("forbidden").await;
@@ -89,7 +88,8 @@ async fn unreadable_item_reports_no_auth_without_blocking_queue() {
     assert_eq!(with_timeout(simple.take()).await.unwrap(), "hint");
 }
 
-/// What can be put can be put back and acknowledged, however long it is and its id: each of these names the item more often.
+/// Requeue and ack requests repeat the node name, so they are larger than the put. They must still
+/// fit for any item that `put` accepts.
 #[tokio::test]
 async fn maximum_size_items_can_be_requeued_and_acked() {
     let fixture = fixture("largest").await;
@@ -116,7 +116,8 @@ async fn maximum_size_items_can_be_requeued_and_acked() {
     }
 }
 
-/// An item would be its own claim, or what cannot be read would be set aside in front of the same consumer, again and again.
+/// With equal paths, an item would be its own claim, or a malformed item would be dead-lettered
+/// back to the same consumer forever.
 #[tokio::test]
 async fn builder_rejects_equal_queue_lock_or_dead_letter_paths() {
     let fixture = fixture("paths").await;
@@ -135,7 +136,8 @@ async fn builder_rejects_equal_queue_lock_or_dead_letter_paths() {
     }
 }
 
-/// The session ends while an item is being taken: the consumer says which one it was, and goes on.
+/// The session ends with a take in flight. The error carries the item's data, and the consumer
+/// continues.
 #[tokio::test]
 async fn session_expiry_during_take_reports_unknown_outcome() {
     let fixture = fixture("doubt").await;
@@ -150,7 +152,7 @@ async fn session_expiry_during_take_reports_unknown_outcome() {
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
     let mut consumer = queue.consume_at_most_once();
     let waiting = tokio::spawn(async move { (next_error(&mut consumer).await, consumer) });
-    eventually("the item is taken", WAIT_TIMEOUT, async || {
+    eventually("deletion of the item", WAIT_TIMEOUT, async || {
         fixture.children(&observer).await.is_empty().then_some(())
     })
     .await;
@@ -165,7 +167,8 @@ async fn session_expiry_during_take_reports_unknown_outcome() {
     assert_eq!(drain(&mut consumer, 1).await, ["next"]);
 }
 
-/// An operator deletes the claim while an acknowledgement is lost: the item is in the queue still, and is not reported as done.
+/// The ack request is lost and an operator deletes the claim. The item is still queued, so the
+/// retried ack must not report success.
 #[tokio::test]
 async fn deleted_claim_is_not_mistaken_for_successful_ack() {
     let fixture = fixture("no-proof").await;
@@ -179,7 +182,7 @@ async fn deleted_claim_is_not_mistaken_for_successful_ack() {
     proxy.refuse(true);
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Withheld);
     let ack = tokio::spawn(held.ack());
-    eventually("the connection is lost", WAIT_TIMEOUT, async || {
+    eventually("connection loss", WAIT_TIMEOUT, async || {
         (proxy.open() == 0).then_some(())
     })
     .await;
@@ -194,7 +197,6 @@ async fn deleted_claim_is_not_mistaken_for_successful_ack() {
     assert_eq!(drain(&mut consumer, 1).await, ["1"]);
 }
 
-/// The nodes of the leader and of the claims may be below the path of the shards, and are none.
 #[tokio::test]
 async fn sharder_does_not_treat_leader_or_lock_nodes_as_shards() {
     let fixture = fixture("own-nodes").await;

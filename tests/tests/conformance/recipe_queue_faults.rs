@@ -1,5 +1,7 @@
-//! What goes wrong around queues of work: lost connections and replies, sessions that end, processes that die, calls that are dropped, and
-//! paths that vanish. Each item is there until it is acknowledged, and nobody has it beside somebody else.
+//! Fault tests for work queues: lost connections and replies, session expiry, crashes, cancellation
+//! and deleted paths.
+//!
+//! An item must stay queued until it is acknowledged, and two consumers must never hold it at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +17,8 @@ use zk_recipes::{DistributedIdQueue, DistributedQueue};
 
 use super::recipe_queue::{child_names, drain, fixture, next_delivery, wait_remaining};
 
-/// Everything that can be done with items, one after the other, on a path of its own. Looks past the network whether each was done once.
+/// Runs every queue operation on `path`. Uses the directly connected `observer` to check that each
+/// took effect exactly once.
 async fn run_all_operations(client: &Client, observer: &Client, path: &str) {
     let count = async |suffix: &str| {
         child_names(observer, &format!("{path}{suffix}"))
@@ -24,38 +27,39 @@ async fn run_all_operations(client: &Client, observer: &Client, path: &str) {
     };
     let queue = DistributedIdQueue::new(client, path).unwrap();
     with_timeout(queue.put("1", "one").send()).await.unwrap();
-    assert_eq!(count("").await, 1, "put once");
+    assert_eq!(count("").await, 1, "item count after put");
     let mut consumer = queue.consume();
     let delivery = next_delivery(&mut consumer).await;
     assert_eq!(item_text(&delivery), "1");
     with_timeout(delivery.requeue()).await.unwrap();
-    assert_eq!(count("").await, 1, "put back once");
+    assert_eq!(count("").await, 1, "item count after requeue");
     assert_eq!(drain(&mut consumer, 1).await, ["1"]);
-    assert_eq!(count("").await, 0, "acknowledged");
+    assert_eq!(count("").await, 0, "item count after ack");
     with_timeout(queue.put("2", "two").in_background())
         .await
         .unwrap();
     with_timeout(queue.flush()).await.unwrap();
-    assert_eq!(count("").await, 1, "put once");
+    assert_eq!(count("").await, 1, "item count after background put");
     with_timeout(next_delivery(&mut consumer).await.dead_letter())
         .await
         .unwrap();
     assert_eq!(
         (count("").await, count("-aside").await),
         (0, 1),
-        "set aside"
+        "item counts after dead_letter"
     );
     drop(consumer);
     with_timeout(queue.put("3", "three").send()).await.unwrap();
     assert_eq!(with_timeout(queue.remove("three")).await.unwrap(), 1);
-    assert_eq!(count("").await, 0, "removed");
+    assert_eq!(count("").await, 0, "item count after remove");
     with_timeout(queue.put("4", "four").send()).await.unwrap();
     let mut consumer = queue.consume_at_most_once();
     assert_eq!(item_text(&next_delivery(&mut consumer).await), "4");
-    assert_eq!(count("").await, 0, "taken");
+    assert_eq!(count("").await, 0, "item count after at-most-once delivery");
 }
 
-/// R3, R5: each request of everything that can be done loses its connection once, before or after it reached the server.
+/// Drops the connection once at each request, both before and after it reaches the server (fs R3,
+/// fs R5).
 #[tokio::test]
 async fn operations_apply_once_despite_disconnect_at_any_request() {
     let fixture = fixture("each-request").await;
@@ -81,7 +85,8 @@ async fn operations_apply_once_despite_disconnect_at_any_request() {
     }
 }
 
-/// Two consumers of one client have one session, and a claim of it is not the claim of both.
+/// The consumers share a session, so the ephemeral owner does not identify which of them holds a
+/// claim.
 #[tokio::test]
 async fn consumers_on_same_client_do_not_share_claim() {
     let fixture = fixture("one-client").await;
@@ -94,18 +99,18 @@ async fn consumers_on_same_client_do_not_share_claim() {
         let fate = [RequestFate::Withheld, RequestFate::Delivered][round % 2];
         proxy.disconnect_at_request(OpCode::MULTI, 1 + round / 2 % 3, fate);
         let (mut one, mut two) = (queue.consume(), queue.consume());
-        // Both try it at once, and the one that has it keeps it for a while.
+        // Both consumers race for the item, and the winner holds it until the loser times out.
         let (first, second) = tokio::join!(
             tokio::time::timeout(Duration::from_millis(400), one.next()),
             tokio::time::timeout(Duration::from_millis(400), two.next()),
         );
         assert!(
             first.is_err() || second.is_err(),
-            "both have it: {first:?}, {second:?}"
+            "both consumers received the item: {first:?}, {second:?}"
         );
         drop((first, second, one, two));
         proxy.heal();
-        eventually("no claims", WAIT_TIMEOUT, async || {
+        eventually("release of all claims", WAIT_TIMEOUT, async || {
             let claims = child_names(&observer, &format!("{path}-locks")).await;
             claims
                 .iter()
@@ -116,7 +121,7 @@ async fn consumers_on_same_client_do_not_share_claim() {
     }
 }
 
-/// R14: the item of a consumer whose process dies, at whatever step, goes to another one, and to nobody before the session is over.
+/// The items must not be redelivered before the crashed consumer's session has ended.
 #[tokio::test]
 async fn fs_r14_items_are_redelivered_after_consumer_crash() {
     let fixture = fixture("dies").await;
@@ -137,7 +142,7 @@ async fn fs_r14_items_are_redelivered_after_consumer_crash() {
         if killed {
             fixture.kill_session(&client).await;
         } else {
-            // Nothing of it reaches the server any more.
+            // Partition the client from the server until its session expires.
             proxy.stall(Direction::ToServer, true);
             proxy.stall(Direction::ToClient, true);
         }
@@ -152,7 +157,10 @@ async fn fs_r14_items_are_redelivered_after_consumer_crash() {
             ["1", "2"]
         );
         if !killed {
-            assert!(work.is_finished(), "it works beside the next one");
+            assert!(
+                work.is_finished(),
+                "the old consumer is still working on a redelivered item"
+            );
         }
         with_timeout(work).await.unwrap().unwrap_err();
         proxy.heal();
@@ -166,7 +174,7 @@ async fn fs_r14_items_are_redelivered_after_consumer_crash() {
     wait_remaining(&fixture, &other, 0).await;
 }
 
-/// The last handles of a client are dropped while it has items: its session ends, and the items are free.
+/// Dropping the last client handle closes the session, which releases its claims.
 #[tokio::test]
 async fn fs_r14_items_are_redelivered_after_client_is_dropped() {
     let fixture = fixture("client-dropped").await;
@@ -187,7 +195,7 @@ async fn fs_r14_items_are_redelivered_after_client_is_dropped() {
     wait_remaining(&fixture, &other, 0).await;
 }
 
-/// CURATOR-623: also one that had nothing to do, and one whose session ended meanwhile.
+/// CURATOR-623: covers an idle consumer, with and without session expiry during the outage.
 #[tokio::test]
 async fn curator_623_consumer_receives_new_items_after_reconnect() {
     let fixture = fixture("cut-off").await;
@@ -217,7 +225,8 @@ async fn curator_623_consumer_receives_new_items_after_reconnect() {
     }
 }
 
-/// CURATOR-308, R20: an operator deletes the queue under its consumers, with the paths beside it. New items have the names of old ones then.
+/// CURATOR-308: an operator deletes the queue and its lock path while a consumer is running
+/// (fs R20). Sequence numbers restart, so new items reuse old names.
 #[tokio::test]
 async fn curator_308_consumer_recovers_when_queue_is_deleted() {
     let fixture = fixture("path-gone").await;
@@ -260,7 +269,7 @@ async fn curator_308_consumer_recovers_when_queue_is_deleted() {
     }
 }
 
-/// R6: every call is dropped at each of its await points, before and after the answer has come. An item is there once, or is done.
+/// Cancels every operation at each await point, both before and after the reply arrives (fs R6).
 #[tokio::test]
 async fn cancelled_operations_neither_lose_nor_duplicate_items() {
     let fixture = fixture("dropped-anywhere").await;
@@ -268,17 +277,18 @@ async fn cancelled_operations_neither_lose_nor_duplicate_items() {
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     let dead_letters = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
     let len = async |queue: &DistributedIdQueue| with_timeout(queue.len()).await.unwrap();
-    // Whether a call was dropped before it was done, in each way.
+    // Cancels `$call` at successively later points, running `$then` after each attempt, until the
+    // call completes at both kinds of drop point.
     macro_rules! sweep {
         ($call:expr, $then:expr) => {
             for polls in 0.. {
-                let mut cut = false;
-                for way in [DropPoint::AfterPoll(polls), DropPoint::OnWake(polls)] {
+                let mut cancelled = false;
+                for drop_point in [DropPoint::AfterPoll(polls), DropPoint::OnWake(polls)] {
                     let call = $call;
-                    cut |= with_timeout(drop_at(call, way)).await.is_none();
+                    cancelled |= with_timeout(drop_at(call, drop_point)).await.is_none();
                     $then.await;
                 }
-                if !cut {
+                if !cancelled {
                     break;
                 }
             }
@@ -291,15 +301,15 @@ async fn cancelled_operations_neither_lose_nor_duplicate_items() {
         }
     };
     sweep!(queue.put("1", "a").send(), async {
-        // What was sent is done before this is answered.
+        // Requests are ordered, so this read sees any put that was sent.
         let queued = len(&queue).await;
-        assert!(queued <= 1, "{queued} of one item");
+        assert!(queued <= 1, "found {queued} copies of the item");
         drain_all().await;
     });
     sweep!(queue.put("1", "a").in_background(), async {
         with_timeout(queue.flush()).await.unwrap();
         let queued = len(&queue).await;
-        assert!(queued <= 1, "{queued} of one item");
+        assert!(queued <= 1, "found {queued} copies of the item");
         drain_all().await;
     });
     let mut consumer = queue.consume();
@@ -307,7 +317,7 @@ async fn cancelled_operations_neither_lose_nor_duplicate_items() {
     sweep!(consumer.next(), async {});
     drop(consumer);
     drain_all().await;
-    // The item is done, or comes again.
+    // A cancelled ack, requeue or dead-letter either takes effect or leads to redelivery.
     for action in 0..3 {
         let mut consumer = queue.consume();
         for polls in 0.. {
@@ -348,7 +358,7 @@ async fn cancelled_operations_neither_lose_nor_duplicate_items() {
         },
         async {
             let queued = len(&queue).await;
-            assert!(queued <= 1, "{queued} of one item");
+            assert!(queued <= 1, "found {queued} copies of the item");
             drain_all().await;
         }
     );
@@ -363,12 +373,13 @@ async fn cancelled_operations_neither_lose_nor_duplicate_items() {
     wait_remaining(&fixture, &client, 0).await;
 }
 
-/// R14: connections are cut, replies are lost and sessions end, while several clients work on one queue, each with two consumers.
+/// Three clients with two consumers each share a queue while connections drop, replies are lost and
+/// sessions expire.
 #[tokio::test]
 async fn fs_r14_each_item_is_acked_once_under_random_faults() {
     let seed = testkit::seed();
     let mut rng = fastrand::Rng::with_seed(seed);
-    let fixture = fixture("weather").await;
+    let fixture = fixture("chaos").await;
     let observer = fixture.client().await;
     let queue = DistributedQueue::new(&observer, &fixture.path).unwrap();
     let items: BTreeSet<_> = (0..testkit::scaled(150, 600))
@@ -391,18 +402,19 @@ async fn fs_r14_each_item_is_acked_once_under_random_faults() {
         }
         clients.push((client, proxy));
     }
-    // On a slow machine the faults can come faster than anybody gets anything done, so they end at last.
+    // On a slow machine, faults can arrive too fast for any progress, so stop injecting them
+    // eventually.
     let faults_end = tokio::time::Instant::now() + WAIT_TIMEOUT;
     let deadline = faults_end + WAIT_TIMEOUT;
     while !queue.is_empty().await.unwrap() {
         assert!(
             tokio::time::Instant::now() < deadline,
-            "items are left: {:?}",
+            "timed out draining the queue: {:?}",
             ledger.lock()
         );
         if let Some(ended) = workers.try_join_next() {
             ended.unwrap();
-            panic!("a stream has ended");
+            panic!("a consumer stream ended unexpectedly");
         }
         if tokio::time::Instant::now() > faults_end {
             clients.iter().for_each(|(_, proxy)| proxy.heal());
@@ -433,9 +445,9 @@ async fn fs_r14_each_item_is_acked_once_under_random_faults() {
             .iter()
             .filter(|item| !ledger.may_be_acked(item))
             .collect();
-        assert!(lost.is_empty(), "{lost:?} are lost");
+        assert!(lost.is_empty(), "lost items: {lost:?}");
         println!(
-            "{} done, {} unsure",
+            "{} acked, {} in doubt",
             ledger.acked.len(),
             ledger.in_doubt.len()
         );

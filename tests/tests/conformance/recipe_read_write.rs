@@ -1,5 +1,6 @@
-//! `InterProcessReadWriteLock`: readers together, writers alone, and the way from one side to the other. What its write side has in
-//! common with other locks is in `one_at_a_time`.
+//! Tests for `InterProcessReadWriteLock`: shared reads, exclusive writes and downgrades.
+//!
+//! Behavior that the write lock shares with other locks is tested in `one_at_a_time`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ fn lock(fixture: &RecipeFixture, client: &Client) -> InterProcessReadWriteLock {
     InterProcessReadWriteLock::new(client, &fixture.path).unwrap()
 }
 
-/// Waits on a task for one side, with a place in the queue when this returns.
+/// Joins the queue for the read or write lock, then spawns a task that waits to acquire it.
 async fn spawn_waiter(
     lock: &InterProcessReadWriteLock,
     is_writer: bool,
@@ -54,7 +55,6 @@ async fn node_names_match_curator() {
     fixture.wait_clean(&client).await;
 }
 
-/// Readers hold together; a writer that waits keeps later readers waiting, too.
 #[tokio::test]
 async fn readers_share_lock_but_do_not_overtake_waiting_writer() {
     let fixture = fixture("fair").await;
@@ -80,7 +80,7 @@ async fn readers_share_lock_but_do_not_overtake_waiting_writer() {
     assert_eq!(
         waits_for(2),
         path(1),
-        "the writer waits for the last reader"
+        "the writer should wait for the last reader"
     );
     assert_eq!((waits_for(3), waits_for(4)), (path(2), path(2)));
 
@@ -99,7 +99,8 @@ async fn readers_share_lock_but_do_not_overtake_waiting_writer() {
     fixture.wait_clean(&client).await;
 }
 
-/// R7: one writer lets go, and each reader behind it looks once; readers that come and go wake no reader.
+/// Guards against the herd effect. Each reader lists the children once when the writer releases,
+/// and readers never wake each other.
 #[tokio::test]
 async fn fs_r7_readers_are_woken_only_by_preceding_writer() {
     let fixture = fixture("herd").await;
@@ -113,8 +114,8 @@ async fn fs_r7_readers_are_woken_only_by_preceding_writer() {
     for _ in 0..50 {
         readers.push(spawn_waiter(&lock, false).await);
     }
-    // Each watches its own node, and all of them the writer's.
-    eventually("all wait", WAIT_TIMEOUT, async || {
+    // Every reader watches its own node and the writer's node.
+    eventually("watches from all readers", WAIT_TIMEOUT, async || {
         (fixture.watches().await == 52).then_some(())
     })
     .await;
@@ -135,7 +136,6 @@ async fn fs_r7_readers_are_woken_only_by_preceding_writer() {
     fixture.wait_clean(&observer).await;
 }
 
-/// R11: a writer that gives up lets those in whom it kept waiting.
 #[tokio::test]
 async fn fs_r11_cancelled_writer_unblocks_queued_readers() {
     let fixture = fixture("cancelled-writer").await;
@@ -158,7 +158,7 @@ async fn fs_r11_cancelled_writer_unblocks_queued_readers() {
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-211: a reader whose node is not in the list is not let in.
+/// CURATOR-211: a reader whose node is missing from the child list must not acquire the lock.
 #[tokio::test]
 async fn curator_211_reader_requeues_when_its_node_is_deleted() {
     let fixture = fixture("vanish").await;
@@ -172,7 +172,7 @@ async fn curator_211_reader_requeues_when_its_node_is_deleted() {
     };
     let first = reader_path().await.unwrap();
     client.delete(&first).await.unwrap();
-    let new_path = eventually("another node", WAIT_TIMEOUT, reader_path).await;
+    let new_path = eventually("a replacement reader node", WAIT_TIMEOUT, reader_path).await;
     assert!(new_path != first && !reader.is_finished() && writer.is_held());
     writer.release().await.unwrap();
     let reader = with_timeout(reader).await.unwrap().unwrap();
@@ -181,7 +181,6 @@ async fn curator_211_reader_requeues_when_its_node_is_deleted() {
     fixture.wait_clean(&client).await;
 }
 
-/// R4: a reader that waits queues again when its session ends, and is let in with a node of the next one.
 #[tokio::test]
 async fn fs_r4_waiting_reader_requeues_after_session_expiry() {
     let fixture = fixture("expired-reader").await;
@@ -191,11 +190,15 @@ async fn fs_r4_waiting_reader_requeues_after_session_expiry() {
     let reader = spawn_waiter(&lock(&fixture, &other), false).await;
     let old_session = other.session_id();
     fixture.kill_session(&other).await;
-    let requeued = eventually("queued again", WAIT_TIMEOUT, async || {
-        let participants = lock(&fixture, &client).read_lock().participants().await;
-        let reader = participants.unwrap().into_iter().nth(1)?;
-        (reader.session != old_session).then_some(reader)
-    })
+    let requeued = eventually(
+        "a reader node in the new session",
+        WAIT_TIMEOUT,
+        async || {
+            let participants = lock(&fixture, &client).read_lock().participants().await;
+            let reader = participants.unwrap().into_iter().nth(1)?;
+            (reader.session != old_session).then_some(reader)
+        },
+    )
     .await;
     assert!(!reader.is_finished());
     writer.unwrap().release().await.unwrap();
@@ -205,7 +208,8 @@ async fn fs_r4_waiting_reader_requeues_after_session_expiry() {
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-276, CURATOR-621: with a writer in the queue, a writer goes on as a reader, and the next one has to wait.
+/// CURATOR-276, CURATOR-621: a queued writer must not acquire the lock while its predecessor
+/// downgrades.
 #[tokio::test]
 async fn curator_276_downgrade_keeps_queued_writer_waiting() {
     let fixture = fixture("downgrade").await;
@@ -219,7 +223,7 @@ async fn curator_276_downgrade_keeps_queued_writer_waiting() {
     assert_eq!(
         reader.fencing_token(),
         token,
-        "or a resource would refuse the next writer"
+        "a newer token would fence out the next writer"
     );
     assert_eq!(sequence_number(&reader), sequence);
     assert!(reader.path().as_str().contains("__READ__"));
@@ -270,7 +274,7 @@ async fn cancelled_downgrade_leaks_no_node_or_watch() {
         drop(done);
         fixture.wait_clean(&observer).await;
         if finished {
-            assert!(polls > 2, "nothing was swept");
+            assert!(polls > 2, "too few await points were exercised");
             break;
         }
     }
@@ -298,7 +302,7 @@ async fn downgrade_survives_connection_loss() {
     }
 }
 
-/// The session ends between the two steps of a downgrade: nothing is held in the next one.
+/// The session expires during the downgrade. No lock may be held in the new session.
 #[tokio::test]
 async fn downgrade_fails_after_session_expiry() {
     let fixture = fixture("downgrade-expired").await;
@@ -319,7 +323,7 @@ async fn downgrade_fails_after_session_expiry() {
     fixture.wait_clean(&observer).await;
 }
 
-/// An owner may read what it writes; it is told that it cannot write what it reads.
+/// Upgrading from read to write would deadlock, so it fails instead.
 #[tokio::test]
 async fn write_owner_can_acquire_read_lock_but_reader_cannot_upgrade() {
     let fixture = fixture("owner").await;
@@ -333,7 +337,7 @@ async fn write_owner_can_acquire_read_lock_but_reader_cannot_upgrade() {
     assert!(is_pending(reader.as_mut()).await);
     assert!(
         lock.write_lock().is_held_by(&owner),
-        "also while the owner acquires the other side"
+        "the write lock should stay held while its owner acquires the read lock"
     );
     let reader = with_timeout(reader).await.unwrap();
     let reentered = with_timeout(lock.read_lock().acquire_as(&owner))
@@ -359,10 +363,9 @@ async fn write_owner_can_acquire_read_lock_but_reader_cannot_upgrade() {
     fixture.wait_clean(&client).await;
 }
 
-/// Many readers or one writer, whatever the schedule.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writer_stays_exclusive_under_random_schedules() {
-    /// Added for a writer; readers count one each.
+    /// The weight of a writer in the holder count. Each reader counts as one.
     const WRITER: usize = 1_000;
     let fixture = fixture("random").await;
     let observer = fixture.client().await;
@@ -391,14 +394,15 @@ async fn writer_stays_exclusive_under_random_schedules() {
                 let others = holders.fetch_add(weight, Ordering::SeqCst);
                 assert!(
                     others == 0 || !is_writer && others < WRITER,
-                    "{others} beside {weight}; seed {seed}"
+                    "exclusion violated: weight {weight} acquired while {others} was held; seed \
+                     {seed}"
                 );
                 concurrency.insert(others);
                 for _ in 0..rng.u8(..6) {
                     tokio::task::yield_now().await;
                 }
                 if is_writer && rng.bool() {
-                    // From here on readers may come in, and no writer.
+                    // From here on, other readers may acquire the lock but writers may not.
                     holders.fetch_sub(WRITER - 1, Ordering::SeqCst);
                     guard = lock.downgrade(guard).await.unwrap();
                     tokio::task::yield_now().await;
@@ -418,9 +422,12 @@ async fn writer_stays_exclusive_under_random_schedules() {
     let mut concurrency = BTreeSet::new();
     for task in tasks {
         let seen = tokio::time::timeout(WAIT_TIMEOUT * 4, task).await;
-        concurrency.extend(seen.expect("no deadlock").unwrap());
+        concurrency.extend(seen.expect("tasks should not deadlock").unwrap());
     }
-    assert!(concurrency.len() > 1, "no two readers ever held together");
+    assert!(
+        concurrency.len() > 1,
+        "no two readers ever held the lock concurrently"
+    );
     fixture.wait_clean(&observer).await;
 }
 
@@ -444,7 +451,7 @@ async fn read_acquire_times_out_while_write_lock_is_held() {
     fixture.wait_clean(&client).await;
 }
 
-/// A guard of several locks holds another node in each of them.
+/// A multi-lock guard holds a different node in each lock.
 #[tokio::test]
 async fn downgrade_rejects_multi_lock_guard() {
     let fixture = fixture("several").await;
@@ -452,7 +459,7 @@ async fn downgrade_rejects_multi_lock_guard() {
     let [first, second] = ["first", "second"].map(|name| {
         InterProcessReadWriteLock::new(&client, format!("{}/{name}", fixture.path)).unwrap()
     });
-    // The numbers of the first are ahead of those of the second.
+    // Advance the first lock's sequence numbers past the second's.
     for _ in 0..5 {
         let guard = with_timeout(first.write_lock().acquire()).await.unwrap();
         guard.release().await.unwrap();

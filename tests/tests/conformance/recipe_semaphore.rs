@@ -1,5 +1,7 @@
-//! `InterProcessSemaphoreV2` and `SharedCount`: as many leases as there are, whatever is dropped, cut or changed. What a semaphore with
-//! one lease has in common with locks is in `one_at_a_time`.
+//! Tests for `InterProcessSemaphoreV2` and `SharedCount`, including cancellation, connection loss
+//! and changes to the lease limit.
+//!
+//! Behavior that a single-lease semaphore shares with locks is tested in `one_at_a_time`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -90,12 +92,12 @@ async fn acquire_waits_when_lease_limit_is_reached() {
     };
     assert_eq!(holds().await, [true; 3]);
 
-    // One is returned, and two are wanted: the first in the queue keeps the one that it has got.
+    // The waiter needs two leases. It keeps the first lease that is released and waits for another.
     let both = tokio::spawn({
         let semaphore = semaphore.clone();
         async move { semaphore.acquire_many(2).await }
     });
-    eventually("somebody waits", WAIT_TIMEOUT, async || {
+    eventually("a queued waiter", WAIT_TIMEOUT, async || {
         (holds().await == [true, true, true, false]).then_some(())
     })
     .await;
@@ -126,7 +128,6 @@ async fn acquire_many_rejects_zero_or_more_than_limit() {
     }
 }
 
-/// Several leases are lost with the first of them.
 #[tokio::test]
 async fn multi_lease_guard_is_lost_when_one_lease_is_deleted() {
     let fixture = fixture("one-lost").await;
@@ -145,7 +146,7 @@ async fn multi_lease_guard_is_lost_when_one_lease_is_deleted() {
     wait_clean(&fixture, &other).await;
 }
 
-/// CURATOR-75: the number is raised while somebody waits. It is lowered while leases are out: nobody loses one.
+/// CURATOR-75: raising the limit wakes a waiter, and lowering it does not revoke held leases.
 #[tokio::test]
 async fn curator_75_limit_can_change_while_leases_are_held() {
     let fixture = fixture("shared").await;
@@ -158,7 +159,7 @@ async fn curator_75_limit_can_change_while_leases_are_held() {
         let semaphore = semaphore.clone();
         async move { semaphore.acquire().await }
     });
-    eventually("somebody waits", WAIT_TIMEOUT, async || {
+    eventually("a queued waiter", WAIT_TIMEOUT, async || {
         (semaphore.participants().await.unwrap().len() == 2).then_some(())
     })
     .await;
@@ -173,11 +174,15 @@ async fn curator_75_limit_can_change_while_leases_are_held() {
     assert!(semaphore.try_acquire().await.unwrap().is_none());
     second.release().await.unwrap();
     let again = with_timeout(semaphore.try_acquire()).await.unwrap();
-    again.expect("free").release().await.unwrap();
+    again
+        .expect("a lease should be available")
+        .release()
+        .await
+        .unwrap();
     wait_clean(&fixture, &client).await;
 }
 
-/// The semaphore follows the number also when nobody else has the `SharedCount` any more.
+/// The semaphore must keep tracking the limit after the caller drops its `SharedCount`.
 #[tokio::test]
 async fn non_positive_limit_blocks_acquire_until_raised() {
     let fixture = fixture("none").await;
@@ -196,7 +201,7 @@ async fn non_positive_limit_blocks_acquire_until_raised() {
         let semaphore = semaphore.clone();
         async move { semaphore.acquire().await }
     });
-    eventually("somebody waits", WAIT_TIMEOUT, async || {
+    eventually("a queued waiter", WAIT_TIMEOUT, async || {
         (semaphore.participants().await.unwrap().len() == 1).then_some(())
     })
     .await;
@@ -230,7 +235,7 @@ async fn each_client_enforces_its_own_lease_limit() {
     wait_clean(&fixture, &client).await;
 }
 
-/// CURATOR-315, CURATOR-335, CURATOR-462: dropped at any await point, it leaves no lease.
+/// Covers CURATOR-315, CURATOR-335 and CURATOR-462 by cancelling at every await point.
 #[tokio::test]
 async fn curator_462_cancelled_acquire_leaks_no_lease() {
     let fixture = fixture("cancel").await;
@@ -243,13 +248,13 @@ async fn curator_462_cancelled_acquire_leaks_no_lease() {
         drop(done);
         wait_clean(&fixture, &observer).await;
         if finished {
-            assert!(polls > 4, "nothing was swept");
+            assert!(polls > 4, "too few await points were exercised");
             break;
         }
     }
 }
 
-/// R12: the leases of a session that ends go to those who wait, and to no more of them than there are leases.
+/// Three waiters compete for two freed leases, so the last one must keep waiting.
 #[tokio::test]
 async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
     let fixture = fixture("ended").await;
@@ -263,7 +268,7 @@ async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
     for position in 1..=3 {
         let semaphore = semaphore.clone();
         waiting.push(tokio::spawn(async move { semaphore.acquire().await }));
-        eventually("a place in the queue", WAIT_TIMEOUT, async || {
+        eventually("the waiter's lock node", WAIT_TIMEOUT, async || {
             let locks = child_names(&other, &format!("{}/locks", fixture.path)).await;
             (locks.len() == position).then_some(())
         })
@@ -298,7 +303,8 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
         .await;
 }
 
-/// The session ends between the lock and the lease: the lease is not taken in the next one without a turn.
+/// The session expires after the internal lock is acquired but before the lease is created. The new
+/// session must reacquire that lock first.
 #[tokio::test]
 async fn acquire_restarts_when_session_expires_before_lease_create() {
     let fixture = fixture("expired").await;
@@ -311,14 +317,15 @@ async fn acquire_restarts_when_session_expires_before_lease_create() {
         .release()
         .await
         .unwrap();
-    // The second create is that of the lease. The client comes back when its session is over.
+    // The second create is for the lease node. The client reconnects only after its session has
+    // expired.
     proxy.disconnect_at_request(OpCode::CREATE2, 2, RequestFate::Withheld);
     proxy.refuse(true);
     let acquiring = tokio::spawn({
         let semaphore = semaphore.clone();
         async move { semaphore.acquire().await }
     });
-    eventually("the turn", WAIT_TIMEOUT, async || {
+    eventually("the internal lock node", WAIT_TIMEOUT, async || {
         let locks = child_names(&observer, &format!("{}/locks", fixture.path)).await;
         (!locks.is_empty()).then_some(())
     })
@@ -361,7 +368,10 @@ async fn lease_limit_holds_under_random_schedules() {
                 };
                 let Some(leases) = leases else { continue };
                 let held = taken.fetch_add(wanted, Ordering::SeqCst) + wanted;
-                assert!(held <= LEASES, "{held} leases; seed {seed}");
+                assert!(
+                    held <= LEASES,
+                    "{held} leases held, exceeding the limit; seed {seed}"
+                );
                 peak.fetch_max(held, Ordering::SeqCst);
                 for _ in 0..rng.u8(..4) {
                     tokio::task::yield_now().await;
@@ -377,13 +387,13 @@ async fn lease_limit_holds_under_random_schedules() {
     }
     for task in tasks {
         let done = tokio::time::timeout(WAIT_TIMEOUT * 4, task).await;
-        done.expect("no deadlock").unwrap();
+        done.expect("tasks should not deadlock").unwrap();
     }
     assert_eq!(peak.load(Ordering::SeqCst), LEASES);
     wait_clean(&fixture, &observer).await;
 }
 
-/// Curator's own example: 42 is `0000002a`, and -5 is `fffffffb`.
+/// Uses Curator's examples: 42 is `0000002a` and -5 is `fffffffb`.
 #[tokio::test]
 async fn shared_count_encoding_matches_curator() {
     let fixture = fixture("bytes").await;
@@ -408,7 +418,8 @@ async fn shared_count_encoding_matches_curator() {
     );
 }
 
-/// R18: the reply is lost. What sets a number may be done twice and is; what replaces a number says that it does not know.
+/// Unlike `set`, `try_set` is not idempotent, so it must report an unknown outcome instead of
+/// retrying.
 #[tokio::test]
 async fn fs_r18_try_set_reports_unknown_outcome_when_reply_is_lost() {
     let fixture = fixture("lost-reply").await;
@@ -422,13 +433,14 @@ async fn fs_r18_try_set_reports_unknown_outcome_when_reply_is_lost() {
             .await
             .unwrap_err();
         assert_eq!(error.client_error().unwrap().outcome(), Outcome::Unknown);
-        // It happened, and another one with what was seen before does not.
+        // The write was applied, so a second attempt with the old version fails.
         assert!(count.try_set(seen, 99).await.unwrap().is_none());
     }
     assert_eq!(count.get().await.unwrap().value, 5);
 }
 
-/// CURATOR-311, CURATOR-329: followers see what is stored and not the seed, and what changed while they were cut off.
+/// CURATOR-311, CURATOR-329: subscribers must see the stored value rather than their seed,
+/// including changes made while they were disconnected.
 #[tokio::test]
 async fn curator_311_count_changes_survive_reconnect_and_expiry() {
     let fixture = fixture("follow").await;
@@ -448,7 +460,7 @@ async fn curator_311_count_changes_survive_reconnect_and_expiry() {
     fixture.kill_session(&client).await;
     theirs.set(5).await.unwrap();
     assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 5);
-    // Deleted, it is made again by whoever follows it.
+    // A subscriber recreates the deleted node from its seed.
     other.delete(&path).await.unwrap();
     assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 99);
     client.close().await.unwrap();
@@ -493,12 +505,13 @@ async fn semaphore_mutex_excludes_single_lease_semaphore() {
             .unwrap()
             .is_none()
     );
-    // Whoever has the guard may let go.
+    // Any task that owns the guard can release it.
     tokio::spawn(guard.release()).await.unwrap().unwrap();
     wait_clean(&fixture, &client).await;
 }
 
-/// The number becomes smaller, and then a lease is returned. Whoever waits hears of both at once.
+/// The limit is lowered and then a lease is released. The waiter receives both notifications
+/// together.
 #[tokio::test]
 async fn released_lease_is_not_granted_under_stale_limit() {
     let fixture = fixture("smaller").await;
@@ -513,7 +526,7 @@ async fn released_lease_is_not_granted_under_stale_limit() {
         let ours = SharedCount::new(&client, limit.path(), 3).unwrap();
         let ours = InterProcessSemaphoreV2::new(&client, &fixture.path, &ours).unwrap();
         let waiting = tokio::spawn(async move { ours.acquire().await });
-        eventually("the last watch", WAIT_TIMEOUT, async || {
+        eventually("the waiter's watches", WAIT_TIMEOUT, async || {
             let leases = child_names(&other, &format!("{}/leases", fixture.path)).await;
             (leases.len() == 4 && fixture.watches().await == 5).then_some(())
         })
@@ -523,9 +536,11 @@ async fn released_lease_is_not_granted_under_stale_limit() {
         one.release().await.unwrap();
         let requests_before = proxy.requests().len();
         proxy.stall(Direction::ToClient, false);
-        eventually("both were read again", WAIT_TIMEOUT, async || {
-            (proxy.requests().len() >= requests_before + 2).then_some(())
-        })
+        eventually(
+            "rereads of the limit and the leases",
+            WAIT_TIMEOUT,
+            async || (proxy.requests().len() >= requests_before + 2).then_some(()),
+        )
         .await;
         client.sync("/").await.unwrap();
         let leases = theirs.participants().await.unwrap();

@@ -1,4 +1,4 @@
-//! `SimpleDistributedQueue` and `QueueSharder`.
+//! Tests for `SimpleDistributedQueue` and `QueueSharder`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +22,7 @@ async fn items_are_taken_in_fifo_order() {
     assert_eq!(queue.peek().await.unwrap(), None);
     queue.put_all(["a", "b"]).await.unwrap();
     queue.put("c").await.unwrap();
-    // What is no item is left alone.
+    // Nodes that are not named like items are never taken.
     let stray = format!("{}/stray", fixture.path);
     client.create(&stray, "").await.unwrap();
     assert_eq!(queue.peek().await.unwrap().unwrap().data, "a");
@@ -58,7 +58,7 @@ async fn blocked_take_receives_next_item() {
     assert!(closed.unwrap_err().is_closed());
 }
 
-/// Also those of one instance, and while others put.
+/// Some consumers share a queue instance, and all of them run concurrently with the producer.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_consumers_take_each_item_once() {
     const ITEMS: usize = 200;
@@ -71,7 +71,7 @@ async fn concurrent_consumers_take_each_item_once() {
     let consumers = consumers.into_iter().map(|queue| {
         tokio::spawn(async move {
             let mut taken = Vec::new();
-            // The word ends one taker.
+            // Each "end" item stops one consumer.
             loop {
                 match queue.take().await.unwrap() {
                     item if item == "end" => return taken,
@@ -97,10 +97,10 @@ async fn concurrent_consumers_take_each_item_once() {
     }
     assert_eq!(all.len(), ITEMS);
     let all: BTreeSet<_> = all.into_iter().collect();
-    assert_eq!(all.len(), ITEMS, "no item twice");
+    assert_eq!(all.len(), ITEMS, "an item was taken twice");
 }
 
-/// An answer that is lost neither puts an item twice nor loses one that was taken.
+/// A lost reply must not duplicate a put or lose a taken item.
 #[tokio::test]
 async fn put_and_take_apply_once_despite_connection_loss() {
     let fixture = RecipeFixture::new("simple-each-request").await;
@@ -137,7 +137,7 @@ async fn session_expiry_during_take_returns_item_data_in_error() {
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
     proxy.refuse(true);
     let taking = tokio::spawn(async move { queue.take().await });
-    eventually("the item is taken", WAIT_TIMEOUT, async || {
+    eventually("deletion of the item", WAIT_TIMEOUT, async || {
         fixture.children(&observer).await.is_empty().then_some(())
     })
     .await;
@@ -162,11 +162,13 @@ async fn sharder_adds_shards_and_consumes_from_all() {
     let (client, other) = (fixture.client().await, fixture.client().await);
     let (one, two) = (sharder(&fixture, &client), sharder(&fixture, &other));
     let first = with_timeout(one.queue()).await.unwrap();
-    eventually("both know the first shard", WAIT_TIMEOUT, async || {
-        (two.queues().len() == one.queues().len()).then_some(())
-    })
+    eventually(
+        "discovery of the first shard by both sharders",
+        WAIT_TIMEOUT,
+        async || (two.queues().len() == one.queues().len()).then_some(()),
+    )
     .await;
-    // Two sharders may each make a first one.
+    // Both sharders may race to create an initial shard.
     let initial_shards = one.queues().len();
     assert!(initial_shards <= 2);
     let mut pending = BTreeSet::new();
@@ -184,13 +186,13 @@ async fn sharder_adds_shards_and_consumes_from_all() {
     while !pending.is_empty() {
         let delivery = with_timeout(consumer.next()).await.unwrap().unwrap();
         let item = String::from_utf8(delivery.data().to_vec()).unwrap();
-        assert!(pending.remove(&item), "{item} came twice");
+        assert!(pending.remove(&item), "{item} was delivered twice");
         delivery.ack().await.unwrap();
     }
     assert_eq!(
         fixture.children(&client).await.len(),
         3,
-        "there may be no more"
+        "the shard count should stop at max_queues"
     );
     other.close().await.unwrap();
     while let Some(end) = with_timeout(consumer.next()).await {

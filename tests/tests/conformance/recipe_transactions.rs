@@ -1,4 +1,5 @@
-//! Two-phase commit: all participants and the coordinator end with the same decision, whoever is lost, gives up, or does not hear an answer.
+//! Tests that the two-phase commit coordinator and all participants reach the same decision despite
+//! crashes, timeouts and lost replies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +27,7 @@ fn coordinator(fixture: &RecipeFixture, client: &Client) -> TransactionCoordinat
     TransactionCoordinator::new(client, &fixture.path).unwrap()
 }
 
-/// With both participants, and a time limit that no test waits for.
+/// Builds a transaction with both participants and a timeout too long to fire during a test.
 fn begin_order(coordinator: &TransactionCoordinator, id: &str) -> TransactionBuilder {
     let builder = coordinator.begin(id).timeout(LONG_SESSION * 10);
     builder.participant("orders", id).participant("stock", "3")
@@ -43,24 +44,24 @@ async fn next_task(participant: &mut TransactionParticipant) -> TransactionTask 
 async fn next_vote_request(participant: &mut TransactionParticipant) -> VoteRequest {
     match next_task(participant).await {
         TransactionTask::Vote(vote) => vote,
-        TransactionTask::Apply(decided) => panic!("{decided:?}, and no vote is asked for"),
+        TransactionTask::Apply(decided) => panic!("expected a vote request, got {decided:?}"),
     }
 }
 
 async fn next_decision(participant: &mut TransactionParticipant) -> DecidedTransaction {
     match next_task(participant).await {
         TransactionTask::Apply(decided) => decided,
-        TransactionTask::Vote(vote) => panic!("{vote:?}, and nothing is decided"),
+        TransactionTask::Vote(vote) => panic!("expected a decision, got {vote:?}"),
     }
 }
 
-/// Nothing is to be done for now.
+/// Asserts that the participant receives no task for a short time.
 async fn assert_idle(participant: &mut TransactionParticipant) {
     let task = tokio::time::timeout(SHORT_WAIT, participant.next()).await;
     assert!(task.is_err(), "{task:?}");
 }
 
-/// Polls a participant that has no task until it stops sending requests, and returns their number.
+/// Polls an idle participant until it stops sending requests, and returns the request count.
 async fn requests_when_idle(
     participant: &mut TransactionParticipant,
     client: &Client,
@@ -75,7 +76,8 @@ async fn requests_when_idle(
 
 type Decisions = BTreeMap<String, TransactionDecision>;
 
-/// Says yes to everything until so many transactions are applied; returns what was told of each.
+/// Spawns a participant that always votes yes. The task returns the decisions once it has applied
+/// `count` transactions.
 fn spawn_yes_voter(mut participant: TransactionParticipant, count: usize) -> JoinHandle<Decisions> {
     tokio::spawn(async move {
         let mut decisions = Decisions::new();
@@ -95,19 +97,24 @@ fn spawn_yes_voter(mut participant: TransactionParticipant, count: usize) -> Joi
     })
 }
 
-/// Nothing is left but lists, which the server deletes.
+/// Waits until no watches remain and the only nodes left are empty containers, which the server
+/// deletes.
 async fn wait_clean(fixture: &RecipeFixture, client: &Client) {
-    eventually("nothing is left", WAIT_TIMEOUT, async || {
-        for list in ["transactions", "participants/orders", "participants/stock"] {
-            let children = client.get_children(format!("{}/{list}", fixture.path));
-            match children.await {
-                Ok(children) if !children.names.is_empty() => return None,
-                Err(error) if !error.is_no_node() => panic!("{error}"),
-                _ => {}
+    eventually(
+        "removal of all nodes and watches",
+        WAIT_TIMEOUT,
+        async || {
+            for list in ["transactions", "participants/orders", "participants/stock"] {
+                let children = client.get_children(format!("{}/{list}", fixture.path));
+                match children.await {
+                    Ok(children) if !children.names.is_empty() => return None,
+                    Err(error) if !error.is_no_node() => panic!("{error}"),
+                    _ => {}
+                }
             }
-        }
-        (fixture.watches().await == 0).then_some(())
-    })
+            (fixture.watches().await == 0).then_some(())
+        },
+    )
     .await;
 }
 
@@ -159,7 +166,8 @@ async fn transaction_commits_only_if_all_participants_vote_yes() {
         participant: "stock".to_owned(),
         reason: "2 apples are left".to_owned(),
     });
-    // One that was not asked yet is told all the same: it may have prepared its change, and have been killed.
+    // A participant that has not voted still receives the decision, because it may have prepared
+    // its change before crashing.
     for participant in [&mut orders, &mut stock] {
         let decided = match next_task(participant).await {
             TransactionTask::Apply(decided) => decided,
@@ -176,7 +184,8 @@ async fn transaction_commits_only_if_all_participants_vote_yes() {
     wait_clean(&fixture, &client).await;
 }
 
-/// Whoever waits ends it: the coordinator, or a participant if that does not come back.
+/// The coordinator enforces the timeout, or a waiting participant does if the coordinator is
+/// absent.
 #[tokio::test]
 async fn missing_vote_aborts_transaction_after_timeout() {
     let fixture = fixture("late").await;
@@ -189,7 +198,7 @@ async fn missing_vote_aborts_transaction_after_timeout() {
     for (id, coordinator_waits) in [("1", true), ("2", false)] {
         let builder = begin_order(&coordinator, id).timeout(SHORT_WAIT);
         let transaction = with_timeout(builder.start()).await.unwrap();
-        // The clock of a participant runs while it asks for the next task.
+        // A participant checks the timeout only while it is waiting for its next task.
         next_vote_request(&mut orders).await.yes().await.unwrap();
         if coordinator_waits {
             assert_eq!(
@@ -201,7 +210,7 @@ async fn missing_vote_aborts_transaction_after_timeout() {
         assert_eq!(*decided.decision(), timed_out);
         decided.mark_applied().await.unwrap();
     }
-    // Who comes back later hears of both, is asked for nothing, and may vote in vain.
+    // A participant that starts late receives both decisions and no vote requests.
     let mut stock = participant(&fixture, &client, "stock");
     for id in ["1", "2"] {
         let decided = next_decision(&mut stock).await;
@@ -215,7 +224,7 @@ async fn missing_vote_aborts_transaction_after_timeout() {
     wait_clean(&fixture, &client).await;
 }
 
-/// What is on the server is all that a new process needs.
+/// A restarted process needs no state other than what is stored in ZooKeeper.
 #[tokio::test]
 async fn coordinator_and_participants_resume_after_restart() {
     let fixture = fixture("again").await;
@@ -224,7 +233,7 @@ async fn coordinator_and_participants_resume_after_restart() {
         .start()
         .await;
     transaction.unwrap();
-    // Each process ends as if it was killed: nothing is sent, and its session is over.
+    // Simulates a crash: the session ends without the process sending anything.
     macro_rules! restart {
         () => {
             fixture.kill_session(&client).await;
@@ -238,7 +247,7 @@ async fn coordinator_and_participants_resume_after_restart() {
     let vote = next_vote_request(&mut participant(&fixture, &client, "stock")).await;
     vote.yes().await.unwrap();
     restart!();
-    // It has voted, and is not asked again.
+    // The participant has already voted, so it receives no second vote request.
     assert_idle(&mut participant(&fixture, &client, "stock")).await;
     let vote = next_vote_request(&mut participant(&fixture, &client, "orders")).await;
     vote.yes().await.unwrap();
@@ -265,7 +274,7 @@ async fn coordinator_and_participants_resume_after_restart() {
     let coordinator = coordinator(&fixture, &client);
     let found = coordinator.resume("1").await.unwrap().unwrap();
     found.finish().await.unwrap();
-    // Once more changes nothing.
+    // `finish` is idempotent.
     found.finish().await.unwrap();
     let not_found = found.decision().await.unwrap_err();
     assert!(
@@ -277,7 +286,8 @@ async fn coordinator_and_participants_resume_after_restart() {
     wait_clean(&fixture, &operator).await;
 }
 
-/// Each request of the coordinator and of a participant loses its connection, before the server has it or after.
+/// Drops the connection at each coordinator and participant request, both before and after it
+/// reaches the server.
 #[tokio::test]
 async fn transaction_commits_despite_disconnect_at_any_request() {
     let fixture = fixture("lost").await;
@@ -309,7 +319,10 @@ async fn transaction_commits_despite_disconnect_at_any_request() {
         let decision = run_to_completion(&transaction).await;
         assert!(decision.is_committed(), "{op:?} {nth} {fate:?}: {decision}");
         assert_eq!(with_timeout(stock).await.unwrap()[&id], decision);
-        assert!(proxy.accepted() > connections, "{op:?} {nth} was not cut");
+        assert!(
+            proxy.accepted() > connections,
+            "the connection was not dropped at {op:?} {nth}"
+        );
         proxy.heal();
     }
     let decisions = with_timeout(orders).await.unwrap();
@@ -317,7 +330,6 @@ async fn transaction_commits_despite_disconnect_at_any_request() {
     wait_clean(&fixture, &client).await;
 }
 
-/// Whatever is dropped anywhere can be done again, and leads to the same decision.
 #[tokio::test]
 async fn cancelled_operations_can_be_retried() {
     const DROP_POINTS: usize = 12;
@@ -338,7 +350,7 @@ async fn cancelled_operations_can_be_retried() {
                 coordinator.resume(&id).await.unwrap().unwrap()
             }
         };
-        // Nothing is decided yet, so this waits, unless it is dropped before.
+        // There is no decision yet, so this is either cancelled or times out.
         let waited =
             tokio::time::timeout(SHORT_WAIT, drop_at(transaction.decision(), drop_point)).await;
         assert!(!matches!(waited, Ok(Some(_))));
@@ -351,7 +363,7 @@ async fn cancelled_operations_can_be_retried() {
                     _ => next_task(participant).await,
                 };
             let TransactionTask::Vote(vote) = task else {
-                panic!("{task:?}, and nothing is decided");
+                panic!("expected a vote request, got {task:?}");
             };
             drop(with_timeout(drop_at(vote.yes(), drop_point)).await);
             with_timeout(vote.yes()).await.unwrap();
@@ -371,7 +383,7 @@ async fn cancelled_operations_can_be_retried() {
     wait_clean(&fixture, &client).await;
 }
 
-/// R4, R16: what was decided while a participant was cut off, or without a session, is told.
+/// Covers both a dropped connection and an expired session (fs R4, fs R16).
 #[tokio::test]
 async fn fs_r16_decision_made_during_outage_is_delivered() {
     let fixture = fixture("cut").await;
@@ -406,7 +418,8 @@ async fn fs_r16_decision_made_during_outage_is_delivered() {
     wait_clean(&fixture, &client).await;
 }
 
-/// R7, R15: a transaction costs its own participants, however many others are open.
+/// A transaction generates requests only from its own participants, regardless of how many other
+/// transactions are open (fs R7, fs R15).
 #[tokio::test]
 async fn fs_r15_unrelated_transactions_cause_no_extra_requests() {
     const OTHERS: usize = 300;
@@ -437,8 +450,12 @@ async fn fs_r15_unrelated_transactions_cause_no_extra_requests() {
         .unwrap();
     assert!(run_to_completion(&transaction).await.is_committed());
     let bystander_after = requests_when_idle(&mut shipping, &bystander, &bystander_proxy).await;
-    assert_eq!(bystander_after, bystander_before, "others were woken");
-    // Read what is asked; read the record and the own node, and vote; read the decision; delete the own node.
+    assert_eq!(
+        bystander_after, bystander_before,
+        "an unrelated participant was woken"
+    );
+    // The participant reads the vote request, reads the record and its own node, votes, reads the
+    // decision and deletes its own node.
     assert_eq!(stable_request_count(&involved, &proxy).await - before, 6);
     for transaction in coordinator.unfinished().await.unwrap() {
         client
@@ -453,7 +470,7 @@ async fn fs_r15_unrelated_transactions_cause_no_extra_requests() {
     }
 }
 
-/// R20: the server deletes lists that are empty, at any time.
+/// The server may delete an empty container node at any time.
 #[tokio::test]
 async fn fs_r20_deleted_containers_are_recreated() {
     let fixture = fixture("collected").await;
@@ -472,7 +489,7 @@ async fn fs_r20_deleted_containers_are_recreated() {
     }
 }
 
-/// An operator can end a transaction, or give a participant up.
+/// An operator can abort a transaction or abandon a participant by deleting its nodes.
 #[tokio::test]
 async fn externally_deleted_nodes_do_not_block_transaction() {
     let fixture = fixture("deleted").await;
@@ -511,7 +528,6 @@ async fn externally_deleted_nodes_do_not_block_transaction() {
     wait_clean(&fixture, &client).await;
 }
 
-/// R1: a coordinating process that was away too long begins nothing.
 #[tokio::test]
 async fn fs_r1_stale_coordinator_cannot_start_transaction() {
     let fixture = fixture("former").await;
@@ -532,7 +548,7 @@ async fn fs_r1_stale_coordinator_cannot_start_transaction() {
         .await
         .unwrap();
     let voters = PARTICIPANTS.map(|name| spawn_yes_voter(participant(&fixture, &client, name), 2));
-    // What it has begun before goes on.
+    // The transaction that it started before being replaced still completes.
     for transaction in [first, second] {
         assert!(run_to_completion(&transaction).await.is_committed());
     }
@@ -578,7 +594,7 @@ async fn invalid_transactions_and_conflicting_votes_are_rejected() {
         ErrorKind::TransactionExists
     );
 
-    // Two processes under one name.
+    // Two processes use the same participant name.
     let [mut one, mut other] = ["stock"; 2].map(|name| participant(&fixture, &client, name));
     let (one, other) = (
         next_vote_request(&mut one).await,
@@ -595,7 +611,7 @@ async fn invalid_transactions_and_conflicting_votes_are_rejected() {
     refused!(coordinator.unfinished(), ErrorKind::InvalidTransaction);
 }
 
-/// The longest time there is is no limit, and is written down so that everybody can read it.
+/// `Duration::MAX` means no timeout, and must be stored in a form that participants can parse.
 #[tokio::test]
 async fn transaction_with_max_timeout_commits() {
     let fixture = fixture("no-limit").await;
@@ -610,7 +626,7 @@ async fn transaction_with_max_timeout_commits() {
     wait_clean(&fixture, &client).await;
 }
 
-/// The answer to `finish` is lost, and the id is used again before the connection is back: the later transaction stays.
+/// The reply to `finish` is lost, and the id is reused before the client reconnects.
 #[tokio::test]
 async fn retried_finish_does_not_delete_transaction_with_reused_id() {
     let fixture = fixture("id-again").await;
@@ -635,17 +651,21 @@ async fn retried_finish_does_not_delete_transaction_with_reused_id() {
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
     let finishing = tokio::spawn(async move { first.finish().await });
     let current = coordinator(&fixture, &client);
-    eventually("it is finished", WAIT_TIMEOUT, async || {
-        let found = current.resume("1").await.unwrap();
-        found.is_none().then_some(())
-    })
+    eventually(
+        "removal of the first transaction",
+        WAIT_TIMEOUT,
+        async || {
+            let found = current.resume("1").await.unwrap();
+            found.is_none().then_some(())
+        },
+    )
     .await;
     let second = with_timeout(begin_order(&current, "1").start())
         .await
         .unwrap();
     proxy.heal();
     with_timeout(finishing).await.unwrap().unwrap();
-    // One of them hears of the end of the first one only now.
+    // This participant has not yet seen the decision for the first transaction.
     let mut stock = participant(&fixture, &client, "stock");
     let decided = next_decision(&mut stock).await;
     assert!(!decided.decision().is_committed());

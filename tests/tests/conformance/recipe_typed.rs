@@ -1,4 +1,4 @@
-//! Values of a program's own types: `Node`, and `Configuration`, whose nodes change together or not at all.
+//! Tests for the typed recipes: `Node`, and `Configuration`, which updates its nodes atomically.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -33,8 +33,8 @@ fn is_deserialize_error(error: &Error, path: &str) -> bool {
     matches!(error.kind(), ErrorKind::Deserialize(_)) && error.path() == path
 }
 
-/// CURATOR-606, R18: several clients, whose replies get lost now and then, change one value. Each change rests on the one before, so none is lost, and
-/// none is made twice.
+/// CURATOR-606: several clients update one value while replies are occasionally lost. No update may
+/// be lost or applied twice (fs R18).
 #[tokio::test]
 async fn curator_606_concurrent_updates_apply_exactly_once() {
     const CLIENTS: i64 = 3;
@@ -69,7 +69,8 @@ async fn curator_606_concurrent_updates_apply_exactly_once() {
     assert_eq!(seen, (1..=CLIENTS * UPDATES).collect::<Vec<_>>());
 }
 
-/// CURATOR-609: what the node holds does not matter. Others have receipts below it, and go on.
+/// CURATOR-609: `delete` must work even if the data is malformed or other clients have commit
+/// markers under the node. Those clients keep working afterward.
 #[tokio::test]
 async fn curator_609_delete_succeeds_regardless_of_node_data() {
     let fixture = fixture("delete").await;
@@ -95,17 +96,21 @@ async fn curator_609_delete_succeeds_regardless_of_node_data() {
         assert!(is_deserialize_error(&error, &path), "{error}");
     }
 
-    // The answer is lost, and somebody makes the node anew before the request could be repeated.
+    // The reply is lost, and another client recreates the node before the delete can be retried.
     proxy.refuse(true);
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
     let deleting = tokio::spawn({
         let node = node.clone();
         async move { node.delete().await }
     });
-    eventually("the node is gone", WAIT_TIMEOUT, async || {
-        let is_gone = synced_stat(&other, &path).await.is_none();
-        (is_gone && proxy.open() == 0).then_some(())
-    })
+    eventually(
+        "node deletion and connection loss",
+        WAIT_TIMEOUT,
+        async || {
+            let is_gone = synced_stat(&other, &path).await.is_none();
+            (is_gone && proxy.open() == 0).then_some(())
+        },
+    )
     .await;
     with_timeout(other_node.set(&range(5, 6))).await.unwrap();
     proxy.refuse(false);
@@ -113,13 +118,12 @@ async fn curator_609_delete_succeeds_regardless_of_node_data() {
     client.sync(&path).await.unwrap();
     assert_eq!(node.get().await.unwrap(), Some(range(5, 6)));
 
-    // What is no receipt is not deleted with it.
+    // Children other than commit markers are not deleted with the node.
     other.create(format!("{path}/child"), "").await.unwrap();
     let error = with_timeout(node.delete()).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NOT_EMPTY), "{error}");
 }
 
-/// R16: also what was written behind a lost connection.
 #[tokio::test]
 async fn fs_r16_node_changes_include_writes_during_outage() {
     let fixture = fixture("node-changes").await;
@@ -153,12 +157,13 @@ async fn next_value<T: Debug + Send + Sync>(
     with_timeout(changes.next()).await.unwrap()
 }
 
-/// Reads until there is such a value.
+/// Skips changes until the value equals `expected`.
 async fn wait_for_value(changes: &mut ConfigurationChanges<Range>, expected: &Range) {
     while *next_value(changes).await.unwrap() != *expected {}
 }
 
-/// CURATOR-675: whoever waits for a value is told why there is none.
+/// CURATOR-675: a caller waiting for a value must receive the error that explains why there is
+/// none.
 #[tokio::test]
 async fn curator_675_invalid_key_is_reported_and_last_good_value_kept() {
     let fixture = fixture("bad-value").await;
@@ -199,9 +204,9 @@ async fn curator_675_invalid_key_is_reported_and_last_good_value_kept() {
     assert_eq!(*next_value(&mut changes).await.unwrap(), range(1, 9));
     assert!(config.last_error().is_none() && config.state().is_live());
 
-    // A key that this version of the program does not know.
+    // Add a key that this version of the program does not know.
     other.create(format!("{path}/newer"), "x").await.unwrap();
-    // Its node has the receipt of a client that is still there.
+    // The `to` node still has a commit marker from a live client.
     let now = with_timeout(config.update(|range| {
         range.to = 10;
         range.names.insert("a".to_owned(), 1);
@@ -217,8 +222,8 @@ async fn curator_675_invalid_key_is_reported_and_last_good_value_kept() {
     assert!(synced_stat(&other, format!("{path}/newer")).await.is_some());
 }
 
-/// R16, R18: two keys are written in one transaction each time, by clients whose connections and replies get lost. Nobody is ever told of a half, and
-/// each change is made once.
+/// Clients update two keys per transaction while requests and replies are lost. Subscribers must
+/// never see a partial update (fs R16, fs R18).
 #[tokio::test]
 async fn fs_r18_multi_key_updates_apply_atomically_and_once() {
     const CLIENTS: i64 = 3;
@@ -272,7 +277,8 @@ async fn fs_r18_multi_key_updates_apply_atomically_and_once() {
     assert_eq!(read("to").await, "36");
 }
 
-/// So many keys that they are read one part after the other, while the next transaction writes them all again.
+/// There are enough keys that they are read in several batches, racing with the next transaction
+/// that rewrites them all.
 #[tokio::test]
 async fn fetch_latest_never_returns_partial_transaction() {
     const KEYS: u16 = 150;
@@ -304,7 +310,8 @@ async fn fetch_latest_never_returns_partial_transaction() {
     with_timeout(writing).await.unwrap();
 }
 
-/// Each of two clients looks at the key that the other one writes. If both changes were made, the range would end before it begins.
+/// Each client reads the key that the other writes. If both updates committed, `from` would exceed
+/// `to`.
 #[tokio::test]
 async fn concurrent_updates_do_not_cause_write_skew() {
     let fixture = fixture("skew").await;
@@ -325,7 +332,7 @@ async fn concurrent_updates_do_not_cause_write_skew() {
     }
 }
 
-/// R4, R17: changes behind the end of a session are told in the next one.
+/// Changes made after the session expires must be delivered in the next session (fs R4, fs R17).
 #[tokio::test]
 async fn fs_r17_configuration_survives_session_expiry() {
     let fixture = fixture("session").await;
@@ -352,7 +359,7 @@ async fn fs_r17_configuration_survives_session_expiry() {
     assert!(error.is_closed(), "{error}");
 }
 
-/// Also while it is used: no watch and no receipt is left behind.
+/// This must hold even after updates were cancelled in flight.
 #[tokio::test]
 async fn dropped_configuration_leaks_no_watch_or_commit_marker() {
     let fixture = fixture("dropped").await;
@@ -374,7 +381,8 @@ async fn dropped_configuration_leaks_no_watch_or_commit_marker() {
     .await;
 }
 
-/// A node that this client may not read is no key for it. It is told what is in its way, and does not try for ever.
+/// A node that the client cannot read does not count as a key. An update that collides with it must
+/// fail instead of retrying forever.
 #[tokio::test]
 async fn update_fails_when_key_is_unreadable_or_ephemeral() {
     let fixture = fixture("hidden").await;
@@ -403,7 +411,6 @@ async fn update_fails_when_key_is_unreadable_or_ephemeral() {
     assert!(is_conflict && error.path() == names, "{error}");
 }
 
-/// Nothing can be read until somebody permits it. That is told, and tried again.
 #[tokio::test]
 async fn configuration_reports_no_auth_until_acl_allows_reads() {
     let fixture = fixture("refused").await;
@@ -432,7 +439,8 @@ async fn create_unreadable(client: &Client, path: &str) {
     create.await.unwrap();
 }
 
-/// GitHub 1246, GitHub 1256: keys of any depth are there with the first value, and in no other place.
+/// GitHub 1246, GitHub 1256: the first value must include keys at every depth, each in the right
+/// place.
 #[tokio::test]
 async fn github_1246_first_value_includes_nested_keys() {
     let fixture = fixture("deep").await;
@@ -459,7 +467,7 @@ struct Settings {
     colour: String,
 }
 
-/// Once it was written nobody could change anything any more.
+/// Storing such a value would make every later update fail.
 #[tokio::test]
 async fn value_that_does_not_round_trip_is_not_written() {
     let fixture = fixture("unreadable").await;
@@ -474,7 +482,7 @@ async fn value_that_does_not_round_trip_is_not_written() {
     let assert_rejected = |error: Error| {
         let is_serialize_error = matches!(error.kind(), ErrorKind::Serialize(_));
         assert!(
-            is_serialize_error && error.to_string().contains("nobody could read"),
+            is_serialize_error && error.to_string().contains("could not be deserialized"),
             "{error}"
         );
     };
@@ -497,7 +505,8 @@ async fn value_that_does_not_round_trip_is_not_written() {
             .unwrap_err(),
     );
 
-    // The key by its former name. With both there is no telling which one counts.
+    // Store the key under its alias. Writing the canonical name as well would make the value
+    // ambiguous.
     let keys = format!("{}/all", fixture.path);
     client.delete(format!("{keys}/colour")).await.unwrap();
     client

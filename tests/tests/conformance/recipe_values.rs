@@ -1,5 +1,7 @@
-//! `SharedValue` and the numbers and values that many clients change at the same time: each change is made once, whatever is lost. Those of
-//! `SharedCount` are in `recipe_semaphore`.
+//! Tests for `SharedValue` and the distributed atomics, which must never apply an update twice
+//! despite contention and lost replies.
+//!
+//! `SharedCount` is tested in `recipe_semaphore`.
 
 use std::num::{NonZeroU16, NonZeroU32};
 
@@ -24,13 +26,13 @@ fn atomic_long(fixture: &RecipeFixture, client: &Client) -> DistributedAtomicLon
     DistributedAtomicLong::new(client, &fixture.path).unwrap()
 }
 
-/// The number with everything that was done before, also by clients of other members of an ensemble.
+/// Reads the counter after a sync, so that writes made through other servers are visible.
 async fn synced_value(fixture: &RecipeFixture, client: &Client) -> i64 {
     client.sync(&fixture.path).await.unwrap();
     atomic_long(fixture, client).get().await.unwrap()
 }
 
-/// A node, and what is below it.
+/// Deletes a node and its descendants.
 async fn delete_all(client: &Client, path: &str) {
     for name in client.get_children(path).await.unwrap().names {
         Box::pin(delete_all(client, &format!("{path}/{name}"))).await;
@@ -42,7 +44,6 @@ fn outcome(error: &Error) -> Option<Outcome> {
     error.client_error().map(zk_client::Error::outcome)
 }
 
-/// CURATOR-329: the second one has another value to begin with, and sees what is stored.
 #[tokio::test]
 async fn curator_329_stored_value_takes_precedence_over_seed() {
     let fixture = fixture("stored").await;
@@ -61,7 +62,7 @@ async fn curator_329_stored_value_takes_precedence_over_seed() {
     assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), "");
     assert_eq!(second.try_set(&seen, "late").await.unwrap(), None);
 
-    // Whoever does not hear whether it was set is told so.
+    // A lost reply is reported as an unknown outcome.
     let seen = first.get().await.unwrap();
     proxy.drop_next_reply(OpCode::SET_DATA, true);
     let error = with_timeout(first.try_set(&seen, "lost"))
@@ -71,8 +72,8 @@ async fn curator_329_stored_value_takes_precedence_over_seed() {
     assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), "lost");
 }
 
-/// Curator's own examples: 5 is `0000000000000005`, and as an integer -5 is `fffffffb`. A missing or an empty node is zero, and more bytes than a
-/// number has are ignored.
+/// Uses Curator's examples: the long 5 is `0000000000000005` and the integer -5 is `fffffffb`. A
+/// missing or empty node reads as zero, and trailing bytes are ignored.
 #[tokio::test]
 async fn atomic_number_encoding_matches_curator() {
     let fixture = fixture("bytes").await;
@@ -139,7 +140,8 @@ async fn atomic_value_creates_missing_or_deleted_node() {
     assert_eq!(value.get().await.unwrap().as_deref(), Some(&b"made"[..]));
 }
 
-/// R18: whether the request or its answer is lost, it is added once, and the sum is that of this very add.
+/// Whether the request or the reply is lost, `increment` must return the result of that very
+/// increment.
 #[tokio::test]
 async fn fs_r18_increment_applies_once_despite_connection_loss() {
     let fixture = fixture("lost-reply").await;
@@ -158,7 +160,7 @@ async fn fs_r18_increment_applies_once_despite_connection_loss() {
     assert_eq!(synced_value(&fixture, &client).await, 12);
 }
 
-/// Several clients, whose replies get lost now and then: each sum is returned once, so nothing is added twice and nothing is lost.
+/// Every sum must be returned exactly once, which shows that no increment was lost or duplicated.
 #[tokio::test]
 async fn fs_r18_concurrent_increments_apply_once_despite_lost_replies() {
     const CLIENTS: i64 = 3;
@@ -187,7 +189,8 @@ async fn fs_r18_concurrent_increments_apply_once_despite_lost_replies() {
     assert_eq!(sums, (1..=CLIENTS * ADDS).collect::<Vec<_>>());
 }
 
-/// The session ends before the answer could be looked up. What was not done is done then, and what may have been done is an error that says so.
+/// The session expires before the client can look up the outcome. An increment that was definitely
+/// not applied is retried, and one that may have been applied reports an unknown outcome.
 #[tokio::test]
 async fn fs_r18_increment_succeeds_or_reports_unknown_after_expiry() {
     let fixture = fixture("session-ends").await;
@@ -204,7 +207,7 @@ async fn fs_r18_increment_succeeds_or_reports_unknown_after_expiry() {
             async move { counter.increment().await }
         });
         let expected = before + i64::from(fate == RequestFate::Delivered);
-        eventually("the connection is cut", WAIT_TIMEOUT, async || {
+        eventually("connection loss", WAIT_TIMEOUT, async || {
             (proxy.open() == 0 && synced_value(&fixture, &other).await == expected).then_some(())
         })
         .await;
@@ -222,7 +225,7 @@ async fn fs_r18_increment_succeeds_or_reports_unknown_after_expiry() {
     }
 }
 
-/// An add that is dropped is done or not, holds nobody up, and leaves nothing.
+/// A cancelled increment must also not block later ones or leak nodes.
 #[tokio::test]
 async fn cancelled_increment_applies_at_most_once() {
     let fixture = fixture("dropped").await;
@@ -231,7 +234,7 @@ async fn cancelled_increment_applies_at_most_once() {
     for drop_point in drop_points(12) {
         let counter = atomic_long(&fixture, &client);
         let added = with_timeout(drop_at(counter.increment(), drop_point)).await;
-        // On the same connection, behind what was sent.
+        // This uses the same connection, so it is ordered after anything the cancelled call sent.
         let after = with_timeout(counter.increment()).await.unwrap() - 1;
         let possible = match added {
             Some(sum) => sum.unwrap()..=before + 1,
@@ -246,7 +249,8 @@ async fn cancelled_increment_applies_at_most_once() {
     fixture.wait_clean(&client).await;
 }
 
-/// Somebody else is faster for three times. Then the lock is taken, and let go when the number is written.
+/// After three failed optimistic attempts, the client acquires the lock, and releases it once the
+/// write succeeds.
 #[tokio::test]
 async fn contended_update_is_promoted_to_lock() {
     let fixture = fixture("promoted").await;
@@ -264,15 +268,15 @@ async fn contended_update_is_promoted_to_lock() {
     proxy.stall_at_request(&[OpCode::MULTI]);
     let adding = tokio::spawn(async move { counter.increment().await });
     for attempt in 0..4 {
-        eventually("a write that is on its way", WAIT_TIMEOUT, async || {
+        eventually("an in-flight write", WAIT_TIMEOUT, async || {
             (writes() > seen).then_some(())
         })
         .await;
         seen = writes();
-        // The server of the other client may be behind.
+        // The other client's server may be lagging.
         other.sync(other_lock.path()).await.unwrap();
         let contenders = other_lock.participants().await.unwrap().len();
-        assert_eq!(contenders, usize::from(attempt == 3), "{attempt}");
+        assert_eq!(contenders, usize::from(attempt == 3), "attempt {attempt}");
         if attempt < 3 {
             atomic_long(&fixture, &other).add(10).await.unwrap();
             proxy.stall_at_request(&[OpCode::MULTI]);
@@ -282,7 +286,7 @@ async fn contended_update_is_promoted_to_lock() {
         proxy.stall(Direction::ToServer, false);
     }
     assert_eq!(with_timeout(adding).await.unwrap().unwrap(), 32);
-    eventually("the lock is free", WAIT_TIMEOUT, async || {
+    eventually("release of the lock", WAIT_TIMEOUT, async || {
         other_lock
             .participants()
             .await
@@ -293,7 +297,9 @@ async fn contended_update_is_promoted_to_lock() {
     .await;
 }
 
-/// CURATOR-688: after 2^31 writes the version is negative, and after 2^32 it is one that servers take for any. Nobody's write is undone then.
+/// CURATOR-688: the version turns negative after 2^31 writes and eventually reaches -1, which
+/// servers treat as "any version". A conditional write at -1 could overwrite a concurrent update,
+/// so it must fail.
 #[tokio::test]
 async fn curator_688_updates_stay_safe_across_version_overflow() {
     let scratch = tempfile::TempDir::new().unwrap();
@@ -341,7 +347,7 @@ async fn curator_688_updates_stay_safe_across_version_overflow() {
     assert_eq!(counter.increment().await.unwrap(), 9);
 }
 
-/// Whoever asks gets a number of its own, and a block costs one change.
+/// Each block of numbers must cost only one write.
 #[tokio::test]
 async fn cached_atomics_hand_out_each_number_once() {
     const BLOCK: NonZeroU32 = NonZeroU32::new(10).unwrap();
@@ -367,7 +373,8 @@ async fn cached_atomics_hand_out_each_number_once() {
     assert_eq!(requests.filter(|op| *op == OpCode::MULTI).count(), 10);
 }
 
-/// The last numbers that there are come from a block that fits; then there are no more, and none is given out again.
+/// The last block that fits is handed out in full. After that, `next` fails instead of wrapping
+/// around and reusing numbers.
 #[tokio::test]
 async fn cached_atomic_fails_when_next_block_would_overflow() {
     const BLOCK: NonZeroU16 = NonZeroU16::new(3).unwrap();

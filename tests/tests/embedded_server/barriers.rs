@@ -1,5 +1,8 @@
-//! Barriers and everything at once: members come, give up, are dropped anywhere and lose their sessions, for an hour of simulated time.
-//! Nobody goes on before all have come, nobody waits for ever, and nothing is left behind.
+//! Chaos tests for barriers.
+//!
+//! Members join, time out, are canceled at arbitrary points and lose their sessions for up to an
+//! hour of simulated time. No member may pass before all have arrived, no member may hang, and no
+//! nodes or watches may leak.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -22,21 +25,23 @@ use testkit::seed;
 
 const PATH: &str = "/barriers/a";
 const TIMEOUT: Duration = Duration::from_secs(9);
-/// No step takes longer: all outages before it.
+/// Upper bound on one step, including any outages that delay it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 const MEMBERS: u32 = 3;
 
-/// What members of a cyclic barrier were told, by generation.
+/// The outcomes that the members of a cyclic barrier observed, by generation.
 #[derive(Debug, Default)]
 struct Generations {
-    /// The places whose members have begun to wait.
+    /// The indices of the members that have started waiting.
     arrived: BTreeMap<u64, BTreeSet<usize>>,
     passed: BTreeSet<u64>,
     broken: BTreeSet<u64>,
     leaders: BTreeSet<u64>,
 }
 
-/// Takes part until the hour is over. An error that is no answer of the barrier ends the test.
+/// Joins and waits on the barrier until the run ends.
+///
+/// Panics on any error other than a broken barrier or a lost membership.
 async fn run_member(
     barrier: CyclicBarrier,
     generations: Arc<Mutex<Generations>>,
@@ -64,11 +69,11 @@ async fn run_member(
                     drop_after(member.wait(), polls).await.transpose()
                 }
                 _ => {
-                    // The others may have ended their hour.
+                    // A timeout is expected only once the other members have finished the run.
                     let waited = tokio::time::timeout(STEP_TIMEOUT, member.wait()).await;
                     assert!(
                         waited.is_ok() || started.elapsed() > run_time(),
-                        "it hangs; seed {seed}"
+                        "wait hung; seed {seed}"
                     );
                     waited.ok().transpose()
                 }
@@ -79,12 +84,15 @@ async fn run_member(
                 Ok(Some(passage)) => {
                     assert_eq!(passage.generation, generation, "seed {seed}");
                     let all_arrived = generations.arrived[&generation].len() == MEMBERS as usize;
-                    assert!(all_arrived, "{generation} is early; seed {seed}");
+                    assert!(
+                        all_arrived,
+                        "generation {generation} passed before all members arrived; seed {seed}"
+                    );
                     let leader_is_unique =
                         !passage.is_leader || generations.leaders.insert(generation);
                     assert!(
                         leader_is_unique,
-                        "{generation} has two leaders; seed {seed}"
+                        "generation {generation} has two leaders; seed {seed}"
                     );
                     generations.passed.insert(generation);
                 }
@@ -105,7 +113,7 @@ async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let generations = Arc::new(Mutex::new(Generations::default()));
     let (mut fault_tasks, mut members) = (Vec::new(), JoinSet::new());
-    // One of them is a spare.
+    // Start one more member than the barrier needs, as a spare.
     for index in 0..=u64::from(MEMBERS) {
         let proxy = server.proxy();
         proxy.latency(Duration::from_millis(1));
@@ -120,7 +128,7 @@ async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
         members.spawn(run_member(barrier, Arc::clone(&generations), rng(2), seed));
         fault_tasks.push((proxy.clone(), tokio::spawn(network_faults(proxy, rng(1)))));
     }
-    // Whoever is alone at the end joins, or waits, in vain.
+    // The last members to finish may block in `join` or `wait`, because the others are gone.
     let join_all = tokio::time::timeout(run_time() + 2 * STEP_TIMEOUT, async {
         while let Some(result) = members.join_next().await {
             result.unwrap();
@@ -128,7 +136,7 @@ async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
     });
     join_all
         .await
-        .unwrap_or_else(|_| panic!("a member hangs; seed {seed}"));
+        .unwrap_or_else(|_| panic!("a member hung; seed {seed}"));
     for (proxy, fault_task) in fault_tasks {
         fault_task.abort();
         proxy.heal();
@@ -156,15 +164,19 @@ async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
 /// Waits until the server has no watches and `path` has no children other than `allowed`.
 async fn wait_until_empty(server: &SimulatedServer, path: &str, allowed: &[&str]) {
     let client: Client = server.proxy().client(TIMEOUT).await;
-    eventually("nothing is left", STEP_TIMEOUT, async || {
-        let names = match client.get_children(path).await {
-            Ok(children) => children.names,
-            Err(error) if error.is_no_node() => Vec::new(),
-            Err(error) => panic!("{error}"),
-        };
-        let is_empty = names.iter().all(|name| allowed.contains(&name.as_str()));
-        (is_empty && server.watches() == 0).then_some(())
-    })
+    eventually(
+        "all nodes and watches are removed",
+        STEP_TIMEOUT,
+        async || {
+            let names = match client.get_children(path).await {
+                Ok(children) => children.names,
+                Err(error) if error.is_no_node() => Vec::new(),
+                Err(error) => panic!("{error}"),
+            };
+            let is_empty = names.iter().all(|name| allowed.contains(&name.as_str()));
+            (is_empty && server.watches() == 0).then_some(())
+        },
+    )
     .await;
 }
 
@@ -178,7 +190,7 @@ async fn cyclic_barrier_breaks_on_loss_under_chaos() {
     run_cyclic_barrier_chaos(true).await;
 }
 
-/// Members enter and leave a double barrier as soon as they can, and now and then give up. Nobody is held up.
+/// Members repeatedly enter and leave, sometimes timing out or being canceled.
 #[tokio::test(start_paused = true)]
 async fn double_barrier_makes_progress_under_chaos() {
     let seed = seed();
@@ -232,8 +244,8 @@ async fn double_barrier_makes_progress_under_chaos() {
                     Ok(result) => {
                         result.unwrap_or_else(|e| assert!(e.is_lost(), "{e}; seed {seed}"))
                     }
-                    // The others may have ended their hour.
-                    Err(_) => assert!(started.elapsed() > run_time(), "a step hangs; seed {seed}"),
+                    // A timeout is expected only once the other members have finished the run.
+                    Err(_) => assert!(started.elapsed() > run_time(), "a step hung; seed {seed}"),
                 }
             }
         });
@@ -249,8 +261,8 @@ async fn double_barrier_makes_progress_under_chaos() {
     let entered = *entered.lock().unwrap();
     println!("{entered} entered");
     assert!(entered > scaled(10, 100), "{entered}; seed {seed}");
-    // As in Curator, `ready` remains if the last member inside lost its session or was cancelled.
-    // The next member must not be admitted by it, and must delete it.
+    // As in Curator, `ready` remains if the last member inside lost its session or was canceled.
+    // The stale node must not admit the next member, which must delete it.
     wait_until_empty(&server, PATH, &["ready"]).await;
     let client = server.proxy().client(TIMEOUT).await;
     let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();

@@ -1,4 +1,7 @@
-//! A member whose tree is not the leader's finds out with the next transaction, and has it replaced. The simulation damages the tree.
+//! Recovery from data tree digest mismatches.
+//!
+//! The simulator corrupts a follower's tree. The follower must detect the mismatch with the next
+//! transaction and resync from a snapshot.
 
 use std::time::Duration;
 
@@ -7,7 +10,7 @@ use tests::sim::clients::{Client, REGISTER, SharedState};
 use tests::sim::tamper::Tamper;
 use zk_server_lite::time::Time;
 
-/// Three members with clients, which serve.
+/// A simulated three-member ensemble with active clients.
 struct Cluster {
     world: World,
     clients: Vec<Client>,
@@ -22,11 +25,14 @@ impl Cluster {
             clients: clients.collect(),
             shared: SharedState::default(),
         };
-        cluster.run_until("all serve, and clients write", |cluster| {
-            let mut clients = cluster.clients.iter();
-            cluster.all_serving()
-                && clients.all(|client| client.has_acked_write_since(Time::default()))
-        });
+        cluster.run_until(
+            "all members are serving and every client has written",
+            |cluster| {
+                let mut clients = cluster.clients.iter();
+                cluster.all_serving()
+                    && clients.all(|client| client.has_acked_write_since(Time::default()))
+            },
+        );
         cluster
     }
 
@@ -41,7 +47,10 @@ impl Cluster {
     fn run_until(&mut self, description: &str, condition: impl Fn(&Self) -> bool) {
         let deadline = self.world.now() + Duration::from_secs(20);
         while !condition(self) {
-            assert!(self.world.now() < deadline, "not in time: {description}");
+            assert!(
+                self.world.now() < deadline,
+                "timed out waiting until {description}"
+            );
             self.step();
         }
     }
@@ -62,12 +71,12 @@ impl Cluster {
             .digest_mismatches
     }
 
-    /// How often the state of a member was replaced.
+    /// Returns a counter that increases each time the member's state is replaced.
     fn state_generation(&self, member: usize) -> u64 {
         self.world.engine(member).unwrap().state_generation()
     }
 
-    /// Once nobody writes any more.
+    /// Stops the clients' writes and waits until all members have the same tree.
     fn wait_for_convergence(&mut self) {
         for client in &mut self.clients {
             client.is_busy = false;
@@ -76,7 +85,7 @@ impl Cluster {
             let tree = cluster.world.engine(member).unwrap().tree();
             (tree.last_zxid(), tree.digest())
         };
-        self.run_until("all have the same tree", |cluster| {
+        self.run_until("all trees match", |cluster| {
             (0..3).all(|member| fingerprint(cluster, member) == fingerprint(cluster, 0))
         });
     }
@@ -89,14 +98,17 @@ fn diverged_follower_resyncs_without_leader_change() {
         let leader = cluster.world.leader().unwrap();
         let follower = (leader + 1) % 3;
         cluster.world.tampered = Some((follower, Tamper::Data));
-        cluster.run_until("the member finds out", |cluster| {
+        cluster.run_until("the follower detects the mismatch", |cluster| {
             cluster.mismatches(follower) > 0
         });
         let replies = cluster.shared.replies;
-        cluster.run_until("it serves again, and the others go on", |cluster| {
-            let made_progress = cluster.shared.replies > replies;
-            cluster.all_serving() && cluster.state_generation(follower) > 1 && made_progress
-        });
+        cluster.run_until(
+            "the follower has resynced and clients make progress",
+            |cluster| {
+                let made_progress = cluster.shared.replies > replies;
+                cluster.all_serving() && cluster.state_generation(follower) > 1 && made_progress
+            },
+        );
         assert_eq!(cluster.world.leader(), Some(leader), "seed {seed}");
         cluster.wait_for_convergence();
         let tree = cluster.world.engine(follower).unwrap().tree();
@@ -105,21 +117,22 @@ fn diverged_follower_resyncs_without_leader_change() {
     }
 }
 
-/// S35: what a leader says of its tree is wrong, so that its images do not help.
+/// If the leader's own digests are wrong, a SNAP sync cannot fix the mismatch, so the follower must
+/// not resync in a loop.
 #[test]
 fn fs_s35_follower_resyncs_only_once_when_leader_digests_are_wrong() {
     let mut cluster = Cluster::start(1);
     let leader = cluster.world.leader().unwrap();
     let follower = (leader + 1) % 3;
     cluster.world.tampered = Some((follower, Tamper::Digests));
-    cluster.run_until("the image did not help", |cluster| {
+    cluster.run_until("mismatches persist after a SNAP sync", |cluster| {
         cluster.all_serving()
             && cluster.state_generation(follower) > 1
             && cluster.mismatches(follower) > 100
     });
     let generation = cluster.state_generation(follower);
     let mismatches = cluster.mismatches(follower);
-    cluster.run_until("it goes on", |cluster| {
+    cluster.run_until("the follower applies more transactions", |cluster| {
         cluster.mismatches(follower) > mismatches + 100
     });
     assert!(cluster.all_serving());

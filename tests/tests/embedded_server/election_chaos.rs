@@ -1,6 +1,8 @@
-//! Leader latches in the weather of [`mutex_chaos`](super::mutex_chaos), for an hour of simulated time for each seed. Leaders hand over to anybody,
-//! an operator chooses who leads next, and latches are closed and started again. Nobody works beside somebody else, tokens grow,
-//! everybody leads again and again, and nothing is left behind.
+//! Chaos test for leader latches, using the network faults of [`mutex_chaos`](super::mutex_chaos).
+//!
+//! For up to an hour of simulated time per seed, leaders hand over to random participants, an
+//! operator picks successors, and latches are closed and restarted. Leaders must never overlap,
+//! fencing tokens must increase, no candidate may starve, and no nodes or watches may leak.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -34,7 +36,7 @@ fn random_id(rng: &mut fastrand::Rng) -> String {
     rng.u64(..LATCHES).to_string()
 }
 
-/// What may come of a request to choose the next leader.
+/// Asserts that a handover request succeeded or failed for an expected reason.
 fn check_handover(result: Result<(), Error>, seed: u64) {
     if let Err(error) = result {
         let is_read_only = error.code() == Some(ErrorCode::NOT_READ_ONLY);
@@ -60,11 +62,16 @@ impl Candidate {
             let latch = builder.start().unwrap();
             for _ in 0..self.rng.usize(1..6) {
                 let term = tokio::time::timeout(STEP_TIMEOUT, latch.leadership()).await;
-                let term = term.unwrap_or_else(|_| panic!("{} waits; seed {}", self.id, self.seed));
+                let term = term.unwrap_or_else(|_| {
+                    panic!(
+                        "candidate {} timed out waiting for leadership; seed {}",
+                        self.id, self.seed
+                    )
+                });
                 self.lead(&latch, term.unwrap()).await;
             }
             if self.rng.bool() {
-                // Lost: it led until just now, in a session that ended.
+                // `close` reports a loss if the latch was leading when its session expired.
                 let closed = latch.close().await;
                 assert!(closed.is_ok() || closed.is_err_and(|error| error.is_lost()));
             }
@@ -158,8 +165,10 @@ async fn leader_latch_terms_never_overlap_under_chaos() {
         let children = operator.get_children(PATH).await;
         children.map_or(0, |children| children.names.len())
     };
-    eventually("nothing is left", STEP_TIMEOUT, async || {
-        (remaining().await == 0 && server.watches() == 0).then_some(())
-    })
+    eventually(
+        "all nodes and watches are removed",
+        STEP_TIMEOUT,
+        async || (remaining().await == 0 && server.watches() == 0).then_some(()),
+    )
     .await;
 }

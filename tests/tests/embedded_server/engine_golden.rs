@@ -1,16 +1,24 @@
-//! Conversations captured from Apache ZooKeeper 3.8.0 and 3.9.3, played to the engine: its replies and events are the
-//! captured ones, byte for byte.
+//! Replays traffic captured from Apache ZooKeeper 3.8.0 and 3.9.3 against the engine.
 //!
-//! The capture holds the frames that were of interest. What happened between them (sessions, nodes made by others, one
-//! expiry) is known from zxids and Stats, and is done by `before`, by the name of the frame it came before. The wall clock is
-//! the one that the captured Stats show, and the engine numbers sessions from the same start, so zxids, session ids, owners
-//! and times are compared like everything else. What is not compared:
+//! The engine's replies and events must match the captured ones byte for byte.
 //!
-//! * passwords: Java derives them from the session's id, ours are keyed with a secret (scenario M6);
-//! * the order of children, ephemerals and identities ([`ANY_ORDER`]): Java's is that of a hash table;
-//! * the zxid of 3.8.0's events, which is always -1: 3.9 and ours tell the transaction's;
-//! * whether an event stands before or after the reply of its request: the capture lists replies first, whatever came first;
-//! * the frames of [`KNOWN_DIFFERENCES`] and [`SKIPPED`], by name and with the reason.
+//! The capture contains only selected frames. What happened between them (new sessions, nodes
+//! created by other clients, one session expiry) was inferred from zxids and Stats, and
+//! `Replay::prepare` reproduces it based on the name of the next frame. The wall clock follows the
+//! captured Stats, and the engine starts from the same session id, so zxids, session ids, ephemeral
+//! owners and timestamps are compared too.
+//!
+//! The following are not compared:
+//!
+//! * Session passwords. Apache derives them from the session id, while ours are keyed with a secret
+//!   (fault scenario M6).
+//! * The order of children, ephemerals and identities ([`ANY_ORDER`]), which Apache returns in hash
+//!   table order.
+//! * The zxid of events from 3.8.0, which is always -1. Both 3.9 and our server send the
+//!   transaction's zxid.
+//! * The order of an event relative to the reply to its request, because the capture always lists
+//!   replies first.
+//! * The frames in [`KNOWN_DIFFERENCES`] and [`SKIPPED`], each listed with a reason.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -28,7 +36,7 @@ use zk_server_lite::time::Time;
 
 const FRAMES: &str = include_str!("../../../zk-proto/tests/data/golden-frames.jsonl");
 
-/// Cases whose reply lists names in the order of Java's hash tables.
+/// Cases whose captured reply lists names in Java's hash table order.
 const ANY_ORDER: &[&str] = &[
     "getChildren/ok",
     "getChildren2/ok",
@@ -40,44 +48,48 @@ const ANY_ORDER: &[&str] = &[
     "whoAmI/super",
 ];
 
-/// Frames that ours answers otherwise, on purpose: `(version and name, why)`. That it does answer otherwise is checked.
+/// Replies that intentionally differ from Apache's, as `(version and name, reason)`.
+///
+/// The tests check that they do differ.
 const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
     (
         "3.8.0/multi/all-ops-ok/response",
-        "3.8 answers create2 inside a multi as if it were create; 3.9 and ours give the Stat",
+        "3.8 replies to create2 in a multi as if it were create; 3.9 and our server return the \
+         Stat",
     ),
     (
         "3.8.0/create/MARSHALLINGERROR-truncated-body/response",
-        "3.8 spends a transaction on a request that it cannot read; 3.9 and ours do not",
+        "3.8 consumes a zxid for a request that it cannot decode; 3.9 and our server do not",
     ),
 ];
 
-/// Frames that are not played.
+/// Frames that are not replayed, as `(name prefix, reason)`.
 const SKIPPED: &[(&str, &str)] = &[
     (
         "3.9.3/reconfig/ok",
-        "an ensemble's: this server has no ensemble to reconfigure",
+        "captured from an ensemble; this engine is standalone",
     ),
     (
         "3.9.3/deleteContainer/",
-        "clients may not delete containers here: 3.9 checks neither session nor ACL",
+        "our server rejects deleteContainer from clients; 3.9 accepts it without checking the \
+         session or ACL",
     ),
 ];
 
 struct CapturedFrame {
     version: &'static str,
-    /// Without the version.
+    /// The frame's name, without the version prefix.
     name: &'static str,
-    /// Without the version and the frame's place in it.
+    /// `name` without its last component, such as `request` or `event0`.
     case: &'static str,
     from_client: bool,
-    /// Without the length.
+    /// The frame, without its length prefix.
     frame: Bytes,
 }
 
 struct Capture {
     rows: Vec<CapturedFrame>,
-    /// When each transaction was, as far as a Stat shows it.
+    /// Transaction timestamps by `(version, zxid)`, as far as the captured Stats reveal them.
     timestamps: BTreeMap<(&'static str, i64), i64>,
 }
 
@@ -131,7 +143,7 @@ impl Capture {
     }
 }
 
-/// One connection, and what it has received and nobody has looked at.
+/// A connection and the frames that it has received but not yet consumed.
 struct Client {
     conn: ConnId,
     session: SessionId,
@@ -141,7 +153,7 @@ struct Client {
     handshaken: bool,
 }
 
-/// An engine, and who talks to it.
+/// An engine and its connected clients.
 struct Replay<'a> {
     version: &'static str,
     timestamps: &'a BTreeMap<(&'static str, i64), i64>,
@@ -157,7 +169,7 @@ impl<'a> Replay<'a> {
             tick: std::time::Duration::from_millis(500),
             min_session_timeout: 1000,
             max_session_timeout: 40_000,
-            // So that the first session has the captured one's number.
+            // Gives the first session the same id as in the capture.
             session_id_seed: if version == "3.8.0" {
                 0x14_242a_0000
             } else {
@@ -184,7 +196,7 @@ impl<'a> Replay<'a> {
         self.engine.tree().last_zxid().0
     }
 
-    /// The wall clock of the next transaction; the one before it where no Stat tells.
+    /// Returns the captured timestamp of the next transaction, or else the latest earlier one.
     fn wall_clock(&self) -> i64 {
         let next = self.zxid() + 1;
         let known = self
@@ -197,7 +209,10 @@ impl<'a> Replay<'a> {
         let conn = self.clients[client_name].conn;
         let wall = self.wall_clock();
         let accepted = self.engine.handle_frame(conn, frame, Time::default(), wall);
-        assert!(accepted, "nothing is in process");
+        assert!(
+            accepted,
+            "the engine should accept a frame when no request is in flight"
+        );
         self.commit();
     }
 
@@ -248,7 +263,7 @@ impl<'a> Replay<'a> {
         self.clients.insert(client_name, client);
     }
 
-    /// A new session that the capture does not show.
+    /// Opens a session that is not in the capture.
     fn connect(&mut self, client_name: &'static str) {
         self.attach(client_name);
         let request = ConnectRequest {
@@ -268,13 +283,13 @@ impl<'a> Replay<'a> {
     }
 
     fn on_connect_response(&mut self, client_name: &'static str, frame: &Bytes) {
-        let response = ConnectResponse::decode(&mut Reader::new(frame, "welcome")).unwrap();
+        let response = ConnectResponse::decode(&mut Reader::new(frame, "ConnectResponse")).unwrap();
         let client = self.clients.get_mut(client_name).unwrap();
         client.session = response.session_id;
         client.passwd = response.passwd.0.unwrap_or_default();
     }
 
-    /// A request that the capture does not show.
+    /// Sends a request that is not in the capture and asserts that it succeeds.
     fn send_request(&mut self, client_name: &'static str, op: OpCode, body: &impl Encode) {
         let mut out = BytesMut::new();
         let xid = Xid(0x0ead);
@@ -323,15 +338,16 @@ impl<'a> Replay<'a> {
         self.send_request("actor", OpCode::DELETE, &request);
     }
 
-    /// Transactions of no consequence up to a zxid: what happened there left no trace.
+    /// Advances to `zxid` with filler transactions, in place of ones that left no trace in the
+    /// capture.
     fn advance_to_zxid(&mut self, zxid: i64) {
         while self.zxid() < zxid {
-            self.connect("nobody");
+            self.connect("filler");
         }
         assert_eq!(self.zxid(), zxid);
     }
 
-    /// Does what had happened before a frame that the capture does not show.
+    /// Reproduces the uncaptured activity that preceded `row`.
     fn prepare(&mut self, row: &CapturedFrame) {
         let is_38 = row.version == "3.8.0";
         let expire_short_session = |replay: &mut Self| {
@@ -341,7 +357,7 @@ impl<'a> Replay<'a> {
             replay.commit();
         };
         match row.name {
-            "connect/reattach/request" => self.connect("nobody"),
+            "connect/reattach/request" => self.connect("filler"),
             "setACL/NONODE/request" if is_38 => expire_short_session(self),
             "addWatch/persistent-recursive/request" if !is_38 => expire_short_session(self),
             "auth/digest-ok/request" => self.connect("bob"),
@@ -378,13 +394,13 @@ impl<'a> Replay<'a> {
             | "create/MARSHALLINGERROR-truncated-body/request" => self.connect(row.case),
             "sasl/server-without-sasl/request" => {
                 if is_38 {
-                    // The transaction it spent on the request before, see `KNOWN_DIFFERENCES`.
+                    // 3.8 consumed a zxid for the previous request; see `KNOWN_DIFFERENCES`.
                     self.advance_to_zxid(80);
                 }
                 self.connect(row.case);
             }
             "reconfig/RECONFIGDISABLED/request" => {
-                // These connections are gone by now; their sessions are not.
+                // These connections had closed by this point, but their sessions were still alive.
                 let is_closed = |client_name: &&str| client_name.starts_with("setWatches");
                 let closed: Vec<_> = self.clients.keys().copied().filter(is_closed).collect();
                 for client_name in closed {
@@ -435,7 +451,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Whose connection a case belongs to.
+    /// Returns the name of the client that a case belongs to.
     fn client_for(case: &'static str) -> &'static str {
         match case {
             "connect/new" => "main",
@@ -473,8 +489,8 @@ impl<'a> Replay<'a> {
         if row.case.starts_with("connect/") {
             self.attach(client_name);
             if row.case == "connect/reattach" {
-                // Java's password opens nothing here: ours of the same session.
-                let owner = &self.clients["nobody"];
+                // Apache's password is invalid here, so substitute ours for the same session.
+                let owner = &self.clients["filler"];
                 let mut bytes = BytesMut::from(&frame[..]);
                 assert_eq!(bytes[16..24], owner.session.0.to_be_bytes());
                 bytes[28..44].copy_from_slice(&owner.passwd);
@@ -484,7 +500,7 @@ impl<'a> Replay<'a> {
         self.send_frame(client_name, &frame);
     }
 
-    /// What came where a captured frame did.
+    /// Returns the engine's counterpart to a captured reply or event.
     fn next_frame(&mut self, row: &CapturedFrame) -> Option<Bytes> {
         let client_name = Self::client_for(row.case);
         let client = self.clients.get_mut(client_name).unwrap();
@@ -498,11 +514,15 @@ impl<'a> Replay<'a> {
         Some(frame)
     }
 
-    /// That nothing came which the capture does not have.
+    /// Asserts that no client has received frames that are not in the capture.
     fn assert_drained(&self, before: &str) {
         for (client_name, client) in &self.clients {
             let pending = (client.replies.len(), client.events.len());
-            assert_eq!(pending, (0, 0), "{client_name} has more before {before}");
+            assert_eq!(
+                pending,
+                (0, 0),
+                "{client_name} has unexpected frames before {before}"
+            );
         }
     }
 }
@@ -513,7 +533,7 @@ fn encoded(record: &impl Encode) -> Bytes {
     out.freeze()
 }
 
-/// The frame without what is not compared.
+/// Masks or sorts the parts of a frame that cannot be compared directly.
 fn normalize(row: &CapturedFrame, frame: &Bytes) -> Bytes {
     let mut bytes = BytesMut::from(&frame[..]);
     if row.case.starts_with("connect/") {
@@ -552,7 +572,7 @@ fn normalize(row: &CapturedFrame, frame: &Bytes) -> Bytes {
     bytes.freeze()
 }
 
-/// What became of the server's frames of one capture.
+/// Counts of the server frames in one capture, by comparison result.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Counts {
     equal: usize,
@@ -562,10 +582,11 @@ struct Counts {
     skipped: usize,
 }
 
-/// Plays one version's frames.
+/// Replays all frames captured from one version.
 fn replay_capture(version: &'static str) -> Counts {
     let capture = Capture::load();
-    // Most was captured from one server; some from others, with another setting or another history.
+    // Most frames came from one server; the rest came from two with a different configuration or
+    // history.
     let mut replays: BTreeMap<&str, Replay<'_>> = ["main", "off", "last"]
         .into_iter()
         .map(|server| (server, Replay::new(version, &capture, server != "off")))
@@ -613,7 +634,7 @@ fn replay_capture(version: &'static str) -> Counts {
     }
     assert!(
         mismatches.is_empty(),
-        "{} wrong, {counts:?}:\n{}",
+        "{} mismatches, {counts:?}:\n{}",
         mismatches.len(),
         mismatches.join("\n")
     );

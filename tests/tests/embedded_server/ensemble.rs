@@ -1,4 +1,4 @@
-//! An ensemble in one process, with clients.
+//! Client-level tests of an in-process `ZkEnsemble`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -17,10 +17,10 @@ use zk_proto::{ErrorCode, OpCode, Xid};
 use zk_recipes::InterProcessMutex;
 use zk_server_lite::{AfterDrop, Operation, ZkEnsemble};
 
-/// Writes a node, again if a lost connection leaves open whether that was done.
+/// Creates or overwrites a node, retrying if a connection loss leaves the outcome unknown.
 async fn write(client: &Client, path: &str, data: impl ToString) {
     let data = data.to_string();
-    eventually("a write", WAIT_TIMEOUT, async || {
+    eventually("the write completes", WAIT_TIMEOUT, async || {
         let created = client.create(path, data.clone()).await.map(drop);
         let result = match created {
             Err(error) if error.is_node_exists() => {
@@ -30,7 +30,7 @@ async fn write(client: &Client, path: &str, data: impl ToString) {
         };
         let is_known =
             !matches!(&result, Err(error) if matches!(error.kind(), ErrorKind::ConnectionLost));
-        is_known.then(|| result.expect("a write"))
+        is_known.then(|| result.expect("the write should fail only on connection loss"))
     })
     .await;
 }
@@ -66,7 +66,6 @@ async fn writes_resume_after_leader_is_killed() {
     }
 }
 
-/// Who waits for the next leader is not served before; who was served by the old one goes on with the next.
 #[tokio::test]
 async fn paused_leader_is_replaced_and_catches_up_on_resume() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -74,14 +73,14 @@ async fn paused_leader_is_replaced_and_catches_up_on_resume() {
     client.create("/before", "").await.unwrap();
     let old = with_timeout(ensemble.wait_for_leader()).await;
     ensemble.pause(old);
-    let next = eventually("another leader", WAIT_TIMEOUT, async || {
+    let next = eventually("a new leader is elected", WAIT_TIMEOUT, async || {
         ensemble.leader().filter(|leader| *leader != old)
     })
     .await;
     assert_ne!(next, old);
     write(&client, "/before", "after").await;
     ensemble.resume(old);
-    // It has to hear first that it leads no more.
+    // The old leader must first discover that it has been replaced, so requests may need retries.
     let server = ensemble.member(old).unwrap();
     let old_client = Client::connect(server.connect_string()).await.unwrap();
     let old_client = retrying(&old_client);
@@ -89,14 +88,13 @@ async fn paused_leader_is_replaced_and_catches_up_on_resume() {
     assert_eq!(old_client.get_data("/before").await.unwrap().data, "after");
 }
 
-/// A leader that is cut off from the others gets nothing agreed on, and gives up; what the others wrote meanwhile is there once it is back.
 #[tokio::test]
 async fn partitioned_leader_is_replaced_and_catches_up_after_heal() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let old = with_timeout(ensemble.wait_for_leader()).await;
     let others: Vec<_> = (0..3).filter(|member| *member != old).collect();
     ensemble.partition(&[&[old], &others]);
-    let next = eventually("a leader of the majority", WAIT_TIMEOUT, async || {
+    let next = eventually("the majority elects a leader", WAIT_TIMEOUT, async || {
         ensemble.leader().filter(|leader| *leader != old)
     })
     .await;
@@ -132,7 +130,7 @@ async fn wiped_member_resyncs_all_data() {
     }
 }
 
-/// Observers never lead, and do not count for a majority; their clients write as others do.
+/// Observers accept writes from their clients, but never lead or count toward a quorum.
 #[tokio::test]
 async fn observers_serve_clients_but_do_not_vote() {
     let builder = ZkEnsemble::builder().observers(2);
@@ -142,9 +140,9 @@ async fn observers_serve_clients_but_do_not_vote() {
     let client = retrying(&Client::connect(server.connect_string()).await.unwrap());
     write(&client, "/written", "there").await;
     with_timeout(ensemble.kill(0)).await;
-    write(&client, "/written", "with two who vote").await;
+    write(&client, "/written", "with two voters").await;
     with_timeout(ensemble.kill(1)).await;
-    eventually("nobody leads", WAIT_TIMEOUT, async || {
+    eventually("the ensemble has no leader", WAIT_TIMEOUT, async || {
         ensemble.leader().is_none().then_some(())
     })
     .await;
@@ -153,7 +151,6 @@ async fn observers_serve_clients_but_do_not_vote() {
     write(&client, "/written", "again").await;
 }
 
-/// The client of the killed member goes on at another one, as the same session, and its node never goes.
 #[tokio::test]
 async fn session_and_ephemerals_survive_member_failover() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -175,7 +172,7 @@ async fn session_and_ephemerals_survive_member_failover() {
     }
 }
 
-/// However a session ends, and whichever member is told, its nodes go everywhere.
+/// Covers both expiry, triggered on each member in turn, and an explicit close.
 #[tokio::test]
 async fn session_end_deletes_ephemerals_on_all_members() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -197,13 +194,13 @@ async fn session_end_deletes_ephemerals_on_all_members() {
         if case == 3 {
             with_timeout(client.close()).await.unwrap();
         } else {
-            // At any member: that of the client, the leader, or another one.
+            // Expiry must work from any member, whether or not it is the leader.
             let target = ensemble.member((case + 1) % 3).unwrap();
-            assert!(target.expire_session(session), "way {case}");
+            assert!(target.expire_session(session), "case {case}");
             wait_state(&client, |_| client.session_id() != session).await;
         }
         for reader in &readers {
-            eventually("the node is gone", WAIT_TIMEOUT, async || {
+            eventually("the ephemeral node is deleted", WAIT_TIMEOUT, async || {
                 reader
                     .exists("/mine")
                     .await
@@ -216,7 +213,8 @@ async fn session_end_deletes_ephemerals_on_all_members() {
     }
 }
 
-/// A client that ends its session does not wait for it. Its member asks the next leader, too, if the one that was asked is gone.
+/// The client disconnects without waiting for the reply, so its member must resend closeSession to
+/// the new leader.
 #[tokio::test]
 async fn close_session_survives_leader_change() {
     let ensemble =
@@ -225,19 +223,19 @@ async fn close_session_survives_leader_change() {
     let old = with_timeout(ensemble.wait_for_leader()).await;
     let others: Vec<_> = (0..3).filter(|member| *member != old).collect();
     let home = ensemble.member(others[0]).unwrap();
-    // It would live for longer than this test.
+    // The session timeout is too long for the session to expire during the test.
     let (mut closing, _) = RawConnection::session(home.addr().unwrap(), 600_000).unwrap();
     assert_eq!(closing.create("/mine", b"", 1), ErrorCode::OK);
     let reader = retrying(&Client::connect(home.connect_string()).await.unwrap());
     assert!(reader.exists("/mine").await.unwrap().is_some());
 
-    // Whatever the leader is told now is lost.
+    // Anything forwarded to the old leader is now lost.
     ensemble.partition(&[&[old], &others]);
     let close_request = request(Xid(7), OpCode::CLOSE_SESSION, &Request::Empty);
     closing.send_bytes(&close_request).unwrap();
     closing.close();
 
-    eventually("the node is gone", WAIT_TIMEOUT, async || {
+    eventually("the ephemeral node is deleted", WAIT_TIMEOUT, async || {
         reader
             .exists("/mine")
             .await
@@ -248,7 +246,7 @@ async fn close_session_survives_leader_change() {
     .await;
 }
 
-/// Without `sync`: a client sees its own writes, in the order in which it has made them, and never an older state.
+/// The guarantee holds on every member without `sync`.
 #[tokio::test]
 async fn client_reads_its_own_writes_in_order() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -261,7 +259,7 @@ async fn client_reads_its_own_writes_in_order() {
             client.create(&path, "").await.unwrap();
             for round in 0..100 {
                 let text = round.to_string();
-                // Both are on their way together.
+                // Pipeline the write and the read.
                 let (written, read) =
                     tokio::join!(client.set_data(&path, text.clone()), client.get_data(&path));
                 assert_eq!(written.unwrap().version, round + 1);
@@ -272,7 +270,6 @@ async fn client_reads_its_own_writes_in_order() {
     tasks.join_all().await;
 }
 
-/// Two clients and one mutex. Whoever is inside has written last; the server refuses what a former holder writes.
 #[tokio::test]
 async fn mutex_stays_exclusive_while_leaders_are_killed() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -287,7 +284,11 @@ async fn mutex_stays_exclusive_while_leaders_are_killed() {
             let mut acquisitions = 0;
             while !stop.load(Ordering::Acquire) {
                 let guard = with_timeout(mutex.acquire()).await.unwrap();
-                assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two hold");
+                assert_eq!(
+                    holders.fetch_add(1, Ordering::SeqCst),
+                    0,
+                    "two clients hold the mutex"
+                );
                 tokio::task::yield_now().await;
                 holders.fetch_sub(1, Ordering::SeqCst);
                 with_timeout(guard.release()).await.unwrap();
@@ -306,7 +307,7 @@ async fn mutex_stays_exclusive_while_leaders_are_killed() {
     stop.store(true, Ordering::Release);
     let acquisitions = tasks.join_all().await;
     assert!(
-        acquisitions.iter().all(|acquisitions| *acquisitions > 0),
+        acquisitions.iter().all(|count| *count > 0),
         "{acquisitions:?}"
     );
 }
@@ -327,7 +328,7 @@ async fn on_disk_ensemble_keeps_data_across_restarts() {
     }
 }
 
-/// The members have their own time: the test's may stand still, and elections go on.
+/// Members use their own clocks, so elections proceed while the test's clock is paused.
 #[tokio::test(start_paused = true)]
 async fn ensemble_fails_over_while_time_is_paused() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -349,7 +350,7 @@ async fn ensemble_fails_over_while_time_is_paused() {
     assert_eq!(client.get_data("/mine").await.unwrap().data, "still");
 }
 
-/// An election takes real time. A paused clock that went on meanwhile would end the session.
+/// Elections take real time. If the paused clock auto-advanced meanwhile, the session would expire.
 #[tokio::test(start_paused = true)]
 async fn paused_clock_waits_for_elections() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -364,16 +365,19 @@ async fn paused_clock_waits_for_elections() {
         with_timeout(ensemble.kill(leader)).await;
         let killed_at = tokio::time::Instant::now();
         client.set_data(&path, "new").await.unwrap();
-        // Where an election takes more than a second, the client loses its connection and waits a moment before it comes back.
+        // If an election takes over a second, the client is disconnected and backs off briefly
+        // before reconnecting.
         let elapsed = killed_at.elapsed();
-        assert!(elapsed < Duration::from_secs(1), "{elapsed:?} went by");
+        assert!(
+            elapsed < Duration::from_secs(1),
+            "the clock advanced by {elapsed:?}"
+        );
         client.close().await.unwrap();
         ensemble.restart(leader).await.unwrap();
         with_timeout(ensemble.wait_until_serving()).await;
     }
 }
 
-/// Each member has the faults of a single server, for the clients that it has.
 #[tokio::test]
 async fn members_support_standalone_fault_injection() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -383,7 +387,7 @@ async fn members_support_standalone_fault_injection() {
         let session = client.session_id();
         let path = format!("/{member}");
 
-        // Written, and not answered.
+        // The write commits, but its reply is dropped.
         let fault = server.drop_next_reply(Operation::Create, AfterDrop::Close);
         let error = client.create(&path, "").await.unwrap_err();
         assert!(
@@ -394,10 +398,10 @@ async fn members_support_standalone_fault_injection() {
         assert!(client.exists(&path).await.unwrap().is_some());
 
         assert!(server.drop_connection(session));
-        write(&client, &path, "after the cut").await;
+        write(&client, &path, "after reconnect").await;
         assert_eq!(client.session_id(), session);
 
-        // Cut off for longer than its timeout: the whole ensemble lets it go.
+        // A session that is paused for longer than its timeout expires on the whole ensemble.
         let short = Client::builder(server.connect_string())
             .unwrap()
             .session_timeout(SHORT_SESSION)
@@ -407,7 +411,7 @@ async fn members_support_standalone_fault_injection() {
         let node = short.create("/short", "").mode(CreateMode::Ephemeral);
         node.await.unwrap();
         server.pause_session(short.session_id());
-        eventually("the node is gone", WAIT_TIMEOUT, async || {
+        eventually("the ephemeral node is deleted", WAIT_TIMEOUT, async || {
             client
                 .exists("/short")
                 .await
@@ -420,7 +424,6 @@ async fn members_support_standalone_fault_injection() {
     }
 }
 
-/// What holds up or keeps away the clients of one member does not concern those of the others.
 #[tokio::test]
 async fn faults_on_one_member_do_not_affect_clients_of_others() {
     const DELAY: Duration = Duration::from_millis(100);
@@ -455,7 +458,7 @@ async fn faults_on_one_member_do_not_affect_clients_of_others() {
             assert_eq!(client.session_id(), session);
         }
 
-        // A network of one client.
+        // Disconnect a network that only one client uses.
         let network = server.network();
         let isolated = Client::builder(server.connect_string()).unwrap();
         let isolated = isolated
@@ -465,7 +468,7 @@ async fn faults_on_one_member_do_not_affect_clients_of_others() {
         let expired_session = isolated.session_id();
         network.disconnect();
         eventually(
-            "the session is over on all members",
+            "the session expires on all members",
             WAIT_TIMEOUT,
             async || {
                 let is_expired = |member| {
@@ -486,7 +489,7 @@ async fn faults_on_one_member_do_not_affect_clients_of_others() {
     }
 }
 
-/// As at a single server: each is answered, and the later one has the session.
+/// As on a standalone server, both get a reply and the later connection takes over the session.
 #[tokio::test]
 async fn concurrent_reattaches_to_one_session_both_get_replies() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -494,7 +497,7 @@ async fn concurrent_reattaches_to_one_session_both_get_replies() {
     let addr = ensemble.member((leader + 1) % 3).unwrap().addr().unwrap();
     let open_session = move || RawConnection::session(addr, 10_000).unwrap();
     let (_first, session) = blocking(open_session).await;
-    // What the leader is asked meanwhile waits.
+    // Pausing the leader keeps both revalidation requests pending.
     ensemble.pause(leader);
     let (id, passwd) = (session.session_id, session.passwd);
     let send_attach = move || {
@@ -507,7 +510,7 @@ async fn concurrent_reattaches_to_one_session_both_get_replies() {
         blocking(send_attach.clone()).await,
         blocking(send_attach).await,
     ];
-    eventually("both wait for the leader", WAIT_TIMEOUT, async || {
+    eventually("both revalidations are pending", WAIT_TIMEOUT, async || {
         let metrics = blocking(move || four_letter(addr, "mntr").unwrap()).await;
         metrics
             .contains("zk_connection_revalidate_count\t2\n")
@@ -517,11 +520,14 @@ async fn concurrent_reattaches_to_one_session_both_get_replies() {
     ensemble.resume(leader);
     for mut connection in connections {
         let attached = blocking(move || connection.recv_attach()).await;
-        assert_eq!(attached.unwrap().expect("it lives").session_id, id);
+        assert_eq!(
+            attached.unwrap().expect("the session is alive").session_id,
+            id
+        );
     }
 }
 
-/// A test can wait until a member has what a client has written at another one.
+/// Tests can poll `last_zxid` to wait for a write to reach a particular member.
 #[tokio::test]
 async fn last_zxid_tracks_applied_writes() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -529,7 +535,7 @@ async fn last_zxid_tracks_applied_writes() {
     let written = client.create("/a", "").await.unwrap().stat.mzxid;
     for member in 0..3 {
         let server = ensemble.member(member).unwrap();
-        eventually("it has the node", WAIT_TIMEOUT, async || {
+        eventually("the member applies the write", WAIT_TIMEOUT, async || {
             (server.last_zxid() >= written).then_some(())
         })
         .await;
@@ -538,8 +544,8 @@ async fn last_zxid_tracks_applied_writes() {
     }
 }
 
-/// What the tests of `conformance` rely on with `ZK_TEST_SERVER=leader-churn`: a client of a member that lives loses no connection and no
-/// request, whoever leads.
+/// The `conformance` suite relies on this with `ZK_TEST_SERVER=leader-churn`: clients of a
+/// surviving member lose neither their connection nor any request.
 #[tokio::test]
 async fn leader_churn_is_invisible_to_clients_of_surviving_members() {
     let start = || EmbeddedEnsemble::start_with_leader_churn(&Options::default(), Disks::Simulated);
@@ -557,7 +563,6 @@ async fn leader_churn_is_invisible_to_clients_of_surviving_members() {
     }
 }
 
-/// After a `restart` whose future was dropped there is nothing left to start, and that is said.
 #[tokio::test]
 async fn restart_fails_after_canceled_restart() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -565,12 +570,13 @@ async fn restart_fails_after_canceled_restart() {
         ensemble.kill(0).await;
         tokio::select! {
             biased;
-            restarted = ensemble.restart(0) => restarted.unwrap(), // it was faster
+            // finished before it could be canceled
+            restarted = ensemble.restart(0) => restarted.unwrap(),
             () = std::future::ready(()) => break,
         }
     }
     let error = ensemble.restart(0).await.unwrap_err().to_string();
-    assert!(error.contains("was dropped"), "{error}");
+    assert!(error.contains("was canceled"), "{error}");
 }
 
 #[tokio::test]
@@ -582,11 +588,11 @@ async fn shared_data_log_dir_is_rejected() {
     assert!(error.contains("data_dir"), "{error}");
 }
 
-/// As Apache ZooKeeper's members do, for the scripts that ask.
+/// Monitoring scripts expect the same output as from Apache ZooKeeper.
 #[tokio::test]
 async fn four_letter_words_report_member_roles() {
     let mut ensemble = ZkEnsemble::builder().observers(1).start().await.unwrap();
-    // On a busy machine another one may lead a moment later.
+    // Poll, because leadership can change between queries on a loaded machine.
     let check_roles = async || {
         let leader = ensemble.wait_for_leader().await;
         for member in 0..4 {
@@ -605,13 +611,13 @@ async fn four_letter_words_report_member_roles() {
         }
         Some(leader)
     };
-    let leader = eventually("all say what they are", WAIT_TIMEOUT, check_roles).await;
+    let leader = eventually("all members report their roles", WAIT_TIMEOUT, check_roles).await;
     for member in (0..3).filter(|member| *member != leader) {
         ensemble.kill(member).await;
     }
     let not_serving = "This ZooKeeper instance is not currently serving requests\n";
     eventually(
-        "the observer says that it does not serve",
+        "the observer reports that it is not serving",
         WAIT_TIMEOUT,
         async || (query_member(&ensemble, 3, "srvr").await == not_serving).then_some(()),
     )
@@ -625,13 +631,13 @@ async fn query_member(ensemble: &ZkEnsemble, member: usize, command: &'static st
 }
 
 #[tokio::test]
-#[should_panic(expected = "no member 3: there are 0 to 2")]
+#[should_panic(expected = "member index 3 is out of range; valid indices are 0 to 2")]
 async fn pause_panics_on_unknown_member() {
     ZkEnsemble::start(3).await.unwrap().pause(3);
 }
 
 #[tokio::test]
-#[should_panic(expected = "no member 3: there are 0 to 2")]
+#[should_panic(expected = "member index 3 is out of range; valid indices are 0 to 2")]
 async fn partition_panics_on_unknown_member() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     ensemble.partition(&[&[1, 2, 3]]);

@@ -1,4 +1,4 @@
-//! Members of an ensemble take snapshots, and start from them.
+//! Snapshot creation and recovery on ensemble members.
 
 use std::path::Path;
 
@@ -27,7 +27,7 @@ async fn members_take_snapshots_and_recover_from_them() {
     while (0..3).any(|member| snapshot_count(dir.path(), member) < 4) {
         client.create(format!("/{count}"), "").await.unwrap();
         count += 1;
-        assert!(count < 5000, "no member takes so few snapshots");
+        assert!(count < 5000, "too few snapshots after 5000 writes");
     }
     for member in 0..3 {
         ensemble.kill(member).await;
@@ -39,7 +39,8 @@ async fn members_take_snapshots_and_recover_from_them() {
     assert_eq!(children.names.len(), count + 1, "all nodes and /zookeeper");
 }
 
-/// What a start has read counts for the next snapshot. Otherwise the log would grow, and each start take longer.
+/// Transactions replayed at startup count toward `snapCount`. Otherwise the log would keep growing
+/// and each restart would take longer.
 #[tokio::test]
 async fn frequently_restarted_member_still_takes_snapshots() {
     let dir = tempfile::tempdir().unwrap();
@@ -52,7 +53,7 @@ async fn frequently_restarted_member_still_takes_snapshots() {
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let mut starts = 0;
     while snapshot_count(dir.path(), 0) < 2 {
-        // Less than the half of `snapCount`, after which one may be due.
+        // Stay below half of `snapCount`, the earliest point at which a snapshot can trigger.
         for write in 0..20 {
             client
                 .create(format!("/{starts}-{write}"), "")
@@ -75,7 +76,7 @@ async fn single_member_ensemble_elects_itself() {
     assert_eq!(ensemble.leader(), Some(0));
 }
 
-/// Each member counts by itself, also from what it has read or was sent.
+/// Each member computes quota usage locally, including after log replay or a sync from the leader.
 #[tokio::test]
 async fn quota_usage_matches_on_all_members_after_restarts() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -94,7 +95,7 @@ async fn quota_usage_matches_on_all_members_after_restarts() {
             0 => ensemble.wipe(member).await.unwrap(),
             _ => ensemble.kill(member).await,
         }
-        // One that has not been with that member, and so loses no connection.
+        // Use a new client, since an existing one could lose its connection to the stopped member.
         let client = Client::connect(ensemble.connect_string()).await.unwrap();
         client.create(format!("/q/{member}"), "abc").await.unwrap();
         ensemble.restart(member).await.unwrap();

@@ -1,4 +1,4 @@
-//! What a client says of each refusal that a user can meet: provoked on the server, and read as the user reads it.
+//! The client's error messages, checked end to end by provoking each error on a server.
 
 use std::error::Error as StdError;
 use std::time::Duration;
@@ -17,7 +17,7 @@ async fn start() -> (ZkServer, Client) {
     (server, client)
 }
 
-/// The text of an error, which has no cause that a report would add.
+/// Returns the error's message, asserting that it has no source for a reporter to append.
 fn message(error: impl StdError) -> String {
     assert!(error.source().is_none(), "{error}");
     error.to_string()
@@ -37,31 +37,37 @@ async fn node_errors_name_cause_and_fix() {
     for (actual, expected) in [
         (
             error_message(client.create("/x/y", "").await),
-            "create \"/x/y\": the parent node does not exist; with_parents() creates it",
+            "create \"/x/y\": the parent node does not exist (NoNode); use with_parents() to \
+             create it",
         ),
         (
             error_message(client.get_data("/x").await),
-            "get_data \"/x\": the node does not exist",
+            "get_data \"/x\": the node does not exist (NoNode)",
         ),
         (
             error_message(client.create("/a", "").await),
-            "create \"/a\": the node exists already; set_data() changes its data",
+            "create \"/a\": the node already exists (NodeExists); use set_data() to change its \
+             data",
         ),
         (
             error_message(client.delete("/a").await),
-            "delete \"/a\": the node has children; with_children() deletes them too",
+            "delete \"/a\": the node has children (NotEmpty); use with_children() to delete \
+             recursively",
         ),
         (
             error_message(client.create("/mine/x", "").await),
-            "create \"/mine/x\": the parent node is ephemeral and can have no children; create the node below a persistent one",
+            "create \"/mine/x\": the parent node is ephemeral and cannot have children \
+             (NoChildrenForEphemerals); use a persistent parent",
         ),
         (
             error_message(client.set_data("/a", "").version(7).await),
-            "set_data \"/a\": the node does not have version 7; read it again with get_data()",
+            "set_data \"/a\": the node is not at version 7 (BadVersion); read the current version \
+             with get_data()",
         ),
         (
             error_message(client.delete("/a/b").version(7).await),
-            "delete \"/a/b\": the node does not have version 7; read it again with get_data()",
+            "delete \"/a/b\": the node is not at version 7 (BadVersion); read the current version \
+             with get_data()",
         ),
         (
             error_message(
@@ -70,7 +76,8 @@ async fn node_errors_name_cause_and_fix() {
                     .version(7)
                     .await,
             ),
-            "set_acl \"/a\": the access control list does not have version 7; read it again with get_acl()",
+            "set_acl \"/a\": the ACL is not at version 7 (BadVersion); read the current version \
+             with get_acl()",
         ),
         (
             error_message(
@@ -80,7 +87,8 @@ async fn node_errors_name_cause_and_fix() {
                     .create("/x", "")
                     .await,
             ),
-            "create \"/x\": the root of this namespace does not exist; ensure_namespace() creates it",
+            "create \"/x\": the namespace root does not exist (NoNode); call ensure_namespace() to \
+             create it",
         ),
         (
             error_message(client.with_namespace("new")),
@@ -99,14 +107,16 @@ async fn multi_error_names_failed_operation_and_cause() {
     multi.create("/c", "");
     multi.check("/a").version(7);
     let error = multi.commit().await.unwrap_err();
-    let expected = "multi, operation 2 of 2: check \"/a\": the node does not have version 7; read it again with get_data()";
+    let expected = "multi, operation 2 of 2: check \"/a\": the node is not at version 7 \
+        (BadVersion); read the current version with get_data()";
     assert_eq!(message(error.clone()), expected);
     assert_eq!(message(Error::from(error)), expected);
     let mut multi = client.multi();
     multi.delete("/a");
     assert_eq!(
         message(multi.commit().await.unwrap_err()),
-        "multi, operation 1 of 1: delete \"/a\": the node has children; delete them first, in the same multi or before"
+        "multi, operation 1 of 1: delete \"/a\": the node has children (NotEmpty); delete them \
+         first, either before the multi or as earlier operations in it"
     );
 }
 
@@ -122,12 +132,13 @@ async fn auth_and_acl_errors_name_cause_and_fix() {
     for (actual, expected) in [
         (
             error_message(client.set_data("/shut", "").await),
-            "set_data \"/shut\": no permission on the node with no credentials; add_auth() adds them",
+            "set_data \"/shut\": permission denied on the node for an unauthenticated client \
+             (NoAuth); use add_auth() to add credentials",
         ),
         (
             error_message(client.create("/b", "").acl(vec![Acl::creator_all()]).await),
-            "create \"/b\": the server does not take the access control list; Acl::creator_all() needs credentials, which \
-             add_auth() adds, and every scheme must be one that the server knows",
+            "create \"/b\": the server rejected the ACL (InvalidACL); Acl::creator_all() requires \
+             credentials from add_auth(), and every scheme must be supported by the server",
         ),
     ] {
         assert_eq!(actual, expected);
@@ -136,7 +147,8 @@ async fn auth_and_acl_errors_name_cause_and_fix() {
     for (actual, expected) in [
         (
             error_message(client.create("/shut/x", "").await),
-            "create \"/shut/x\": no permission on the parent node as digest:bob; add_auth() adds other credentials",
+            "create \"/shut/x\": permission denied on the parent node for digest:bob (NoAuth); use \
+             add_auth() to add other credentials",
         ),
         (
             error_message(
@@ -145,8 +157,8 @@ async fn auth_and_acl_errors_name_cause_and_fix() {
                     .acl(vec![acl_with_scheme("nonsense")])
                     .await,
             ),
-            "create \"/b\": the server does not take the access control list; every scheme must be one that it knows, with an \
-             id as that scheme writes it",
+            "create \"/b\": the server rejected the ACL (InvalidACL); every scheme must be \
+             supported by the server, and every id must be valid for its scheme",
         ),
     ] {
         assert_eq!(actual, expected);
@@ -167,17 +179,19 @@ async fn quota_and_disabled_feature_errors_name_cause_and_fix() {
     for (actual, expected) in [
         (
             error_message(client.create("/q/2", "").await),
-            "create \"/q/2\": a quota at or above the node would be exceeded; delete what is not needed, or have the quota \
-             raised",
+            "create \"/q/2\": the write would exceed a quota on the node or an ancestor \
+             (QuotaExceeded); delete unused nodes or raise the quota",
         ),
         (
             error_message(ttl_create.ttl(Duration::from_secs(60)).await),
-            "create \"/t\": nodes with a time to live are switched off; set extendedTypesEnabled=true in the servers' \
-             zoo.cfg, or ZkServerBuilder::ttl_nodes(true) where a test runs its own server",
+            "create \"/t\": TTL nodes are disabled (Unimplemented); set extendedTypesEnabled=true \
+             in zoo.cfg on the servers, or use ZkServerBuilder::ttl_nodes(true) for an embedded \
+             test server",
         ),
         (
             error_message(client.reconfig().leaving("9").await),
-            "reconfig: reconfiguration is switched off; set reconfigEnabled=true in the servers' zoo.cfg",
+            "reconfig: dynamic reconfiguration is disabled (ReconfigDisabled); set \
+             reconfigEnabled=true in zoo.cfg on the servers",
         ),
     ] {
         assert_eq!(actual, expected);
@@ -195,18 +209,19 @@ async fn read_only_server_error_suggests_retry() {
     wait_state(&client, read_only).await;
     assert_eq!(
         error_message(client.without_retries().create("/a", "").await),
-        "create \"/a\": the server is cut off from its ensemble and takes no writes; try again when the client has found \
-         another one"
+        "create \"/a\": the server is read-only because it is partitioned from the quorum \
+         (NotReadOnly); retry once the client has connected to a read-write server"
     );
 }
 
-/// Whatever fails because of it says so, a lock too; what does not fail stays as it is.
+/// This includes errors from recipes. `exists` still succeeds and returns `None`.
 #[tokio::test]
 async fn missing_chroot_is_named_in_every_error() {
     let (server, client) = start().await;
     let hosts = format!("{}/not/there", server.connect_string());
     let chrooted = Client::connect(hosts).await.unwrap();
-    let expected = "the chroot /not/there does not exist; create it with a client whose connect string has none";
+    let expected = "the chroot /not/there does not exist (NoNode); create it using a client that \
+        connects without a chroot";
     let namespaced = chrooted.with_namespace("/app").unwrap();
     let mut multi = chrooted.multi();
     multi.create("/x", "");
@@ -242,7 +257,7 @@ async fn missing_chroot_is_named_in_every_error() {
         let actual = message(error);
         assert!(actual.ends_with(expected), "{actual}");
     }
-    // Once it exists, other nodes are missing.
+    // Once the chroot exists, errors refer to the missing node instead.
     client
         .create("/not/there", "")
         .with_parents()
@@ -251,7 +266,7 @@ async fn missing_chroot_is_named_in_every_error() {
     chrooted.ensure_namespace().await.unwrap();
     assert_eq!(
         error_message(chrooted.get_data("/x").await),
-        "get_data \"/x\": the node does not exist"
+        "get_data \"/x\": the node does not exist (NoNode)"
     );
     mutex.acquire().await.unwrap().release().await.unwrap();
 }

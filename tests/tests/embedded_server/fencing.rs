@@ -1,4 +1,4 @@
-//! A session's requests stay ordered across its connections to an ensemble.
+//! Request ordering when a session moves between the members of an ensemble.
 
 use testkit::raw::{self, RawConnection};
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
@@ -44,7 +44,8 @@ async fn pipelined_write_is_rejected_when_handshakes_share_one_session_move() {
     fencing::delayed_handshake_overtaken_at_one_member(&ensemble).await;
 }
 
-/// The member misses the move, and has the requests buffered when it rejoins.
+/// The partitioned member misses the session move and still has the requests buffered when it
+/// rejoins.
 #[tokio::test]
 async fn requests_at_partitioned_member_do_not_commit_after_session_move() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();

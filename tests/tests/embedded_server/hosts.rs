@@ -1,4 +1,4 @@
-//! Clients that are given other servers while they run.
+//! Updating a client's server list at runtime.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +8,7 @@ use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use zk_client::{Client, CreateMode, Error, ErrorKind, HostsError};
 use zk_server_lite::ZkEnsemble;
 
-/// The member that has the client's connection.
+/// Returns the index of the member that the client is connected to.
 async fn connected_member(ensemble: &ZkEnsemble, client: &Client) -> Option<usize> {
     let session = format!("sid=0x{:x},", client.session_id().0);
     for member in 0..ensemble.len() {
@@ -24,9 +24,11 @@ async fn connected_member(ensemble: &ZkEnsemble, client: &Client) -> Option<usiz
 }
 
 async fn wait_until_connected_to(ensemble: &ZkEnsemble, client: &Client, member: usize) {
-    eventually("the client is at that member", WAIT_TIMEOUT, async || {
-        (connected_member(ensemble, client).await == Some(member)).then_some(())
-    })
+    eventually(
+        "the client connects to the given member",
+        WAIT_TIMEOUT,
+        async || (connected_member(ensemble, client).await == Some(member)).then_some(()),
+    )
     .await;
 }
 
@@ -62,7 +64,10 @@ async fn update_hosts_moves_session_without_failing_writes() {
     stop.store(true, Ordering::Relaxed);
     let mut written = 0;
     for writer in writers {
-        written += with_timeout(writer).await.unwrap().expect("a write");
+        written += with_timeout(writer)
+            .await
+            .unwrap()
+            .expect("writes should not fail while the session moves");
     }
     assert_eq!(client.session_id(), session);
     let all = client.get_children("/all").await.unwrap();
@@ -80,16 +85,18 @@ async fn follow_ensemble_discovers_all_members() {
     let hosts = address(&ensemble, 0);
     let admin = Client::connect(&hosts).await.unwrap();
     admin.create("/app", "").await.unwrap();
-    // The chroot has no configuration, and stays.
+    // The config node is outside the chroot. The client must still read it, and keep its chroot.
     let client = Client::builder(format!("{hosts}/app"))
         .unwrap()
         .follow_ensemble(true)
         .connect()
         .await
         .unwrap();
-    eventually("all members are known", WAIT_TIMEOUT, async || {
-        (client.hosts().len() == 4).then_some(())
-    })
+    eventually(
+        "the client discovers all members",
+        WAIT_TIMEOUT,
+        async || (client.hosts().len() == 4).then_some(()),
+    )
     .await;
     let known = client
         .hosts()

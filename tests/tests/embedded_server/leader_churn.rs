@@ -1,5 +1,6 @@
-//! What every recipe with a queue promises, on an ensemble whose leaders are killed and started again: nobody who holds is joined by others,
-//! everybody gets a turn, and nothing is left.
+//! Lock and election recipes on an ensemble whose leader is repeatedly killed and restarted.
+//!
+//! Each recipe must respect its limit on concurrent holders, starve no contender and leak no nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -14,19 +15,18 @@ use zk_recipes::{
 };
 use zk_server_lite::ZkEnsemble;
 
-/// Clients that contend.
 const CONTENDERS: usize = 4;
 
 macro_rules! check {
-    ($($test:ident: $recipe:ty, $at_once:expr;)*) => {
+    ($($test:ident: $recipe:ty, $max_holders:expr;)*) => {
         $(#[tokio::test]
         async fn $test() {
-            contend_under_leader_churn::<$recipe>($at_once).await;
+            contend_under_leader_churn::<$recipe>($max_holders).await;
         })*
     };
 }
 
-// How many may hold at a time.
+// Each entry gives the test name, the recipe and its maximum number of concurrent holders.
 check! {
     mutex: InterProcessMutex, 1;
     write_lock: InterProcessReadWriteLock, 1;
@@ -52,7 +52,11 @@ async fn contend_under_leader_churn<R: LockRecipe>(max_holders: usize) {
             while !stop.load(Ordering::Acquire) {
                 let held = with_timeout(recipe.acquire()).await.unwrap();
                 let others = holders.fetch_add(1, Ordering::SeqCst);
-                assert!(others < max_holders, "{} hold", others + 1);
+                assert!(
+                    others < max_holders,
+                    "too many concurrent holders: {}",
+                    others + 1
+                );
                 tokio::task::yield_now().await;
                 holders.fetch_sub(1, Ordering::SeqCst);
                 with_timeout(held.release()).await.unwrap();
@@ -71,11 +75,11 @@ async fn contend_under_leader_churn<R: LockRecipe>(max_holders: usize) {
     stop.store(true, Ordering::Release);
     let acquisitions = tasks.join_all().await;
     assert!(
-        acquisitions.iter().all(|acquisitions| *acquisitions > 0),
+        acquisitions.iter().all(|count| *count > 0),
         "{acquisitions:?}"
     );
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
-    eventually("no nodes", WAIT_TIMEOUT, async || {
+    eventually("all nodes are removed", WAIT_TIMEOUT, async || {
         (node_count::<R>(&client, "/recipe").await == 0).then_some(())
     })
     .await;

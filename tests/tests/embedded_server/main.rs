@@ -1,6 +1,6 @@
-//! Tests that need `zk-server-lite`: its engine, simulated time, or faults that no other server can produce.
+//! Tests that require `zk-server-lite` for its engine, simulated time or fault injection.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+#![allow(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
 mod barriers;
 mod digest_mismatch;

@@ -1,5 +1,5 @@
-//! `InterProcessMutex` with the faults of the embedded server: random histories from a seed, and a process that was
-//! stopped.
+//! `InterProcessMutex` under the embedded server's fault injection, including seeded random
+//! histories and process pauses.
 
 mod deadlines;
 mod termination;
@@ -34,7 +34,7 @@ async fn client(server: &ZkServer, timeout: Duration) -> Client {
     connect(server.addr().unwrap(), timeout).await
 }
 
-/// Connects in memory, which a test on the paused clock must.
+/// Connects in memory, which is required when the clock is paused.
 async fn paused_client(server: &ZkServer, timeout: Duration) -> Client {
     let builder = Client::builder(server.connect_string()).unwrap();
     let builder = builder.session_timeout(timeout);
@@ -55,13 +55,14 @@ async fn child_count(client: &Client) -> usize {
 }
 
 async fn wait_until_clean(client: &Client) {
-    eventually("no children", WAIT_TIMEOUT, async || {
+    eventually("all lock nodes are removed", WAIT_TIMEOUT, async || {
         (child_count(client).await == 0).then_some(())
     })
     .await;
 }
 
-/// C2, R3: the create was done, its reply was swallowed and the connection stays silent.
+/// The create commits but its reply is lost, and the connection either closes or goes silent
+/// (fs C2, R3).
 #[tokio::test(start_paused = true)]
 async fn fs_c2_lost_reply_does_not_create_duplicate_node() {
     let server = server().await;
@@ -86,8 +87,8 @@ async fn fs_c2_lost_reply_does_not_create_duplicate_node() {
     }
 }
 
-/// K3, R1, T6: the process is stopped for longer than its session while it holds. On waking, before anything else can run,
-/// the guard knows, and work is not begun.
+/// The holder's process is paused for longer than the session timeout. On resuming, the guard must
+/// report the loss before any other task runs, and must not start work (fs K3, R1, T6).
 #[tokio::test(start_paused = true)]
 async fn fs_k3_guard_reports_loss_immediately_after_process_pause() {
     let server = server().await;
@@ -95,16 +96,19 @@ async fn fs_k3_guard_reports_loss_immediately_after_process_pause() {
     let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
     assert!(guard.is_held());
     stall(SHORT_SESSION * 2).await;
-    // The session's task and the guard's share this thread: neither has run since.
+    // The session task and the guard's task share this thread, so neither has run since the stall.
     assert_eq!(guard.state(), HoldState::Lost(LossReason::SessionEnded));
     let started = AtomicBool::new(false);
     let work = guard.run(async { started.store(true, Ordering::SeqCst) });
     assert!(work.await.unwrap_err().is_lost());
-    assert!(!started.load(Ordering::SeqCst), "one more step was taken");
+    assert!(
+        !started.load(Ordering::SeqCst),
+        "work started after the lock was lost"
+    );
     assert!(guard.release().await.unwrap_err().is_lost());
 }
 
-/// Whoever follows the state hears of the loss also where the owner is faster to drop the guard than its keeper to take the loss in.
+/// Watchers must see the loss even if the guard is dropped before its hold task has processed it.
 #[tokio::test(start_paused = true)]
 async fn lost_state_is_kept_when_guard_is_dropped() {
     let server = server().await;
@@ -112,13 +116,14 @@ async fn lost_state_is_kept_when_guard_is_dropped() {
     let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
     let watcher = guard.watcher();
     stall(SHORT_SESSION * 2).await;
-    // The keeper shares this thread, and has not run since.
+    // The hold task shares this thread, so it has not run since the stall.
     assert_eq!(watcher.state(), HoldState::Lost(LossReason::SessionEnded));
     drop(guard);
     assert_eq!(watcher.state(), HoldState::Lost(LossReason::SessionEnded));
 }
 
-/// Work that blocks its thread cannot be stopped; what comes of it does not count once another may have been at work.
+/// Blocking work cannot be canceled, so its result must be discarded if another holder may have run
+/// in the meantime.
 #[tokio::test(start_paused = true)]
 async fn run_fails_if_work_blocks_past_session_timeout() {
     let server = server().await;
@@ -142,7 +147,7 @@ async fn stall(pause: Duration) {
     drop_after(tokio::time::advance(pause), 1).await;
 }
 
-/// The server falls silent: doubt first, then loss by the client's own clock; the server ends nothing while it is frozen.
+/// A paused server expires no sessions, so the client must detect the loss with its own clock.
 #[tokio::test(start_paused = true)]
 async fn paused_server_suspends_then_loses_lock() {
     let server = server().await;
@@ -162,7 +167,8 @@ async fn paused_server_suspends_then_loses_lock() {
     next.release().await.unwrap();
 }
 
-/// What a free lock costs: one write and two reads, of which one travels with the write; and one write to let go.
+/// Acquiring costs one write and two reads, one of which is pipelined with the write. Releasing
+/// costs one write.
 #[tokio::test]
 async fn uncontended_acquire_and_release_cost_four_requests() {
     let server = server().await;
@@ -200,7 +206,8 @@ async fn uncontended_acquire_and_release_cost_four_requests() {
     assert_eq!(requests, expected.repeat(20));
 }
 
-/// R6 at a finer grain: replies come late and one by one, so that a future can be dropped between any two of them.
+/// A finer-grained version of fs R6. Delayed replies arrive one at a time, so the future can be
+/// dropped between any two of them.
 #[tokio::test]
 async fn curator_79_cancel_between_delayed_replies_leaks_no_node() {
     let server = server().await;
@@ -212,7 +219,7 @@ async fn curator_79_cancel_between_delayed_replies_leaks_no_node() {
         let mutex = mutex(&client);
         let acquire = async {
             let release = async {
-                eventually("two in the queue", WAIT_TIMEOUT, async || {
+                eventually("two contenders are queued", WAIT_TIMEOUT, async || {
                     (child_count(&observer).await == 2).then_some(())
                 })
                 .await;
@@ -226,24 +233,24 @@ async fn curator_79_cancel_between_delayed_replies_leaks_no_node() {
         server.clear_faults();
         wait_until_clean(&observer).await;
         if finished {
-            assert!(polls > 2, "nothing was swept");
+            assert!(polls > 2, "too few cancellation points were exercised");
             break;
         }
     }
 }
 
-/// What a history of holds under faults must show.
+/// The recorded history of lock holds, used to check mutual exclusion.
 #[derive(Default)]
 struct History {
-    /// Holders whose session lives, as the server says: by token.
+    /// The sessions of the current holders, by fencing token.
     holders: BTreeMap<u64, SessionId>,
     highest_token: u64,
     grants: usize,
     losses: usize,
 }
 
-/// T10: holds of several clients while sessions expire, connections are cut, replies get lost. A grant while an earlier holder
-/// believes that it holds is right only if the server has ended that one's session.
+/// Clients contend while sessions expire, connections drop and replies are lost. A grant may
+/// overlap an earlier hold only if the server has already expired that holder's session (T10).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_faults_never_grant_lock_to_two_live_sessions() {
     let seed = seed();
@@ -252,7 +259,8 @@ async fn random_faults_never_grant_lock_to_two_live_sessions() {
     let running = Arc::new(AtomicUsize::new(0));
     let mut tasks = Vec::new();
     for index in 0..6u64 {
-        // Short enough that a client which goes while disconnected leaves its node for less than this test waits.
+        // A client dropped while disconnected leaves its node until the session expires, so the
+        // timeout must be shorter than the final wait.
         let client = client(&server, Duration::from_secs(5)).await;
         let (server, history, running) = (
             Arc::clone(&server),
@@ -269,20 +277,20 @@ async fn random_faults_never_grant_lock_to_two_live_sessions() {
                         .await
                         .transpose()
                         .unwrap(),
-                    // An attempt may end with the session; that is no grant.
+                    // The attempt may fail if the session expires; count that as not acquired.
                     1 => mutex.try_acquire().await.ok().flatten(),
                     _ => Some(mutex.acquire().await.unwrap()),
                 };
                 let Some(guard) = guard else { continue };
                 let token = guard.fencing_token().get();
                 record_grant(&server, &history, token, guard.session_id(), seed);
-                // The work; long enough to lose the lock in it now and then.
+                // Hold the lock long enough to lose it occasionally.
                 tokio::time::sleep(Duration::from_millis(rng.u64(..25))).await;
                 let lost = record_release(&history, token, guard.state());
                 if rng.bool() || lost {
                     drop(guard);
                 } else {
-                    // A loss between the look and the release is no failure.
+                    // The lock may be lost between the state check and the release.
                     let released = guard.release().await;
                     assert!(released.is_ok() || released.unwrap_err().is_lost());
                 }
@@ -297,7 +305,7 @@ async fn random_faults_never_grant_lock_to_two_live_sessions() {
             started.elapsed() < WAIT_TIMEOUT * 2,
             "no progress; seed {seed}"
         );
-        // Safety under faults first, then they stop, and everybody must come to an end.
+        // Inject faults first to check safety, then stop so that every client can finish.
         if started.elapsed() < Duration::from_secs(3) {
             let sessions = server.sessions();
             let victim = rng.choice(sessions);
@@ -309,7 +317,8 @@ async fn random_faults_never_grant_lock_to_two_live_sessions() {
                 _ => drop(server.drop_next_reply(Operation::GetData, AfterDrop::Close)),
             }
         } else {
-            // Also those that have not met their request: a client to which each costs a connection waits longer each time.
+            // Clear pending faults too. Each would cost a client its connection and increase its
+            // backoff.
             server.clear_faults();
         }
         tokio::time::sleep(Duration::from_millis(rng.u64(1..30))).await;
@@ -335,15 +344,18 @@ fn record_grant(
     seed: u64,
 ) {
     let mut history = history.lock().unwrap();
-    // The server's own list: a session that is not on it holds nothing.
+    // The server's session list is authoritative: a session that is not in it holds no lock.
     let live = server.sessions();
     for (other, owner) in &history.holders {
         assert!(
             !live.contains(owner),
-            "{token:#x} was let in while {other:#x} holds with session {owner}; seed {seed}"
+            "{token:#x} was granted while {other:#x} is held by live session {owner}; seed {seed}"
         );
     }
-    assert!(token > history.highest_token, "tokens; seed {seed}");
+    assert!(
+        token > history.highest_token,
+        "fencing token did not increase; seed {seed}"
+    );
     history.highest_token = token;
     history.grants += 1;
     history.holders.insert(token, session);
@@ -357,7 +369,6 @@ fn record_release(history: &Mutex<History>, token: u64, state: HoldState) -> boo
     lost
 }
 
-/// With nothing wrong but a blocked thread, the error names it.
 #[tokio::test(start_paused = true)]
 async fn error_names_blocked_runtime_as_cause() {
     let server = server().await;

@@ -1,6 +1,8 @@
-//! Every recipe with a queue, and everything at once: all ways to acquire and to release, futures dropped anywhere, and all network
-//! faults, for an hour of simulated time for each seed. Nobody works beside those whom the recipe excludes, tokens grow, nothing
-//! hangs, and nothing is left behind.
+//! Chaos tests for the lock recipes.
+//!
+//! For up to an hour of simulated time per seed, contenders use every way to acquire and release,
+//! futures are canceled at arbitrary points, and the network injects faults. Mutual exclusion must
+//! hold, fencing tokens must increase, no step may hang, and no nodes, watches or tasks may leak.
 
 use std::any::Any;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,19 +25,19 @@ use zk_recipes::{
 
 pub(super) const PATH: &str = "/locks/a";
 pub(super) const TIMEOUT: Duration = Duration::from_secs(9);
-/// No step takes longer: the others' turns and outages before it.
+/// Upper bound on one step, including waiting for other holders and for outages.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Readers need one of these each, a writer all.
+/// The permits that model a read-write lock. A reader takes one and a writer takes all.
 const RW_PERMITS: u32 = 1_000;
 
-/// Who is at work, and what was seen.
+/// The permits currently in use, and statistics about the run.
 #[derive(Debug)]
 pub(super) struct History {
-    /// How much there is to hold, and how much of it is held by those at work.
+    /// The total number of permits.
     capacity: u32,
     in_use: u32,
-    /// The token of the newest holder who had it all.
+    /// The fencing token of the latest exclusive holder.
     highest_token: u64,
     sections: usize,
     overlaps: usize,
@@ -55,7 +57,7 @@ impl History {
     }
 }
 
-/// Somebody at work: gone with its work, however that ends.
+/// Holds permits in the [`History`] until the work completes or is canceled.
 pub(super) struct CriticalSection(u32, Arc<Mutex<History>>);
 
 impl CriticalSection {
@@ -63,11 +65,11 @@ impl CriticalSection {
         let mut state = history.lock().unwrap();
         assert!(
             state.in_use + share <= state.capacity,
-            "{token} begins with {share} beside {state:?}; seed {seed}"
+            "token {token} took {share} permits, exceeding the capacity of {state:?}; seed {seed}"
         );
         assert!(
             token >= state.highest_token,
-            "{token} after {}; seed {seed}",
+            "token {token} started work after newer token {}; seed {seed}",
             state.highest_token
         );
         state.overlaps += usize::from(state.in_use > 0);
@@ -102,7 +104,7 @@ pub(super) async fn network_faults(proxy: Proxy, mut rng: fastrand::Rng) {
         match rng.u8(..6) {
             0 => proxy.disconnect_all(),
             3 => {
-                // Longer than a session lives.
+                // The latency may exceed the session timeout.
                 proxy.latency(random_millis(&mut rng, 12_000));
                 tokio::time::sleep(random_millis(&mut rng, 30_000)).await;
                 proxy.latency(Duration::from_millis(1));
@@ -124,7 +126,9 @@ pub(super) async fn network_faults(proxy: Proxy, mut rng: fastrand::Rng) {
     }
 }
 
-/// Asks somebody to let go, who does not; whoever waits behind him hears of the change.
+/// Sends revocation requests to random contenders.
+///
+/// They ignore the request, but the write fires the watch of the next waiter.
 async fn revoke_randomly<R: TimedRecipe>(client: Client, mut rng: fastrand::Rng) {
     loop {
         tokio::time::sleep(random_millis(&mut rng, 10_000)).await;
@@ -140,7 +144,7 @@ async fn revoke_randomly<R: TimedRecipe>(client: Client, mut rng: fastrand::Rng)
     }
 }
 
-/// Acquires in one way or another, and says how much of the [room](History::capacity) that is.
+/// Acquires the recipe by a randomly chosen method, and returns the guard and its permit count.
 async fn acquire_randomly<R: TimedRecipe>(
     recipe: &R,
     share: u32,
@@ -155,7 +159,7 @@ async fn acquire_randomly<R: TimedRecipe>(
             let polls = rng.usize(1..12);
             drop_after(recipe.acquire(), polls).await.transpose()?
         }
-        // What only some can do.
+        // Recipe-specific methods.
         4 => {
             if let Some(mutex) = any.downcast_ref::<InterProcessMutex>() {
                 Some(mutex.acquire_as(&Owner::new()).await?)
@@ -174,7 +178,7 @@ async fn acquire_randomly<R: TimedRecipe>(
 
 struct Contender<R> {
     recipe: R,
-    /// How much of the [room](History::capacity) it takes.
+    /// The share of the [capacity](History::capacity) taken by each hold.
     share: u32,
     history: Arc<Mutex<History>>,
     rng: fastrand::Rng,
@@ -186,9 +190,9 @@ impl<R: TimedRecipe> Contender<R> {
         let (started, seed) = (Instant::now(), self.seed);
         while started.elapsed() < run_time() {
             let result = tokio::time::timeout(STEP_TIMEOUT, self.step()).await;
-            match result.unwrap_or_else(|_| panic!("{}: a step hangs; seed {seed}", R::NAME)) {
+            match result.unwrap_or_else(|_| panic!("{}: a step hung; seed {seed}", R::NAME)) {
                 Ok(()) => {}
-                // An immediate attempt ends with its session, or with the search for a server.
+                // A non-blocking attempt fails if its session expires or no server is reachable.
                 Err(error)
                     if error
                         .client_error()
@@ -215,7 +219,7 @@ impl<R: TimedRecipe> Contender<R> {
                 Ok(()) => {
                     let any: &dyn Any = &self.recipe;
                     match any.downcast_ref::<InterProcessReadWriteLock>() {
-                        // Goes on as a reader.
+                        // Continue as a reader.
                         Some(lock) if share == RW_PERMITS && self.rng.bool() => {
                             guard = lock.downgrade(guard).await?;
                             share = 1;
@@ -225,7 +229,7 @@ impl<R: TimedRecipe> Contender<R> {
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::MayHaveExpired) => {
                     self.history.lock().unwrap().interrupted += 1;
-                    // Go on under this guard, if it is still good, or leave it.
+                    // Either drop the guard, or resume work if it turns out to be still held.
                     if self.rng.bool() {
                         return Ok(());
                     }
@@ -241,7 +245,7 @@ impl<R: TimedRecipe> Contender<R> {
     }
 }
 
-/// The hour, for contenders of one kind; with `Peer`, every second one is of that.
+/// Runs the chaos workload with four contenders of type `R` and two of type `Other`.
 async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
     capacity: u32,
     share: u32,
@@ -260,12 +264,12 @@ async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
     let before = tasks();
     for index in 0..4 {
         let proxy = server.proxy();
-        // What arrives takes time, as everywhere.
+        // Add a baseline latency, as on a real network.
         proxy.latency(Duration::from_millis(1));
         let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
         let client = client.await.unwrap();
         let rng = |salt| fastrand::Rng::with_seed(seed ^ (index << 8) ^ salt);
-        // Half of them share a session with another one.
+        // Every second client has two contenders that share its session.
         for salt in 2..=2 + index % 2 {
             let (history, rng) = (Arc::clone(&history), rng(salt));
             if salt == 2 {
@@ -322,13 +326,17 @@ async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
         );
     }
     let observer = server.proxy().client(TIMEOUT).await;
-    eventually("nothing is left", STEP_TIMEOUT, async || {
-        let nodes = node_count::<R>(&observer, PATH).await;
-        (nodes == 0 && server.watches() == 0).then_some(())
-    })
+    eventually(
+        "all nodes and watches are removed",
+        STEP_TIMEOUT,
+        async || {
+            let nodes = node_count::<R>(&observer, PATH).await;
+            (nodes == 0 && server.watches() == 0).then_some(())
+        },
+    )
     .await;
     drop(observer);
-    eventually("no task is left", STEP_TIMEOUT, async || {
+    eventually("all background tasks exit", STEP_TIMEOUT, async || {
         (tasks() == before).then_some(())
     })
     .await;

@@ -1,4 +1,4 @@
-//! Clients of the embedded server while tokio's time is paused: hours pass at once, for the server too.
+//! Clients of the embedded server under tokio's paused clock, which the server also follows.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ async fn paused_session_expires_after_its_timeout() {
     wait_state(&one, SessionState::is_connected).await;
 }
 
-/// However the test lets time pass: in one leap, or in steps.
+/// The result must not depend on whether the clock advances in one jump or in small steps.
 #[tokio::test(start_paused = true)]
 async fn silent_session_expires_within_one_tick_of_its_timeout() {
     let tick = Duration::from_millis(500);
@@ -95,7 +95,10 @@ async fn client_reconnects_to_restarted_server() {
     let started = Instant::now();
     let error = client.get_data("/a").await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Unreachable(_)), "{error}");
-    assert!(started.elapsed() >= TIMEOUT, "it waited for another server");
+    assert!(
+        started.elapsed() >= TIMEOUT,
+        "the client should wait for a server before failing"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,7 +114,8 @@ async fn tcp_connect_error_suggests_in_process_connector() {
     Client::connect(server.connect_string()).await.unwrap();
 }
 
-/// To be cut off with a server is to be cut off: a member waits for one that takes writes, and leaves nothing behind.
+/// A read-only server is treated like a disconnection: `enter` and `leave` wait for a read-write
+/// server and leak no nodes.
 #[tokio::test(start_paused = true)]
 async fn double_barrier_waits_for_read_write_server() {
     let server = SimulatedServer::start(Duration::from_millis(100));
@@ -141,7 +145,8 @@ async fn double_barrier_waits_for_read_write_server() {
     assert_eq!(children.names, [""; 0]);
 }
 
-/// The client's watchdog thread once compared the system clock with deadlines on the paused clock.
+/// Regression test: the client's watchdog thread compared the system clock with deadlines on the
+/// paused clock.
 #[tokio::test(start_paused = true)]
 async fn real_time_does_not_expire_session_on_paused_clock() {
     let session_timeout = Duration::from_millis(50);
@@ -150,8 +155,11 @@ async fn real_time_does_not_expire_session_on_paused_clock() {
     let client = builder.connection_timeout(Duration::from_secs(1)).connect();
     let client = client.await.unwrap();
     let state = client.state();
-    // Several of the watchdog's periods, which are an eighth of the connection timeout.
-    #[expect(clippy::disallowed_methods, reason = "real time passing is the fault")]
+    // Sleep for several watchdog periods, each an eighth of the connection timeout.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the test needs real time to pass"
+    )]
     std::thread::sleep(Duration::from_millis(400));
     assert_eq!(client.state(), state);
     client.create("/a", "").await.unwrap();

@@ -1,4 +1,4 @@
-//! Members of ours that are connected by their ports, each a process of its own.
+//! Ensembles whose members run as separate processes and communicate over TCP.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -28,7 +28,8 @@ async fn wiped_member_does_not_form_quorum() {
     guarantees::wiped_member_does_not_form_quorum(None, &THREE_PROCESSES).await;
 }
 
-/// M9, M12 for the ports of members: whoever talks nonsense there, or nothing, is in nobody's way.
+/// Connections to the quorum and election ports that send garbage, or nothing, must not affect the
+/// ensemble (fs M9, M12).
 #[tokio::test]
 async fn fs_m9_garbage_on_peer_ports_does_not_disrupt_ensemble() {
     let ensemble = MixedEnsemble::start(None, &THREE_PROCESSES, 0).await;
@@ -38,9 +39,9 @@ async fn fs_m9_garbage_on_peer_ports_does_not_disrupt_ensemble() {
         b"GET / HTTP/1.0\r\n\r\n",
         &[0xff; 64],
         &[0; 64],
-        // A greeting of member 1 with an address that never comes.
+        // An election handshake from sid 1 that announces an address but never sends it.
         b"\xff\xff\xff\xff\xff\xff\x00\x00\0\0\0\0\0\0\0\x01\x7f\xff\xff\xff",
-        // A packet that announces two gigabytes.
+        // A quorum packet with a 2 GiB length field.
         b"\0\0\0\x0b\0\0\0\0\0\0\0\0\x7f\xff\xff\xff",
         b"",
     ];
@@ -49,7 +50,7 @@ async fn fs_m9_garbage_on_peer_ports_does_not_disrupt_ensemble() {
         for port in ensemble.peer_addrs(member) {
             for round in 0..20 {
                 let mut stream = TcpStream::connect(port).unwrap();
-                // It may be closed already.
+                // The member may already have closed the connection.
                 drop(stream.write_all(payloads[round % payloads.len()]));
                 streams.push(stream);
             }
@@ -65,7 +66,8 @@ async fn fs_m9_garbage_on_peer_ports_does_not_disrupt_ensemble() {
     assert!(client.state().is_connected());
 }
 
-/// The others begin with nothing. Only one of them is told that this is right: so they cannot lead without the data, however late that comes.
+/// The new members start empty and only one has an `initialize` file, so they cannot form a quorum
+/// until the member with the data joins.
 #[tokio::test]
 async fn standalone_server_grows_into_ensemble_without_data_loss() {
     let mut ensemble = MixedEnsemble::prepare("", None, 3, 0);
@@ -83,10 +85,13 @@ async fn standalone_server_grows_into_ensemble_without_data_loss() {
     }
     let probe = Client::builder(ensemble.addr(2)).unwrap();
     let probe = probe.connection_timeout(Duration::from_secs(3));
-    assert!(probe.connect().await.is_err(), "they lead without the data");
+    assert!(
+        probe.connect().await.is_err(),
+        "the empty members elected a leader without the data"
+    );
     ensemble.start_member(0, Kind::Process).await;
     let leader = ensemble.wait_all_serving().await;
-    assert_eq!(leader, 0, "it has the history");
+    assert_eq!(leader, 0, "the member with the data should lead");
     for member in 0..3 {
         let client = Client::connect(ensemble.addr(member)).await.unwrap();
         client.sync("/a").await.unwrap();

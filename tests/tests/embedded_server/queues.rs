@@ -1,5 +1,8 @@
-//! A queue of work and everything at once: producers and consumers that give up anywhere, lose their connections and their sessions, for an
-//! hour of simulated time. Each item is done once, nobody works beside somebody else, and nothing is left behind.
+//! Chaos and fault tests for work queues.
+//!
+//! In the chaos test, producers and consumers are canceled at arbitrary points and lose their
+//! connections and sessions for up to an hour of simulated time. Each item must be acknowledged
+//! once, no two consumers may process an item concurrently, and no nodes or watches may leak.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,16 +25,16 @@ use testkit::seed;
 const PATH: &str = "/queues/a";
 const CLIENTS: u64 = 3;
 
-/// What became of the items that one producer has put.
+/// The outcomes of one producer's puts.
 #[derive(Debug, Default)]
 struct PutOutcomes {
-    /// They are in the queue.
+    /// Items that were definitely enqueued.
     confirmed: BTreeSet<String>,
-    /// The answer did not come, or nobody waited for it.
+    /// Items whose put lost its reply or was canceled.
     unknown: BTreeSet<String>,
 }
 
-/// Puts items, each with a text of its own, until the hour is over.
+/// Puts unique items until the run ends.
 async fn produce(queue: DistributedQueue, index: u64, mut rng: fastrand::Rng) -> PutOutcomes {
     let started = Instant::now();
     let mut puts = PutOutcomes::default();
@@ -55,7 +58,8 @@ async fn produce(queue: DistributedQueue, index: u64, mut rng: fastrand::Rng) ->
                 };
                 match request.outcome() {
                     zk_client::Outcome::Unknown => puts.unknown.insert(item),
-                    // The session ended before it was sent. Should somebody get it, the book says so.
+                    // The put was not applied. The final ledger check fails if a consumer
+                    // acknowledges it anyway.
                     _ => false,
                 }
             }
@@ -84,7 +88,7 @@ async fn each_item_is_acked_once_under_chaos() {
             proxy.clone(),
             tokio::spawn(network_faults(proxy, rng.fork())),
         ));
-        // Two of one session each.
+        // Two consumers share each session.
         for _ in 0..2 {
             let (consumer, max_work_time) = (queue.consume(), Duration::from_secs(5));
             workers.spawn(run_consumer(
@@ -106,7 +110,7 @@ async fn each_item_is_acked_once_under_chaos() {
     });
     join_all
         .await
-        .unwrap_or_else(|_| panic!("a producer hangs; seed {seed}"));
+        .unwrap_or_else(|_| panic!("a producer hung; seed {seed}"));
     for (proxy, fault_task) in fault_tasks {
         fault_task.abort();
         proxy.blackhole(false);
@@ -134,16 +138,16 @@ async fn each_item_is_acked_once_under_chaos() {
             }
         }
         let states: Vec<_> = clients.iter().map(Client::state).collect();
-        panic!("the queue does not become empty; clients: {states:?}; nodes:{remaining}");
+        panic!("the queue did not drain; clients: {states:?}; nodes:{remaining}");
     }
     if let Some(result) = workers.try_join_next() {
-        panic!("a stream has ended: {result:?}; seed {seed}");
+        panic!("a consumer exited early: {result:?}; seed {seed}");
     }
     workers.shutdown().await;
     {
         let ledger = ledger.lock();
         println!(
-            "{} done of {}, {} unsure",
+            "{} acked, {} confirmed puts, {} acks in doubt",
             ledger.acked.len(),
             confirmed.len(),
             ledger.in_doubt.len()
@@ -157,7 +161,7 @@ async fn each_item_is_acked_once_under_chaos() {
             .iter()
             .filter(|item| !ledger.may_be_acked(item))
             .collect();
-        assert!(lost.is_empty(), "{lost:?} are lost; seed {seed}");
+        assert!(lost.is_empty(), "items {lost:?} were lost; seed {seed}");
         assert!(
             ledger
                 .acked
@@ -167,7 +171,7 @@ async fn each_item_is_acked_once_under_chaos() {
     }
     // The server deletes the empty containers of expired claims once a minute.
     eventually(
-        "nothing is left",
+        "all claims and watches are removed",
         STEP_TIMEOUT + Duration::from_secs(120),
         async || {
             let claims = children(&format!("{PATH}-locks")).await;
@@ -177,7 +181,7 @@ async fn each_item_is_acked_once_under_chaos() {
     .await;
 }
 
-/// A server, and a client that takes one without writes where there is no other.
+/// Starts a simulated server and connects a client that allows read-only mode.
 async fn setup() -> (SimulatedServer, Proxy, Client) {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
@@ -186,7 +190,7 @@ async fn setup() -> (SimulatedServer, Proxy, Client) {
     (server, proxy, client)
 }
 
-/// The client has found a server that takes no writes. The next one takes them.
+/// Asserts that the client is in read-only mode, then makes it reconnect to a read-write server.
 fn leave_read_only(proxy: &Proxy, client: &Client) {
     assert!(matches!(
         client.state(),
@@ -199,8 +203,8 @@ fn leave_read_only(proxy: &Proxy, client: &Client) {
     proxy.disconnect_all();
 }
 
-/// The request that gives an item back is lost on its way, and the next server is cut off from its ensemble: that one can neither tell whether
-/// the request was done nor do it.
+/// The request that releases an item is lost, and the client reconnects to a read-only server,
+/// which can neither confirm the request nor execute it.
 #[tokio::test(start_paused = true)]
 async fn lost_release_is_retried_after_read_only_period() {
     let (server, proxy, client) = setup().await;
@@ -220,7 +224,7 @@ async fn lost_release_is_retried_after_read_only_period() {
     leave_read_only(&proxy, &client);
 
     let observer = server.proxy().client(TIMEOUT).await;
-    eventually("the claim is gone", STEP_TIMEOUT, async || {
+    eventually("the claim is released", STEP_TIMEOUT, async || {
         let claims = observer.get_children(format!("{PATH}-locks")).await;
         let is_claim = |name: &String| name.starts_with("queue-");
         (!claims.unwrap().names.iter().any(is_claim)).then_some(())
@@ -229,13 +233,14 @@ async fn lost_release_is_retried_after_read_only_period() {
     assert_eq!(client.session_id(), session);
 }
 
-/// The answer to a claim is lost, and the next server is cut off from its ensemble. The claim is there, and is the consumer's own.
+/// The reply to a claim is lost, and the client reconnects to a read-only server. The consumer must
+/// later recognize the claim as its own.
 #[tokio::test(start_paused = true)]
 async fn claim_with_lost_reply_is_recovered_after_read_only_period() {
     let (server, proxy, client) = setup().await;
     let producer = server.proxy().client(TIMEOUT).await;
     let queue = DistributedQueue::new(&producer, PATH).unwrap();
-    // The next item is one event.
+    // Consume one item first, so that the next put triggers exactly one event.
     queue.put("0").await.unwrap();
     let mut consumer = DistributedQueue::new(&client, PATH).unwrap().consume();
     consumer.next().await.unwrap().unwrap().ack().await.unwrap();
@@ -244,7 +249,7 @@ async fn claim_with_lost_reply_is_recovered_after_read_only_period() {
     assert!(idle.is_err());
     let session = client.session_id();
 
-    // It hears of the item, and nothing else.
+    // Deliver the event for the new item, then drop the connection.
     proxy.disconnect_after_frames(1);
     proxy.emulate_read_only(true);
     queue.put("1").await.unwrap();
@@ -253,13 +258,16 @@ async fn claim_with_lost_reply_is_recovered_after_read_only_period() {
     leave_read_only(&proxy, &client);
 
     let delivery = tokio::time::timeout(STEP_TIMEOUT, next).await;
-    let delivery = delivery.expect("the item").unwrap().unwrap();
+    let delivery = delivery
+        .expect("the item should be delivered")
+        .unwrap()
+        .unwrap();
     assert_eq!(delivery.watcher().unwrap().session_id(), session);
     delivery.ack().await.unwrap();
 }
 
-/// A consumer and its client are dropped in an outage, whatever the consumer was doing: what is left of them in this process ends with the
-/// session, and not when there is a server again.
+/// After a consumer and its client are dropped during an outage, their background tasks must exit
+/// when the session expires, without waiting for a server.
 #[tokio::test(start_paused = true)]
 async fn consumer_dropped_during_outage_leaks_no_tasks() {
     let tasks = || {
@@ -281,7 +289,7 @@ async fn consumer_dropped_during_outage_leaks_no_tasks() {
         }
         proxy.blackhole(true);
         if let Some(consumer) = &mut consumer {
-            // It is about to claim the next one, and later to begin anew in another session.
+            // The consumer tries to claim the next item, and later to restart in a new session.
             let next = tokio::time::timeout(TIMEOUT * 2, consumer.next());
             assert!(next.await.is_err());
         } else {
@@ -291,7 +299,7 @@ async fn consumer_dropped_during_outage_leaks_no_tasks() {
         tokio::time::sleep(TIMEOUT * 2).await;
         leaked.push(tasks() - before);
     }
-    assert_eq!(leaked, [0, 0], "tasks without and with a consumer");
+    assert_eq!(leaked, [0, 0], "leaked tasks, without and with a consumer");
 }
 
 #[tokio::test(start_paused = true)]
@@ -302,7 +310,7 @@ async fn idle_consumer_releases_last_prefetched_item() {
     queue.put("1").await.unwrap();
     let mut idle = queue.consume();
     let _first = idle.next().await.unwrap().unwrap();
-    // Polling again at once makes the consumer prefetch, and cancelling leaves it idle.
+    // Polling again immediately makes the consumer prefetch, and canceling leaves it idle.
     assert!(drop_after(idle.next(), 1).await.is_none());
     queue.put("2").await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;

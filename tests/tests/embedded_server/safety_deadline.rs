@@ -1,4 +1,5 @@
-//! The safety deadline of locks rests on a quorum, not on the server that replies.
+//! The safety deadline of locks, which only a quorum can extend. Replies from a single server are
+//! not enough.
 
 use std::time::Duration;
 
@@ -71,7 +72,7 @@ async fn holds_share_one_heartbeat_until_last_release() {
     assert_eq!(heartbeats(&proxy), sent);
 }
 
-/// Each is granted on a session whose evidence has run out while it waited.
+/// Each is granted after a wait long enough for the session's safety deadline to have passed.
 #[tokio::test(start_paused = true)]
 async fn leadership_and_deliveries_are_safe_after_long_wait() {
     let server = SimulatedServer::start(Duration::from_millis(100));
@@ -113,7 +114,7 @@ async fn outage_stops_work_only_if_it_outlasts_safety_deadline() {
         proxy.blackhole(false);
         sleep(TIMEOUT * 2).await;
     };
-    // At every phase of the heartbeat.
+    // Start the outage at every phase of the heartbeat interval.
     for phase in 0..20 {
         guard.run(sleep(TIMEOUT / 60 * phase)).await.unwrap();
         guard.run(outage(TIMEOUT / 3)).await.unwrap();

@@ -1,5 +1,8 @@
-//! Two-phase commit and everything at once: services are killed and started again at any moment, and lose connections and sessions, for an hour
-//! of simulated time. Their books agree, and nothing is left behind.
+//! Chaos test for two-phase commit.
+//!
+//! For an hour of simulated time, services are killed and restarted at random points and lose their
+//! connections and sessions. All services must record the same decisions, and no pending work may
+//! remain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -27,11 +30,11 @@ use testkit::seed;
 const PATH: &str = "/shop";
 const NAMES: [&str; 3] = ["bank", "orders", "stock"];
 const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
-/// No step takes longer: all outages before it.
+/// Upper bound on the duration of one step, including any outages that delay it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the services have on their disks.
+/// The services' durable state, which survives restarts.
 #[derive(Debug, Default)]
 struct DurableState {
     started: usize,
@@ -40,7 +43,8 @@ struct DurableState {
 }
 
 impl DurableState {
-    /// Somebody is told a decision: it is that of all others, and of the last time.
+    /// Records a decision, checking that it matches every earlier report for the transaction and
+    /// that a commit was prepared by all participants.
     fn record_decision(&mut self, id: &str, decision: &TransactionDecision, seed: u64) {
         let recorded = self.decided.entry(id.to_owned());
         let recorded = recorded.or_insert_with(|| decision.clone());
@@ -76,7 +80,7 @@ impl Service {
         state.record_decision(id, decision, self.seed);
     }
 
-    /// One process after the other, each of which ends anywhere.
+    /// Runs a participant, repeatedly killing it at a random await point and restarting it.
     async fn run_participant(mut self, name: &'static str) {
         loop {
             let client = self.client().await;
@@ -113,7 +117,8 @@ impl Service {
         Ok(())
     }
 
-    /// The same for the coordinator, until the hour is over and everything is decided.
+    /// Runs the coordinator with random kills and restarts until the run time has elapsed and every
+    /// transaction is decided.
     async fn run_coordinator(mut self) {
         let started = Instant::now();
         loop {
@@ -132,7 +137,7 @@ impl Service {
         }
     }
 
-    /// Ends what an earlier process has begun, and after that begins one transaction after the other.
+    /// Finishes the transactions left by a previous coordinator, then starts new ones in a loop.
     async fn run_transactions(&mut self, client: &Client, is_draining: bool) -> Result<(), Error> {
         let coordinator = TransactionCoordinator::new(client, PATH)?;
         loop {
@@ -182,24 +187,31 @@ async fn decisions_agree_despite_crashes_and_network_faults() {
     }
     let coordinator =
         tokio::time::timeout(run_time() + STEP_TIMEOUT, service(0).run_coordinator()).await;
-    assert!(coordinator.is_ok(), "the coordinator hangs; seed {seed}");
+    assert!(
+        coordinator.is_ok(),
+        "the coordinator did not finish; seed {seed}"
+    );
 
     let watcher: Client = server.proxy().client(SESSION_TIMEOUT).await;
-    eventually("all have applied everything", STEP_TIMEOUT, async || {
-        for name in NAMES {
-            match watcher
-                .get_children(format!("{PATH}/participants/{name}"))
-                .await
-            {
-                Ok(list) if !list.names.is_empty() => return None,
-                Err(error) if !error.is_no_node() => panic!("{error}"),
-                _ => {}
+    eventually(
+        "all participants have applied all decisions",
+        STEP_TIMEOUT,
+        async || {
+            for name in NAMES {
+                match watcher
+                    .get_children(format!("{PATH}/participants/{name}"))
+                    .await
+                {
+                    Ok(list) if !list.names.is_empty() => return None,
+                    Err(error) if !error.is_no_node() => panic!("{error}"),
+                    _ => {}
+                }
             }
-        }
-        Some(())
-    })
+            Some(())
+        },
+    )
     .await;
-    // A participant that has failed says why.
+    // Propagate the panic if a participant failed.
     if let Some(result) = participants.try_join_next() {
         result.unwrap();
     }
@@ -221,7 +233,7 @@ async fn decisions_agree_despite_crashes_and_network_faults() {
     };
     let timed_out = count(is_timed_out);
     println!(
-        "{committed} of {} committed, {timed_out} late",
+        "{committed} of {} committed, {timed_out} timed out",
         decided.len()
     );
     assert!(

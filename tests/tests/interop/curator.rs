@@ -1,8 +1,9 @@
-//! Curator 5.4.0 and `zk-recipes` use one mutex, on `zk-server` and on Apache ZooKeeper 3.8.0; and Curator's recipes alone use
-//! our server.
+//! Mutex interoperability between Curator 5.4.0 and `zk-recipes`, on `zk-server` and Apache
+//! ZooKeeper 3.8.0.
 //!
-//! Curator's side are clients of [`testkit::curator`]. Each holder creates the same node, which fails if there are two holders at
-//! the same time.
+//! Also runs Curator's recipes against each other to test our server. The Curator clients come from
+//! [`testkit::curator`]. Every lock holder creates the same marker node, so a second concurrent
+//! holder fails with `NodeExists`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use zk_recipes::{Guard, InterProcessMutex};
 const LOCK: &str = "/interop/lock";
 const HOLDER_MARKER: &str = "/witness";
 
-/// Runs `test` on both servers.
+/// Runs `test` against `zk-server` and then against Apache ZooKeeper.
 pub(super) fn on_both_servers<F: Future<Output = ()>>(
     test: impl Fn(&'static Curator, Target) -> F,
 ) {
@@ -52,20 +53,20 @@ async fn create_marker(client: &Client) {
         .mode(CreateMode::Ephemeral)
         .send()
         .await;
-    created.expect("somebody else holds the lock as well");
+    created.expect("no other client holds the lock");
 }
 
-/// Lets go of the witness first, then of the lock.
+/// Deletes the marker node, then releases the lock.
 async fn release(guard: Guard) {
     guard.client().delete(HOLDER_MARKER).await.unwrap();
     guard.release().await.unwrap();
 }
 
-/// Takes the lock and creates the witness.
+/// Acquires the lock and creates the marker node.
 async fn curator_acquire(curator: &CuratorClient) -> HeldNode {
     let node = curator.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
     curator.create(HOLDER_MARKER).await;
-    node.expect("the lock in time")
+    node.expect("Curator acquires the lock before the timeout")
 }
 
 async fn curator_release(curator: &CuratorClient) {
@@ -74,10 +75,14 @@ async fn curator_release(curator: &CuratorClient) {
 }
 
 async fn wait_queued(client: &Client, count: usize) {
-    eventually("a contender is in the queue", WAIT_TIMEOUT, async || {
-        let children = client.get_children(LOCK).await.unwrap();
-        (children.names.len() == count).then_some(())
-    })
+    eventually(
+        "the queue has the expected number of contenders",
+        WAIT_TIMEOUT,
+        async || {
+            let children = client.get_children(LOCK).await.unwrap();
+            (children.names.len() == count).then_some(())
+        },
+    )
     .await;
 }
 
@@ -116,7 +121,7 @@ fn mutex_is_granted_in_fifo_order_across_libraries() {
         release(held).await;
         assert_eq!(first_waiter.await.unwrap().path, queue[1]);
         assert!(!other_waiter.is_finished() && !second_waiter.is_finished());
-        // Curator sees what we see.
+        // Curator reports the same participants.
         let seen = first.participants(Recipe::Mutex, LOCK).await;
         assert_eq!(seen, queue[1..]);
         curator_release(&first).await;
@@ -142,7 +147,7 @@ fn curator_acquire_timeout_leaves_no_contender_node() {
         assert_eq!(theirs.acquire(Recipe::Mutex, LOCK, short).await, None);
         wait_queued(&ours, 1).await;
         guard.release().await.unwrap();
-        // Curator's mutex can be taken again by the thread that has it.
+        // Curator's mutex is reentrant per thread.
         let first = theirs.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
         let again = theirs.acquire(Recipe::Mutex, LOCK, WAIT_TIMEOUT).await;
         assert!(first.is_some() && first == again);
@@ -153,7 +158,7 @@ fn curator_acquire_timeout_leaves_no_contender_node() {
     });
 }
 
-/// Nothing of ours but the server: its clients are Curator's.
+/// Uses only Curator clients, so this tests the server and not `zk-recipes`.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn curator_recipes_are_mutually_exclusive_on_both_servers() {
@@ -177,7 +182,8 @@ fn curator_recipes_are_mutually_exclusive_on_both_servers() {
                 _ => format!("/curator/{number}"),
             };
             let held = one.acquire(held_recipe, &path, WAIT_TIMEOUT).await;
-            let node = held.unwrap_or_else(|| panic!("{held_recipe:?} is free"));
+            let node =
+                held.unwrap_or_else(|| panic!("failed to acquire uncontended {held_recipe:?}"));
             if !matches!(held_recipe, SemaphoreMutex | MultiLock) {
                 let participants = one.participants(held_recipe, &path).await;
                 let expected = match held_recipe {
@@ -188,7 +194,10 @@ fn curator_recipes_are_mutually_exclusive_on_both_servers() {
             }
             let short = Duration::from_millis(200);
             let blocked = other.acquire(wanted_recipe, &path, short).await;
-            assert_eq!(blocked, None, "{wanted_recipe:?} beside {held_recipe:?}");
+            assert_eq!(
+                blocked, None,
+                "acquired {wanted_recipe:?} while {held_recipe:?} was held"
+            );
             one.release(held_recipe, &path).await;
             let next = other.acquire(wanted_recipe, &path, WAIT_TIMEOUT).await;
             assert!(

@@ -1,4 +1,5 @@
-//! What programs with Curator 5.4.0 write shows in a `CuratorCache` of ours, on `zk-server` and on Apache ZooKeeper 3.8.0.
+//! Tests that our `CuratorCache` observes writes from Curator 5.4.0, on `zk-server` and Apache
+//! ZooKeeper 3.8.0.
 
 use testkit::curator::Recipe;
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};

@@ -1,7 +1,10 @@
-//! Curator 5.4.0 and `zk-recipes` contend for every lock and for leadership, several clients of each on one path, on `zk-server` and on Apache
-//! ZooKeeper 3.8.0: who may hold together, in which order, and what a process leaves behind that is killed.
+//! Contention between Curator 5.4.0 and `zk-recipes` for every lock and election recipe.
 //!
-//! Left out are a writer of Curator's that goes on as a reader (CURATOR-276), and paths below which there have been 2^31 nodes.
+//! Several clients of each library contend on one path, on `zk-server` and Apache ZooKeeper 3.8.0.
+//! The tests check mutual exclusion, grant order, and recovery after a process is killed.
+//!
+//! Not covered: downgrading a Curator write lock (CURATOR-276), and sequence number overflow after
+//! 2^31 nodes under one path.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::Read as _;
@@ -26,7 +29,8 @@ use zk_recipes::{
 
 use super::curator::{client, on_both_servers};
 
-/// What each contender wants, in the order in which they queue. Those with an even number are Curator's.
+/// The recipe that each contender uses, in queue order. Contenders at even indices are Curator
+/// clients.
 const LINEUPS: [[Recipe; 6]; 7] = [
     [Recipe::Mutex; 6],
     [
@@ -44,7 +48,7 @@ const LINEUPS: [[Recipe; 6]; 7] = [
     [Recipe::LeaderSelector; 6],
 ];
 
-/// Where contenders for a recipe meet: for a multi-lock two paths, separated by a comma.
+/// Returns the path for a recipe, or two comma-separated paths for a multi-lock.
 fn recipe_path(recipe: Recipe) -> String {
     match recipe {
         Recipe::ReadLock | Recipe::WriteLock => "/interop/read-write".to_owned(),
@@ -54,7 +58,7 @@ fn recipe_path(recipe: Recipe) -> String {
     }
 }
 
-/// What one of ours holds.
+/// A lock or leadership term held through `zk-recipes`.
 enum RustHold {
     Guard(Guard),
     Selector(SelectorTerm),
@@ -77,7 +81,7 @@ impl RustHold {
     }
 }
 
-/// Takes what a client of Curator takes that is told the same.
+/// Acquires the `zk-recipes` equivalent of a Curator recipe.
 async fn acquire_recipe(client: &Client, recipe: Recipe, path: &str) -> Result<RustHold, Error> {
     let read_write = || InterProcessReadWriteLock::new(client, path);
     let guard = match recipe {
@@ -104,7 +108,7 @@ async fn acquire_recipe(client: &Client, recipe: Recipe, path: &str) -> Result<R
             let term = SelectorRecipe::on(client, path).acquire().await?;
             return Ok(RustHold::Selector(term));
         }
-        other => unreachable!("{other} is no lock"),
+        other => unreachable!("{other} is not a lock recipe"),
     };
     guard.map(RustHold::Guard)
 }
@@ -114,28 +118,30 @@ enum ContenderClient {
     Ours(Client),
 }
 
-/// A client with a session of its own that wants one thing again and again.
+/// A client with its own session that repeatedly acquires one recipe.
 struct Contender {
-    /// The recipe, and a number.
+    /// The recipe name followed by the contender's index.
     name: String,
     client: ContenderClient,
     recipe: Recipe,
     path: String,
 }
 
-/// What it has, until it is let go.
+/// A lock or leadership term held by a contender of either library.
 struct Held {
     ours: Option<RustHold>,
-    /// The zxid of the creation of its node.
+    /// The czxid of the contender's node.
     token: u64,
 }
 
 impl Contender {
     async fn acquire(&self) -> Held {
-        self.acquire_timeout(WAIT_TIMEOUT).await.expect("in time")
+        self.acquire_timeout(WAIT_TIMEOUT)
+            .await
+            .expect("the contender acquires before the timeout")
     }
 
-    /// Curator is told the limit; our future is dropped.
+    /// Acquires with a timeout. Curator enforces the timeout itself; our future is dropped.
     async fn acquire_timeout(&self, timeout: Duration) -> Option<Held> {
         match &self.client {
             ContenderClient::Curator(curator) => {
@@ -160,12 +166,13 @@ impl Contender {
                 curator.release(self.recipe, &self.path).await
             }
             (ContenderClient::Ours(_), Some(ours)) => ours.release().await.unwrap(),
-            _ => unreachable!("what the other side holds"),
+            _ => unreachable!("the hold belongs to the other library"),
         }
     }
 }
 
-/// Several of each side. Ours find the server at an address of their own.
+/// Connects contenders that alternate between the libraries. Ours connect to `our_addr`, which may
+/// be a proxy.
 async fn connect_contenders(
     curator: &'static Curator,
     target: &Target,
@@ -188,7 +195,8 @@ async fn connect_contenders(
     contenders
 }
 
-/// Whether the recipe lets one more in beside these. Their names begin with their recipes.
+/// Returns whether `recipe` may be acquired alongside `holders`, whose names start with their
+/// recipe.
 fn can_hold_with(holders: &[String], recipe: Recipe) -> bool {
     match recipe {
         Recipe::ReadLock => holders.iter().all(|holder| holder.starts_with("read")),
@@ -197,15 +205,17 @@ fn can_hold_with(holders: &[String], recipe: Recipe) -> bool {
     }
 }
 
-/// Has a node for each who holds, so the server tells who holds at the same time.
+/// Detects concurrent holders by creating one znode per holder.
 #[derive(Clone)]
 struct ExclusionChecker(Client);
 
 const HOLDERS_PATH: &str = "/witness";
 
 impl ExclusionChecker {
-    /// Notes one who holds from now on. Of two who hold together, at least the second finds the node of the other. The error names
-    /// those who should not be there.
+    /// Registers a new holder.
+    ///
+    /// If two clients hold concurrently, at least the second sees the first one's node. On a
+    /// conflict, the error lists the other holders.
     async fn enter(&self, name: &str, recipe: Recipe) -> Result<(), Vec<String>> {
         let node = self.0.create(format!("{HOLDERS_PATH}/{name}"), "");
         node.with_parents().await.unwrap();
@@ -222,7 +232,7 @@ impl ExclusionChecker {
     }
 }
 
-/// How many sessions hold or wait.
+/// Returns the number of sessions that hold or wait for the lock.
 async fn count_queued_sessions(client: &Client, path: &str) -> usize {
     let first = path.split(',').next().unwrap();
     let queues = Contenders::read(client, first).await.unwrap().by_recipe;
@@ -265,7 +275,6 @@ fn exclusion_checker_detects_conflicting_holders() {
     });
 }
 
-/// The queue is known, and everybody gets in when it is his turn, and not before.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn mixed_contenders_acquire_in_arrival_order() {
@@ -280,7 +289,7 @@ fn mixed_contenders_acquire_in_arrival_order() {
                 VecDeque::from(connect_contenders(curator, &target, target.addr(), lineup).await);
             let mut last_token = 0;
             for _ in 0..TURNS {
-                // One after the other, so that the order of arrival is certain.
+                // Queue the contenders one at a time so that the arrival order is deterministic.
                 for contender in arriving.drain(..) {
                     let acquiring = tokio::spawn({
                         let contender = Arc::clone(&contender);
@@ -298,15 +307,24 @@ fn mixed_contenders_acquire_in_arrival_order() {
                     let (next, acquiring) = waiting.pop_front().unwrap();
                     let held = with_timeout(acquiring).await.unwrap();
                     checker.enter(&next.name, next.recipe).await.unwrap();
-                    // A multi-lock has several nodes, and each side names another one.
+                    // A multi-lock has several nodes, and the libraries take the token from
+                    // different ones.
                     if next.recipe != Recipe::MultiLock {
-                        assert!(held.token > last_token, "{}: the token grows", next.name);
+                        assert!(
+                            held.token > last_token,
+                            "{}: fencing token did not increase",
+                            next.name
+                        );
                     }
                     last_token = held.token;
                     holding.push_back((next, held));
                 }
                 for (waiter, acquiring) in &waiting {
-                    assert!(!acquiring.is_finished(), "{} is early", waiter.name);
+                    assert!(
+                        !acquiring.is_finished(),
+                        "{} acquired out of turn",
+                        waiter.name
+                    );
                 }
                 let (done, held) = holding.pop_front().unwrap();
                 checker.leave(&done.name).await;
@@ -325,8 +343,8 @@ fn mixed_contenders_acquire_in_arrival_order() {
     });
 }
 
-/// Everybody comes back as soon as he can, and now and then gives up before it is his turn. Our connections are cut now and then,
-/// and our sessions live on.
+/// Contenders reacquire immediately and sometimes time out while queued. Our connections are
+/// dropped at random, but the sessions survive.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn mutual_exclusion_survives_timeouts_and_disconnects() {
@@ -363,7 +381,9 @@ fn mutual_exclusion_survives_timeouts_and_disconnects() {
                             None => contender.acquire().await,
                         };
                         let entered = checker.enter(&contender.name, contender.recipe).await;
-                        entered.unwrap_or_else(|holders| panic!("{} {holders:?}", contender.name));
+                        entered.unwrap_or_else(|holders| {
+                            panic!("{} acquired while {holders:?} held", contender.name)
+                        });
                         grants.lock().unwrap().push(held.token);
                         checker.leave(&contender.name).await;
                         contender.release(held).await;
@@ -389,7 +409,7 @@ fn mutual_exclusion_survives_timeouts_and_disconnects() {
     });
 }
 
-/// Who waits asks the one in front to let go, who hears it and does; in both directions.
+/// Each library requests revocation from a holder of the other, which is notified and releases.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn revocation_works_in_both_directions() {
@@ -440,22 +460,24 @@ fn revocation_works_in_both_directions() {
                 theirs.acquire(wanted_recipe, &path, WAIT_TIMEOUT),
                 release_on_request
             );
-            next.expect("let go");
+            next.expect("Curator acquires the lock after the revocation");
             theirs.release(wanted_recipe, &path).await;
         }
     });
 }
 
-// --- Processes that are killed
+// --- Killed processes
 
-/// Names the variable that tells the child where the server is.
+/// The environment variable that passes the server address to the child process.
 const VICTIM_ADDR_ENV: &str = "ZK_TEST_VICTIM";
-/// How long the server keeps the session of a process that was killed. A loaded machine must not end it before.
+/// Session timeout of the process to be killed. Long enough not to expire early on a loaded
+/// machine.
 const VICTIM_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a survivor waits: until all of them are in their queues, and the session has ended.
+/// A survivor's acquire timeout, which covers queuing all survivors and expiring the killed
+/// session.
 const SURVIVOR_TIMEOUT: Duration = WAIT_TIMEOUT.saturating_mul(4);
 
-/// What a victim holds, and what a survivor wants that has to wait for it.
+/// Pairs of the recipe that the victim holds and the recipe that a survivor waits for.
 const KILL_CASES: [(Recipe, Recipe); 8] = [
     (Recipe::Mutex, Recipe::Mutex),
     (Recipe::WriteLock, Recipe::ReadLock),
@@ -467,7 +489,7 @@ const KILL_CASES: [(Recipe, Recipe); 8] = [
     (Recipe::LeaderSelector, Recipe::LeaderSelector),
 ];
 
-/// A place of its own for each, below `owner`.
+/// Returns a separate path for each recipe, under a parent node named after `owner`.
 fn victim_path(owner: &str, recipe: Recipe) -> String {
     let child_path = |name: String| format!("/killed/{owner}/{name}");
     match recipe {
@@ -478,12 +500,14 @@ fn victim_path(owner: &str, recipe: Recipe) -> String {
     }
 }
 
-/// The body of the child process: holds every recipe with one session and waits for each with
-/// another, until it is killed.
+/// Runs the child process, which holds every recipe on one session and waits for each on another
+/// until it is killed.
 fn run_victim(addr: &str) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let addr = addr.parse().expect("an address");
+        let addr = addr
+            .parse()
+            .expect("the parent passes a valid socket address");
         let holder = connect(addr, VICTIM_SESSION_TIMEOUT).await;
         let second = connect(addr, VICTIM_SESSION_TIMEOUT).await;
         for (recipe, _) in KILL_CASES {
@@ -494,7 +518,7 @@ fn run_victim(addr: &str) {
                 async move { std::mem::forget(acquire_recipe(&second, recipe, &path).await) },
             );
         }
-        // Until the other test is over, if nobody kills this process before.
+        // Unless killed first, exit when the parent test closes stdin.
         let until_closed = || std::io::stdin().read_to_end(&mut Vec::new());
         blocking(until_closed).await.unwrap();
     });
@@ -510,10 +534,10 @@ fn locks_of_killed_process_pass_to_other_library() {
         let addr = target.addr();
         let watcher = client(&target).await;
 
-        // Ours is killed, and Curator's clients wait.
+        // Kill our process while Curator clients wait.
         let mut child = Command::new(std::env::current_exe().unwrap());
         child.args([
-            "curator_contention::what_a_killed_process_held_or_waited_for_goes_to_the_other_side",
+            "curator_contention::locks_of_killed_process_pass_to_other_library",
             "--exact",
             "--ignored",
         ]);
@@ -534,13 +558,13 @@ fn locks_of_killed_process_pass_to_other_library() {
             wait_queued(&watcher, &path, 3).await;
         }
         assert!(waiting.iter().all(|waiting| !waiting.is_finished()));
-        // With SIGKILL.
+        // Dropping the process sends SIGKILL.
         drop(victim);
         for waiting in waiting {
             assert!(with_timeout(waiting).await.unwrap());
         }
 
-        // Curator's process is killed, and ours waits.
+        // Kill the Curator process while our clients wait.
         let victim = blocking(Curator::start_dedicated).await.unwrap();
         let holder = victim
             .connect_with_timeout(addr, VICTIM_SESSION_TIMEOUT)
@@ -559,7 +583,7 @@ fn locks_of_killed_process_pass_to_other_library() {
                 let (second, path) = (Arc::clone(&second), path.clone());
                 async move { second.acquire(held, &path, SURVIVOR_TIMEOUT).await }
             });
-            // Without the client, its session would end.
+            // Keep the client alive, because dropping it would close its session.
             victim_waiters.push((second, acquiring));
             wait_queued(&watcher, &path, 2).await;
             let survivor = client(&target).await;

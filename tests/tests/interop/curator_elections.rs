@@ -1,5 +1,7 @@
-//! Leader selectors of Curator 5.4.0 and of `zk-recipes` take over from each other when the session of the leader ends, on `zk-server` and on
-//! Apache ZooKeeper 3.8.0. Processes that are killed are in `curator_contention`.
+//! Leader selector failover between Curator 5.4.0 and `zk-recipes` on session expiry.
+//!
+//! Runs on `zk-server` and Apache ZooKeeper 3.8.0. See `curator_contention` for failover after a
+//! process is killed.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +22,8 @@ async fn kill_our_session(addr: SocketAddr, client: &Client) {
     killed.await.unwrap();
 }
 
-/// Returns when there is another session, and Curator knows it: a selector that is started before gives up.
+/// Kills Curator's session and waits until Curator has recovered with a new one. A selector started
+/// any earlier would give up.
 async fn kill_curator_session(addr: SocketAddr, curator: &CuratorClient) {
     let (session, password) = curator.session().await;
     let killed = blocking(move || kill_session(addr, session, &password));
@@ -28,7 +31,6 @@ async fn kill_curator_session(addr: SocketAddr, curator: &CuratorClient) {
     curator.wait_recovered().await;
 }
 
-/// A selector whose session ends while it works gives way to the other side.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn selector_takes_over_when_leader_session_expires() {
@@ -40,19 +42,24 @@ fn selector_takes_over_when_leader_session_expires() {
         let selector = LeaderSelector::builder(&ours, SELECTORS).id("ours");
         let selector = selector.build().unwrap();
         let wait_participants = async |count: usize| {
-            eventually("both in the queue", WAIT_TIMEOUT, async || {
-                (selector.participants().await.unwrap().len() == count).then_some(())
-            })
+            eventually(
+                "the election has the expected number of participants",
+                WAIT_TIMEOUT,
+                async || (selector.participants().await.unwrap().len() == count).then_some(()),
+            )
             .await;
         };
         for _ in 0..3 {
-            // Ours works, and Curator's waits.
+            // Our selector leads while Curator's waits.
             let (sender, term_started) = tokio::sync::oneshot::channel();
             let mut sender = Some(sender);
             let working = selector.run(|term| {
-                let sent = sender.take().expect("one term").send(term);
+                let sent = sender
+                    .take()
+                    .expect("the selector leads only once")
+                    .send(term);
                 async move {
-                    sent.expect("somebody waits");
+                    sent.expect("the test is waiting for the term");
                     std::future::pending::<Result<(), ()>>().await
                 }
             });
@@ -72,9 +79,9 @@ fn selector_takes_over_when_leader_session_expires() {
             };
             let (result, (token, node)) = tokio::join!(with_timeout(working), expire_leader);
             assert!(result.unwrap_err().is_lost());
-            let node = node.expect("Curator leads");
+            let node = node.expect("Curator becomes the leader");
             assert!(node.czxid.unsigned_abs() > token);
-            // Curator's works, and ours waits.
+            // Curator's selector leads while ours waits.
             let next = selector.run(async |term| Ok::<_, ()>(term.fencing_token().get()));
             let expire_leader = async {
                 wait_participants(2).await;

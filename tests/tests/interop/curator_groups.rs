@@ -1,4 +1,5 @@
-//! Members of Curator 5.4.0 and of `zk-recipes` in one group and one double barrier, on `zk-server` and on Apache ZooKeeper 3.8.0.
+//! Group membership and double barriers shared between Curator 5.4.0 and `zk-recipes`, on
+//! `zk-server` and Apache ZooKeeper 3.8.0.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,7 @@ fn group_lists_members_from_both_libraries() {
         assert_eq!(joined[0].id, theirs.name());
         let address = std::str::from_utf8(&joined[0].data).unwrap();
         assert!(address.parse::<std::net::IpAddr>().is_ok(), "{address}");
-        eventually("Curator sees both", WAIT_TIMEOUT, async || {
+        eventually("Curator sees both members", WAIT_TIMEOUT, async || {
             let ids = theirs.participants(member, PATH).await;
             (ids.len() == 2 && ids.iter().any(|id| id == "ada")).then_some(())
         })
@@ -54,7 +55,7 @@ fn mixed_members_enter_and_leave_double_barrier_together() {
         ];
         let recipe = Recipe::DoubleBarrier(4);
         let barrier = DistributedDoubleBarrier::new(&ours, PATH, 4).unwrap();
-        // Who is the last to come, and has the first name, is another one each time.
+        // Repeat to vary which member arrives last and which has the lowest node name.
         for _ in 0..10 {
             let (first, second, java, other) = tokio::join!(
                 with_timeout(barrier.enter()),
@@ -75,8 +76,10 @@ fn mixed_members_enter_and_leave_double_barrier_together() {
     });
 }
 
-/// One of ours gives up again and again until it is let in. Nobody leaves before Curator's member is inside, and nobody enters again before
-/// all have left: else that member can wait for ever, as in the next test.
+/// One of our members repeatedly times out until it gets in.
+///
+/// No member leaves before Curator's has entered, and none reenters before all have left. Otherwise
+/// Curator's member could hang, as in the next test.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn enter_timeouts_do_not_block_other_barrier_members() {
@@ -121,8 +124,9 @@ fn enter_timeouts_do_not_block_other_barrier_members() {
     });
 }
 
-/// A member of Curator 5.4.0 that is told of `ready` between its first look for it and its list of members, and finds too few of them then,
-/// waits for ever, whatever its limit. Ours do not have to wait for it.
+/// A Curator 5.4.0 member hangs, ignoring its timeout, if it is notified of `ready` between first
+/// checking for that node and listing the members, and then finds too few members. Our members must
+/// still be able to leave.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn leave_timeout_returns_when_curator_member_hangs() {
@@ -130,11 +134,11 @@ fn leave_timeout_returns_when_curator_member_hangs() {
         const BARRIER_TIMEOUT: Duration = Duration::from_millis(200);
         let ours = client(&target).await;
         let proxy = Proxy::start(target.addr()).await.unwrap();
-        // Its thread is lost, and so the process is one of its own.
+        // Use a dedicated process, because the Java thread never returns.
         let curator = blocking(Curator::start_dedicated).await.unwrap();
         let java = Arc::new(curator.connect(proxy.addr()).await);
         let barrier = DistributedDoubleBarrier::new(&ours, PATH, 4).unwrap();
-        // It has looked for `ready` by then.
+        // Curator has already checked for `ready` when it sends its create request.
         let creates = [OpCode::CREATE, OpCode::CREATE2];
         proxy.stall_at_request(&creates);
         let waiting = tokio::spawn({
@@ -145,11 +149,15 @@ fn leave_timeout_returns_when_curator_member_hangs() {
             }
         });
         let wait_sent = async |opcodes: &[OpCode]| {
-            eventually("a request", WAIT_TIMEOUT, async || {
-                let requests = proxy.requests();
-                let found = requests.iter().any(|op| opcodes.contains(op));
-                found.then_some(())
-            })
+            eventually(
+                "Curator sends the expected request",
+                WAIT_TIMEOUT,
+                async || {
+                    let requests = proxy.requests();
+                    let found = requests.iter().any(|op| opcodes.contains(op));
+                    found.then_some(())
+                },
+            )
             .await;
         };
         wait_sent(&creates).await;
@@ -164,14 +172,18 @@ fn leave_timeout_returns_when_curator_member_hangs() {
         .await;
         drop((second, third, fourth));
         let wait_children = async |count| {
-            eventually("some have left", WAIT_TIMEOUT, async || {
-                let children = ours.get_children(PATH).await.unwrap();
-                (children.names.len() == count).then_some(())
-            })
+            eventually(
+                "the barrier has the expected number of children",
+                WAIT_TIMEOUT,
+                async || {
+                    let children = ours.get_children(PATH).await.unwrap();
+                    (children.names.len() == count).then_some(())
+                },
+            )
             .await;
         };
         wait_children(2).await;
-        // It knows that the barrier was complete, and will wait for that without a limit.
+        // Once notified that the barrier was complete, Curator waits without a timeout.
         java.wait_wakeups(1).await;
         proxy.heal();
         wait_children(3).await;
@@ -183,7 +195,11 @@ fn leave_timeout_returns_when_curator_member_hangs() {
         );
         assert!(!waiting.is_finished());
         let participants = barrier.participants().await.unwrap();
-        assert_eq!(participants.len(), 1, "it is there still");
+        assert_eq!(
+            participants.len(),
+            1,
+            "Curator's member must still be in the barrier"
+        );
         waiting.abort();
         curator.kill();
     });

@@ -1,4 +1,5 @@
-//! Curator 5.4.0 and `zk-recipes` keep the same nodes and set the same barriers, on `zk-server` and on Apache ZooKeeper 3.8.0.
+//! Persistent nodes and barriers shared between Curator 5.4.0 and `zk-recipes`, on `zk-server` and
+//! Apache ZooKeeper 3.8.0.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +11,10 @@ use zk_recipes::{DistributedBarrier, Group, PersistentNode, PersistentTtlNode};
 
 use super::curator::{client, on_both_servers};
 
-/// Long enough to find out that a barrier is set.
+/// Long enough to observe that a barrier is set.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Both want the same node. It is there for as long as one of them does, and they do not replace each other's for ever.
+/// The libraries must not keep replacing each other's node in an endless loop.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn shared_persistent_node_exists_until_both_libraries_close() {
@@ -26,11 +27,11 @@ fn shared_persistent_node_exists_until_both_libraries_close() {
             let node = watcher.exists(PATH).await.unwrap();
             node.map(|stat| stat.czxid)
         };
-        // Both have seen it, and neither makes another one.
+        // Waits until the node exists and neither library recreates it.
         let wait_node_stable = async || {
-            eventually("a node", WAIT_TIMEOUT, czxid).await;
-            let node = wait_stable("the node", czxid).await;
-            node.expect("one of them keeps it");
+            eventually("the node exists", WAIT_TIMEOUT, czxid).await;
+            let node = wait_stable("the node's czxid", czxid).await;
+            node.expect("one of the libraries maintains the node");
         };
         for ours_first in [false, true] {
             for ours_leaves_first in [false, true] {
@@ -57,7 +58,7 @@ fn shared_persistent_node_exists_until_both_libraries_close() {
                     wait_node_stable().await;
                     with_timeout(node.close()).await.unwrap();
                 }
-                eventually("it is gone", WAIT_TIMEOUT, async || {
+                eventually("the node is deleted", WAIT_TIMEOUT, async || {
                     czxid().await.is_none().then_some(())
                 })
                 .await;
@@ -66,7 +67,7 @@ fn shared_persistent_node_exists_until_both_libraries_close() {
     });
 }
 
-/// Curator makes a container, and we a node with a time to live of its own; both write the same child.
+/// Curator creates a container node and we create a TTL node. Both touch the same child.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn ttl_node_is_kept_alive_by_either_library() {
@@ -91,7 +92,7 @@ fn ttl_node_is_kept_alive_by_either_library() {
                 let touch = format!("{path}/touch");
                 let before = ours.exists(&touch).await.unwrap();
                 let before = before.map_or(0, |stat| stat.version);
-                eventually("it is touched", WAIT_TIMEOUT, async || {
+                eventually("the child node is touched", WAIT_TIMEOUT, async || {
                     let now = ours.exists(&touch).await.unwrap()?;
                     (now.version >= before + count).then_some(())
                 })
@@ -141,7 +142,6 @@ fn barrier_set_by_one_library_blocks_the_other() {
     });
 }
 
-/// A member of Curator whose session ends comes back by itself, with its next session.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn curator_group_member_rejoins_after_session_expiry() {
@@ -173,7 +173,7 @@ fn curator_group_member_rejoins_after_session_expiry() {
         wait_member(session).await;
         let killed = blocking(move || kill_session(addr, session, &password));
         killed.await.unwrap();
-        let next = eventually("the next session", WAIT_TIMEOUT, async || {
+        let next = eventually("Curator has a new session", WAIT_TIMEOUT, async || {
             let (next, _) = theirs.session().await;
             (next != session && next.0 != 0).then_some(next)
         })

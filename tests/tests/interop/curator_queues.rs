@@ -1,4 +1,5 @@
-//! Producers and consumers of Curator 5.4.0 and of `zk-recipes` at one queue, on `zk-server` and on Apache ZooKeeper 3.8.0.
+//! Queues shared between Curator 5.4.0 and `zk-recipes` producers and consumers, on `zk-server` and
+//! Apache ZooKeeper 3.8.0.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -17,14 +18,14 @@ use super::curator::{client, on_both_servers};
 
 const PATH: &str = "/interop/queue";
 const LOCKS: &str = "/interop/queue-locks";
-/// A time that has come, in milliseconds since 1970.
+/// A due time in the past, in milliseconds since the Unix epoch.
 const DUE_MS: u64 = 1_700_000_000_123;
 
 async fn next(consumer: &mut QueueConsumer) -> Delivery {
     with_timeout(consumer.next()).await.unwrap().unwrap()
 }
 
-/// The names of all nodes without their numbers, and their bytes, in the order of their making.
+/// Returns each item node's name prefix (without the sequence number) and data, in creation order.
 async fn item_nodes(client: &Client) -> Vec<(String, Vec<u8>)> {
     let mut names = client.get_children(PATH).await.unwrap().names;
     names.sort_by_key(|name| name[name.len() - 10..].to_owned());
@@ -37,7 +38,8 @@ async fn item_nodes(client: &Client) -> Vec<(String, Vec<u8>)> {
     nodes
 }
 
-/// Both put the same item, and find the other's as their own: in name, in bytes, and when they take it.
+/// Both libraries put the same item. The nodes must match in name and data, and each library must
+/// be able to consume both.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn queue_item_format_matches_curator() {
@@ -84,7 +86,8 @@ fn queue_item_format_matches_curator() {
             assert_eq!(both.len(), 2);
             assert_eq!(both[0], both[1]);
             let items = [next(&mut consumer).await, next(&mut consumer).await];
-            // It would claim what is put back, and Curator passes over a claimed item until the queue changes.
+            // Our consumer would claim the requeued items, and Curator skips a claimed item until
+            // the queue changes.
             drop(consumer);
             for item in items {
                 assert_eq!(item_text(&item), "item");
@@ -94,22 +97,23 @@ fn queue_item_format_matches_curator() {
                     Queue::Id(_) => assert_eq!(item.id(), Some("job_1")),
                     Queue::Plain | Queue::Simple => {}
                 }
-                // Put back, it is still one that Curator takes.
+                // Curator must be able to consume the requeued item.
                 with_timeout(item.requeue()).await.unwrap();
             }
             let mut items = theirs.consume(queue, PATH, LOCKS).await;
             assert_eq!([items.next().await, items.next().await], ["item", "item"]);
-            eventually("an empty queue", WAIT_TIMEOUT, async || {
+            eventually("the queue is empty", WAIT_TIMEOUT, async || {
                 plain.is_empty().await.unwrap().then_some(())
             })
             .await;
-            // It would take the next items.
+            // Stop Curator's consumer so that it does not take the next iteration's items.
             theirs.close().await;
         }
     });
 }
 
-/// Java's `putMulti` has several items in one node, each of which is acknowledged by itself. What is left of them is one that Curator reads.
+/// Curator's `putMulti` stores several items in one node. We acknowledge them individually, and
+/// Curator must be able to read the remainder.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn put_multi_items_are_acknowledged_individually() {
@@ -127,9 +131,10 @@ fn put_multi_items_are_acknowledged_individually() {
         );
         assert_eq!([&x, &y, &z].map(item_text), ["x", "y", "z"]);
         with_timeout(y.ack()).await.unwrap();
-        // It would claim the next item, too, and Curator looks again only when the queue changes.
+        // Our consumer would also claim the next item, and Curator only rescans when the queue
+        // changes.
         drop(consumer);
-        // Curator's consumer does not get what we have.
+        // Curator's consumer must not receive the items that we have claimed.
         let mut items = theirs.consume(Queue::Plain, PATH, LOCKS).await;
         theirs.put(Queue::Plain, PATH, &["next"]).await;
         assert_eq!(items.next().await, "next");
@@ -144,7 +149,7 @@ fn put_multi_items_are_acknowledged_individually() {
     });
 }
 
-/// Both consume one queue with one lock path: each item is worked on once.
+/// Both libraries use the same lock path to claim items.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn mixed_consumers_receive_each_item_once() {
@@ -168,7 +173,7 @@ fn mixed_consumers_receive_each_item_once() {
                     let item = item.unwrap();
                     let text = item_text(&item);
                     item.ack().await.unwrap();
-                    // The test may be over.
+                    // The receiver is gone once the test has finished.
                     let _ = sender.send(text);
                 }
             });
@@ -188,22 +193,25 @@ fn mixed_consumers_receive_each_item_once() {
                 item = first.next() => item,
                 item = second.next() => item,
             };
-            assert!(seen.insert(item.clone()), "{item} twice");
+            assert!(seen.insert(item.clone()), "item {item} was delivered twice");
         }
-        eventually("an empty queue", WAIT_TIMEOUT, async || {
+        eventually("the queue is empty", WAIT_TIMEOUT, async || {
             queue.is_empty().await.unwrap().then_some(())
         })
         .await;
-        println!("{our_count} here, {} there", ITEMS - our_count);
+        println!(
+            "{our_count} items consumed by zk-recipes, {} by Curator",
+            ITEMS - our_count
+        );
         let duplicate = first
             .try_next()
             .or_else(|| second.try_next())
             .or_else(|| receiver.try_recv().ok());
-        assert_eq!(duplicate, None, "twice");
+        assert_eq!(duplicate, None, "an item was delivered twice");
     });
 }
 
-/// Curator puts an item back whose work has failed, without its priority or time, and with its id.
+/// Curator requeues a failed item with its id but without its priority or due time.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn items_requeued_by_curator_can_be_consumed() {
@@ -219,7 +227,7 @@ fn items_requeued_by_curator_can_be_consumed() {
             let theirs = curator.connect(target.addr()).await;
             theirs.put(queue, PATH, &["bad"]).await;
             let mut items = theirs.consume(queue, PATH, LOCKS).await;
-            // The second time it was put back.
+            // The second delivery shows that the item was requeued.
             assert_eq!([items.next().await, items.next().await], ["bad", "bad"]);
             theirs.close().await;
             let mut consumer = match queue {
@@ -232,7 +240,7 @@ fn items_requeued_by_curator_can_be_consumed() {
                     DistributedQueue::new(&ours, PATH).unwrap().consume()
                 }
             };
-            // Curator may be about to put it back once more.
+            // Retry, because Curator may still be requeuing the item.
             let item = loop {
                 let item = next(&mut consumer).await;
                 let (text, id) = (item_text(&item), item.id().map(str::to_owned));
@@ -258,7 +266,7 @@ fn id_queue_remove_works_across_libraries() {
         theirs.put(Queue::Id("a/b"), PATH, &["3"]).await;
         assert_eq!(with_timeout(queue.remove("a/b")).await.unwrap(), 2);
         with_timeout(queue.put("4", "a/b").send()).await.unwrap();
-        // Curator compares with what is in the name.
+        // Curator matches on the sanitized id in the node name.
         assert_eq!(theirs.remove(PATH, "a_b").await, 1);
         let first = queue.peek().await.unwrap().unwrap();
         assert_eq!(

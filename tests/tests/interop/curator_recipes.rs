@@ -1,4 +1,5 @@
-//! Curator 5.4.0 and `zk-recipes` share read-write locks, semaphores, counts and elections, on `zk-server` and on Apache ZooKeeper 3.8.0.
+//! Read-write locks, semaphores, counts and elections shared between Curator 5.4.0 and
+//! `zk-recipes`, on `zk-server` and Apache ZooKeeper 3.8.0.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use zk_recipes::{
 use super::curator::{client, on_both_servers};
 
 const PATH: &str = "/interop/recipes";
-/// Long enough to find out that somebody else holds.
+/// Long enough to observe that another client holds the lock.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[test]
@@ -36,24 +37,27 @@ fn read_write_lock_excludes_across_libraries() {
         assert!(lock.read_lock().try_acquire().await.unwrap().is_none());
         theirs.release(write, PATH).await;
 
-        // Our writer goes on as a reader, and Curator's writer, which is in the queue by then, goes on waiting.
+        // Downgrading our write lock must keep Curator's queued writer waiting.
         let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
         let mut curator_acquire = std::pin::pin!(theirs.acquire(write, PATH, WAIT_TIMEOUT));
-        let curator_queued = eventually("Curator waits", WAIT_TIMEOUT, async || {
+        let curator_queued = eventually("Curator's writer is queued", WAIT_TIMEOUT, async || {
             (lock.write_lock().participants().await.unwrap().len() == 2).then_some(())
         });
         tokio::select! {
-            _ = &mut curator_acquire => panic!("Curator writes beside our writer"),
+            _ = &mut curator_acquire => panic!("Curator acquired the write lock while we held it"),
             () = curator_queued => {}
         }
         let reader = with_timeout(lock.downgrade(writer)).await.unwrap();
         let waited = tokio::time::timeout(SHORT_TIMEOUT, &mut curator_acquire).await;
-        assert!(waited.is_err(), "Curator writes beside our reader");
+        assert!(
+            waited.is_err(),
+            "Curator acquired the write lock while we held the read lock"
+        );
         reader.release().await.unwrap();
         curator_acquire.await.unwrap();
         theirs.release(write, PATH).await;
 
-        // Curator's reader comes in beside one of ours that was a writer.
+        // Curator's reader can share the lock with our downgraded writer.
         let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
         let reader = with_timeout(lock.downgrade(writer)).await.unwrap();
         theirs.acquire(read, PATH, WAIT_TIMEOUT).await.unwrap();
@@ -80,7 +84,7 @@ fn semaphore_counts_leases_from_both_libraries() {
             let semaphore = semaphore.clone();
             async move { semaphore.acquire_many(2).await }
         });
-        eventually("we wait", WAIT_TIMEOUT, async || {
+        eventually("our waiter is queued", WAIT_TIMEOUT, async || {
             (semaphore.participants().await.unwrap().len() == 3).then_some(())
         })
         .await;
@@ -94,7 +98,7 @@ fn semaphore_counts_leases_from_both_libraries() {
     });
 }
 
-/// The number of leases is in a count, and Curator raises it while we wait.
+/// The lease limit is stored in a `SharedCount`, which Curator increases while we wait.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn lease_added_by_curator_wakes_our_waiter() {
@@ -108,12 +112,12 @@ fn lease_added_by_curator_wakes_our_waiter() {
         let held = theirs
             .acquire(Recipe::Semaphore(1), PATH, WAIT_TIMEOUT)
             .await;
-        held.expect("the only lease");
+        held.expect("Curator acquires the only lease");
         let waiting = tokio::spawn({
             let semaphore = semaphore.clone();
             async move { semaphore.acquire().await }
         });
-        eventually("we wait", WAIT_TIMEOUT, async || {
+        eventually("our waiter is queued", WAIT_TIMEOUT, async || {
             (semaphore.participants().await.unwrap().len() == 2).then_some(())
         })
         .await;
@@ -139,13 +143,16 @@ fn shared_count_is_compatible_with_curator() {
 }
 
 async fn wait_position(latch: &LeaderLatch, position: usize) {
-    eventually("a place in the queue", WAIT_TIMEOUT, async || {
-        (latch.position().await.unwrap() == Some(position)).then_some(())
-    })
+    eventually(
+        "the latch reaches the expected queue position",
+        WAIT_TIMEOUT,
+        async || (latch.position().await.unwrap() == Some(position)).then_some(()),
+    )
     .await;
 }
 
-/// Through a killed session, a deleted node and a close, there is one leader, and both sides know who.
+/// Leadership changes through session expiry, node deletion and close. Both libraries must agree on
+/// a single leader throughout.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn mixed_leader_latches_elect_single_leader() {
@@ -168,7 +175,7 @@ fn mixed_leader_latches_elect_single_leader() {
             .get();
         for cause in ["session", "node", "close"] {
             let waiting = spawn_curator_latch();
-            eventually("Curator waits", WAIT_TIMEOUT, async || {
+            eventually("Curator's latch is queued", WAIT_TIMEOUT, async || {
                 (latch.participants().await.unwrap().len() == 2).then_some(())
             })
             .await;
@@ -205,7 +212,7 @@ fn mixed_leader_latches_elect_single_leader() {
             let node = with_timeout(waiting).await.unwrap();
             assert!(node.czxid.unsigned_abs() > last_token);
             wait_position(&latch, 1).await;
-            assert!(!latch.is_leading(), "two lead");
+            assert!(!latch.is_leading(), "both latches are leading");
             theirs.release(recipe, PATH).await;
             last_token = with_timeout(latch.leadership())
                 .await
@@ -217,7 +224,8 @@ fn mixed_leader_latches_elect_single_leader() {
     });
 }
 
-/// Curator's latch keeps its place ahead of the one that is named, is not disturbed behind it, and leads when it is named itself.
+/// Curator's latch cannot be moved. A handover fails if that latch is ahead of the successor,
+/// leaves it alone if it is queued after the successor, and can make it the leader.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn handover_never_moves_curator_latch() {
@@ -237,7 +245,7 @@ fn handover_never_moves_curator_latch() {
             (theirs, node.unwrap())
         });
         let first = &latches[0];
-        eventually("Curator waits", WAIT_TIMEOUT, async || {
+        eventually("Curator's latch is queued", WAIT_TIMEOUT, async || {
             (first.participants().await.unwrap().len() == 4).then_some(())
         })
         .await;
@@ -262,7 +270,7 @@ fn handover_never_moves_curator_latch() {
         wait_position(&last, 3).await;
         assert!(first.is_leading() && !waiting.is_finished());
 
-        // The third one, whose node Curator's watches, is moved.
+        // This moves the third latch, whose node Curator's latch is watching.
         assert_eq!(
             with_timeout(first.hand_over(&name)).await.unwrap().id(),
             name
@@ -279,7 +287,7 @@ fn handover_never_moves_curator_latch() {
     });
 }
 
-/// Each side waits for the other, and knows its id.
+/// Each library waits for the other's term to end, and Curator sees both participant ids.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn mixed_leader_selectors_take_turns() {
@@ -290,14 +298,16 @@ fn mixed_leader_selectors_take_turns() {
         let selector = LeaderSelector::builder(&ours, path).id("ours").build();
         let selector = selector.unwrap();
         let wait_participants = async |count: usize| {
-            eventually("both in the queue", WAIT_TIMEOUT, async || {
-                (selector.participants().await.unwrap().len() == count).then_some(())
-            })
+            eventually(
+                "the election has the expected number of participants",
+                WAIT_TIMEOUT,
+                async || (selector.participants().await.unwrap().len() == count).then_some(()),
+            )
             .await;
         };
         let mut last_token = 0;
         for _ in 0..5 {
-            // We lead, and Curator waits.
+            // Our selector leads while Curator's waits.
             let leading = selector.run(async |term| {
                 let waiting = tokio::spawn({
                     let theirs = Arc::clone(&theirs);
@@ -314,10 +324,10 @@ fn mixed_leader_selectors_take_turns() {
             let node = with_timeout(waiting).await.unwrap();
             assert!(last_token < token && token < node.czxid.unsigned_abs());
             last_token = node.czxid.unsigned_abs();
-            // Curator leads, and we wait.
+            // Curator's selector leads while ours waits.
             let early = selector.run(async |_| Ok::<_, ()>(()));
             let early = tokio::time::timeout(SHORT_TIMEOUT, early).await;
-            assert!(early.is_err(), "two lead");
+            assert!(early.is_err(), "both selectors are leading");
             theirs.release(recipe, path).await;
             wait_participants(0).await;
         }

@@ -1,4 +1,5 @@
-//! Curator 5.4.0 and `zk-recipes` share values and counters, on `zk-server` and on Apache ZooKeeper 3.8.0.
+//! Values and counters shared between Curator 5.4.0 and `zk-recipes`, on `zk-server` and Apache
+//! ZooKeeper 3.8.0.
 
 use testkit::wait::with_timeout;
 use zk_recipes::{
@@ -31,7 +32,7 @@ fn shared_and_atomic_values_are_compatible_with_curator() {
     });
 }
 
-/// Both add to one number at the same time, with the same lock for those who are too slow, and nothing is lost.
+/// Both libraries fall back to the same lock when their optimistic updates keep failing.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn concurrent_adds_from_both_libraries_lose_no_updates() {
@@ -43,7 +44,7 @@ fn concurrent_adds_from_both_libraries_lose_no_updates() {
         let lock = InterProcessMutex::new(&ours, format!("{long}-lock")).unwrap();
         let counter = DistributedAtomicLong::new(&ours, &long).unwrap();
         let counter = counter.promote_to(&lock);
-        // The first one makes the node, whoever that is.
+        // Whichever library adds first creates the node.
         let our_adds = async {
             for _ in 0..ADDS {
                 with_timeout(counter.add(1000)).await.unwrap();
@@ -62,7 +63,7 @@ fn concurrent_adds_from_both_libraries_lose_no_updates() {
     });
 }
 
-/// What one compresses the other one decompresses: nothing, a word, and what shrinks to less than a hundredth.
+/// Covers empty data, a short string, and data that compresses more than 100-fold.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn gzip_compression_is_compatible_with_curator() {

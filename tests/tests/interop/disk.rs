@@ -1,8 +1,9 @@
-//! `zk-server` and Apache ZooKeeper 3.8.0 open the same data directory in turn, and each serves what the other one wrote.
+//! On-disk compatibility between `zk-server` and Apache ZooKeeper 3.8.0.
 //!
-//! The contents are compared through the client protocol: data, ACL and whole Stat of every node, times included. A
-//! session that was open when the server stopped still exists, as its ephemeral node shows. A client cannot attach to it
-//! on the other server, because the session passwords differ.
+//! The servers open the same data directory in turn, and each must serve what the other wrote. The
+//! tests compare every node's data, ACL and full `Stat` (including timestamps) through the client
+//! protocol. A session that was open at shutdown survives, as its ephemeral node shows, but a
+//! client cannot resume it on the other server because the session passwords differ.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -32,7 +33,7 @@ use zk_server_lite::tree::DataTree;
 fn options() -> Options {
     Options::default()
         .set("DigestAuthenticationProvider.superDigest", SUPER_DIGEST)
-        // No session ends while the servers change places.
+        // Keep sessions from expiring while the servers are swapped.
         .set("minSessionTimeout", 600_000)
 }
 
@@ -49,7 +50,8 @@ fn create<'a>(path: &'a str, data: &'static [u8], acl: Vec<Acl>, flags: i32) -> 
     }
 }
 
-/// Leaves every kind of node and of transaction below `/<name>`, and an open session with an ephemeral node.
+/// Writes every kind of node and transaction under `/<name>`, and returns the still-open session
+/// that owns the ephemeral nodes.
 fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
     let (mut conn, _) = RawConnection::session(addr, 600_000).unwrap();
     let open = || vec![Acl::open_unsafe()];
@@ -173,7 +175,7 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
             ],
         }),
     ));
-    // A multi that fails leaves an error in the log.
+    // A failed multi writes an error transaction to the log.
     steps.push((
         OpCode::MULTI,
         Request::Multi(MultiRequest {
@@ -192,8 +194,11 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
     conn
 }
 
-/// Has our server log the longest transaction that it takes, which is the longest that Java reads: creates whose access lists
-/// stand for a long identity, and as much data as still fits.
+/// Makes our server log the largest transaction it accepts, which is also the largest that Apache
+/// can read.
+///
+/// The transaction is a multi of creates whose `auth` ACLs expand to a long identity, padded with
+/// as much data as fits.
 fn write_largest_transaction(conn: &mut RawConnection) {
     let packet = AuthPacket {
         auth_type: 0,
@@ -223,10 +228,14 @@ fn write_largest_transaction(conn: &mut RawConnection) {
         }
         padding -= 100;
     }
-    assert!(padding < 100_000, "the limit was met");
+    assert!(
+        padding < 100_000,
+        "the first attempt must exceed the size limit"
+    );
 }
 
-/// Replays a directory and compares the tree with the digests that Java notes in snapshots and with each transaction.
+/// Replays a data directory and checks the tree against the digests recorded in its snapshots and
+/// transactions.
 fn verify_digests(directory: &Path) {
     let files = directory.join("data/version-2");
     let options = RecoverOptions {
@@ -238,7 +247,8 @@ fn verify_digests(directory: &Path) {
     assert_eq!(database.digest_mismatch(), None);
 }
 
-/// Starts a server on a directory that holds `before` and compares; then writes more and returns all it holds.
+/// Starts a server on `directory`, checks that it serves `before`, writes more nodes and returns
+/// the resulting tree.
 fn take_over(
     kind: Kind,
     directory: &Path,
@@ -252,12 +262,12 @@ fn take_over(
     let differences = dump::diff(before, &found);
     assert!(
         differences.is_empty(),
-        "{kind:?} does not serve what was written before:\n{differences}"
+        "{kind:?} does not serve the previously written tree:\n{differences}"
     );
     let conn = write_all_kinds(target.addr(), name);
     let after = dump::tree(target.addr()).unwrap();
     assert!(after.contains_key(&format!("/{name}/ephemeral")));
-    // Dropped with the session open, and without a word to the server.
+    // Close the socket without closing the session.
     conn.close();
     after
 }
@@ -294,8 +304,8 @@ fn snapshots_and_logs_are_portable_between_servers() {
     alternate_servers(&options().set("snapCount", 8));
 }
 
-/// Apache ZooKeeper applies transactions while it writes a snapshot, so each snapshot catches the
-/// tree at an arbitrary point, possibly inside a transaction.
+/// Apache ZooKeeper applies transactions while it writes a snapshot, so each snapshot captures the
+/// tree at an arbitrary point, possibly in the middle of a transaction.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
@@ -323,7 +333,7 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
         ..RecoverOptions::default()
     };
     let mut snapshots = list_files(path, "snapshot.");
-    // The server may have been killed while it wrote the newest one.
+    // The server may have been killed while writing the newest snapshot.
     snapshots.pop();
     assert!(snapshots.len() > 1, "{snapshots:?}");
     let mut digests = BTreeSet::new();
@@ -342,7 +352,8 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
     assert_eq!(digests.len(), 1);
 }
 
-/// What a member of an ensemble has logged is opened by both, and Apache ZooKeeper finds the digest of its own tree with each transaction.
+/// Both servers must be able to replay each ensemble member's log, and Apache ZooKeeper must find
+/// that every transaction digest matches its own tree.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn ensemble_member_logs_have_digests_that_apache_accepts() {
@@ -351,8 +362,8 @@ fn ensemble_member_logs_have_digests_that_apache_accepts() {
     write_all_kinds(target.addr(), "ours").close();
     let mut before = dump::Tree::new();
     for _ in 0..3 {
-        // Each time another member is asked, which may be a little behind.
-        wait_until("a member has all of it", || {
+        // Each dump connects to a different member, which may lag slightly.
+        wait_until("the member has applied all writes", || {
             before = dump::tree(target.addr()).unwrap();
             before.contains_key("/ours/in-multi")
         });
@@ -365,7 +376,7 @@ fn ensemble_member_logs_have_digests_that_apache_accepts() {
         verify_digests(temp_dir.path());
         let target = Target::start_in(Kind::Apache, options(), temp_dir.path()).unwrap();
         let mut after = dump::tree(target.addr()).unwrap();
-        // A server that runs alone has no members to name there.
+        // A standalone server lists no members in its config node.
         for tree in [&mut before, &mut after] {
             tree.remove("/zookeeper/config");
         }
@@ -382,8 +393,9 @@ fn ensemble_member_logs_have_digests_that_apache_accepts() {
     }
 }
 
-/// Leaves nothing in a server's directory but its newest snapshot, under the name of another transaction. An earlier one makes
-/// it what a snapshot taken under writes is when the log behind it is lost.
+/// Deletes all logs and all snapshots except the newest, and renames that snapshot to `zxid`.
+///
+/// An earlier zxid simulates a fuzzy snapshot whose subsequent log was lost.
 fn keep_only_snapshot_as(directory: &Path, zxid: i64) {
     let (newest_zxid, newest_path) = list_files(directory, "snapshot.").pop().unwrap();
     assert_ne!(newest_zxid, zxid);
@@ -398,7 +410,7 @@ fn keep_only_snapshot_as(directory: &Path, zxid: i64) {
     std::fs::rename(&newest_path, newest_path.with_file_name(name)).unwrap();
 }
 
-/// The files of a kind with the zxids in their names, in order.
+/// Returns the files whose names start with `prefix`, sorted by the zxid in the name.
 fn list_files(directory: &Path, prefix: &str) -> Vec<(i64, PathBuf)> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory.join("data/version-2")).unwrap() {
@@ -425,7 +437,7 @@ fn fuzzy_snapshot_without_log_is_portable_between_servers() {
         let target = Target::start_in(Kind::Embedded, snapshot_options, path).unwrap();
         let mut conn = write_all_kinds(target.addr(), "before");
         let last = dump::tree(target.addr()).unwrap()["/before"].stat.pzxid.0;
-        wait_until("a snapshot that has all of it", || {
+        wait_until("a snapshot contains all writes", || {
             let request = create("/numbered-", b"", vec![Acl::open_unsafe()], 2);
             assert_eq!(call(&mut conn, OpCode::CREATE, &request), ErrorCode::OK);
             list_files(path, "snapshot.").last().unwrap().0 >= last
@@ -435,7 +447,8 @@ fn fuzzy_snapshot_without_log_is_portable_between_servers() {
         keep_only_snapshot_as(path, 5);
         let options = options();
 
-        // What the first to start acknowledges on nodes that are newer than the snapshot's name, the next one has.
+        // The first server acknowledges writes to nodes that are newer than the snapshot's zxid.
+        // The second server must have those writes.
         let target = Target::start_in(first, options.clone(), path).unwrap();
         let found = dump::tree(target.addr()).unwrap();
         let (mut conn, _) = RawConnection::session(target.addr(), 600_000).unwrap();
@@ -466,7 +479,8 @@ fn fuzzy_snapshot_without_log_is_portable_between_servers() {
     }
 }
 
-/// A server that stands alone counts on where a leader's counter would end.
+/// A standalone server keeps incrementing the zxid past the point where a leader's 32-bit counter
+/// would be exhausted.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn zxid_counter_overflow_is_portable_between_servers() {
@@ -492,8 +506,8 @@ fn zxid_counter_overflow_is_portable_between_servers() {
     }
 }
 
-/// A snapshot's access lists stand before its nodes. A node that gets one of its own while the nodes are written must not be
-/// open to all afterwards, on either server.
+/// A snapshot stores its ACL table before its nodes. A node that receives a new ACL while the nodes
+/// are being written must not end up with an open ACL on either server.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn acls_set_during_snapshot_survive_recovery() {

@@ -1,7 +1,12 @@
-//! Java programs and this project together, on both servers: Curator on the same nodes, Apache ZooKeeper on the same data
-//! directory.
+//! Interoperability tests against Curator and Apache ZooKeeper.
+//!
+//! Curator and `zk-recipes` share znodes on both server implementations. Apache ZooKeeper and
+//! `zk-server` share data directories and ensembles.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "tests should panic at the point of failure"
+)]
 
 mod curator;
 mod curator_caches;

@@ -1,4 +1,4 @@
-//! Members of ours and of Apache ZooKeeper 3.8.0 in one ensemble, on the machine's network.
+//! Mixed ensembles of `zk-server` and Apache ZooKeeper 3.8.0 members, over real sockets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use tests::mixed::{Kind, MixedEnsemble};
 use tests::{fencing, guarantees, partitions};
 use zk_client::{Acl, Client, CreateMode, ErrorCode, Id, Outcome, Perms};
 
-/// Reads and writes reach each member through each other one; the last one of the list is elected.
+/// Checks that writes through each member are visible on all the others. The last member in `kinds`
+/// is elected leader.
 async fn check_mixed_ensemble_serves(kinds: &[Kind], observers: usize) {
     let apache = Distribution::from_env().unwrap();
     let ensemble = MixedEnsemble::start(Some(&apache), kinds, observers).await;
@@ -41,24 +42,30 @@ async fn check_mixed_ensemble_serves(kinds: &[Kind], observers: usize) {
             assert_eq!(node.stat.ephemeral_owner, client.session_id());
         }
     }
-    // A session goes from member to member, and its node stays.
+    // A session keeps its ephemeral node as it moves between members.
     let moving_client = clients.remove(0);
     let session = moving_client.session_id();
     for member in (1..member_count).chain([0]) {
         moving_client.update_hosts(ensemble.addr(member)).unwrap();
-        eventually("it is there", WAIT_TIMEOUT, async || {
-            let is_moving = !moving_client.state().is_connected();
-            let node_exists = moving_client.exists("/0").await.ok()?.is_some();
-            (node_exists && !is_moving).then_some(())
-        })
+        eventually(
+            "the session has moved to the new member",
+            WAIT_TIMEOUT,
+            async || {
+                let is_moving = !moving_client.state().is_connected();
+                let node_exists = moving_client.exists("/0").await.ok()?.is_some();
+                (node_exists && !is_moving).then_some(())
+            },
+        )
         .await;
         assert_eq!(moving_client.session_id(), session);
     }
     with_timeout(moving_client.close()).await.unwrap();
     for other in &clients {
-        eventually("its node goes with it", WAIT_TIMEOUT, async || {
-            other.exists("/0").await.unwrap().is_none().then_some(())
-        })
+        eventually(
+            "the ephemeral node is deleted with its session",
+            WAIT_TIMEOUT,
+            async || other.exists("/0").await.unwrap().is_none().then_some(()),
+        )
         .await;
     }
 }
@@ -81,7 +88,7 @@ async fn our_two_followers_serve_under_apache_leader() {
     check_mixed_ensemble_serves(&[Ours, Ours, Apache], 0).await;
 }
 
-/// With one of Apache ZooKeeper among those who follow.
+/// An ensemble with a single Apache ZooKeeper follower.
 const MOSTLY_OURS: [Kind; 5] = [Apache, Ours, Ours, Ours, Ours];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -105,7 +112,8 @@ async fn our_wiped_member_does_not_form_quorum_with_apache() {
     guarantees::wiped_member_does_not_form_quorum(Some(&apache), &[Apache, Ours, Ours]).await;
 }
 
-/// Two of ours and one of Apache ZooKeeper: each leads once, and its clients and those of the others write.
+/// With two of our members and one Apache member, each leads once while clients write through every
+/// member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn leadership_rotates_through_mixed_ensemble() {
@@ -116,15 +124,20 @@ async fn leadership_rotates_through_mixed_ensemble() {
     client.create("/all", "").await.unwrap();
     let mut leader = 2;
     for next in [1, 0, 2] {
-        // Whoever is to lead has something that the third one lacks.
+        // Give the next leader a transaction that the third member lacks, so that it wins the
+        // election.
         let third = 3 - leader - next;
         ensemble.kill(third).await;
         ensemble.wait_all_serving().await;
         client.create(format!("/all/{next}"), "").await.unwrap();
-        eventually("both have it", WAIT_TIMEOUT, async || {
-            let name = format!("/all/{next}");
-            ensemble.has_written(next, name.as_bytes()).then_some(())
-        })
+        eventually(
+            "the next leader has logged the write",
+            WAIT_TIMEOUT,
+            async || {
+                let name = format!("/all/{next}");
+                ensemble.has_written(next, name.as_bytes()).then_some(())
+            },
+        )
         .await;
         ensemble.kill(leader).await;
         ensemble.start_member(third, kinds[third]).await;
@@ -141,7 +154,8 @@ async fn leadership_rotates_through_mixed_ensemble() {
     }
 }
 
-/// Members of Apache ZooKeeper that change their list of members go on alone: ours does not know who belongs to them.
+/// Our server cannot follow membership changes, so Apache members with reconfiguration enabled must
+/// continue without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn our_member_does_not_join_ensemble_with_reconfig_enabled() {
@@ -153,29 +167,37 @@ async fn our_member_does_not_join_ensemble_with_reconfig_enabled() {
     ensemble.wait_all_serving().await;
     let client = Client::connect(ensemble.addr(0)).await.unwrap();
     client.create("/a", "").await.unwrap();
-    // It would be elected: its number is the greatest.
+    // This member has the highest server id, so it would otherwise win the election.
     ensemble.start_member(2, Kind::Process).await;
-    eventually("it says why", WAIT_TIMEOUT, async || {
-        ensemble
-            .log(2)
-            .contains("reconfigEnabled=true")
-            .then_some(())
-    })
+    eventually(
+        "our member logs why it does not join",
+        WAIT_TIMEOUT,
+        async || {
+            ensemble
+                .log(2)
+                .contains("reconfigEnabled=true")
+                .then_some(())
+        },
+    )
     .await;
     ensemble.kill(0).await;
     ensemble.start_member(0, Apache).await;
-    eventually("the others serve", WAIT_TIMEOUT, async || {
-        let modes = (ensemble.mode(0).await?, ensemble.mode(1).await?);
-        [&modes.0, &modes.1]
-            .contains(&&"leader".to_owned())
-            .then_some(())
-    })
+    eventually(
+        "the Apache members elect a leader",
+        WAIT_TIMEOUT,
+        async || {
+            let modes = (ensemble.mode(0).await?, ensemble.mode(1).await?);
+            [&modes.0, &modes.1]
+                .contains(&&"leader".to_owned())
+                .then_some(())
+        },
+    )
     .await;
     client.create("/b", "").await.unwrap();
     assert_eq!(ensemble.mode(2).await, None);
 }
 
-/// All members have the same nodes, with all of their Stats and access lists.
+/// Asserts that all members have identical nodes, including their `Stat`s and ACLs.
 async fn assert_trees_equal(ensemble: &MixedEnsemble) {
     let mut first = None;
     for member in 0..3 {
@@ -183,7 +205,7 @@ async fn assert_trees_equal(ensemble: &MixedEnsemble) {
         reader.sync("/").await.unwrap();
         let addr = ensemble.addr(member).parse().unwrap();
         let mut tree = blocking(move || dump::tree(addr)).await.unwrap();
-        // No transaction writes it: each member has the time of its own start there.
+        // No transaction writes the config node, so its mtime is each member's start time.
         let config = tree.get_mut("/zookeeper/config").unwrap();
         config.stat.mtime = 0;
         let first = first.get_or_insert_with(|| tree.clone());
@@ -192,15 +214,17 @@ async fn assert_trees_equal(ensemble: &MixedEnsemble) {
     }
 }
 
-/// The first member is away, and then comes with an empty disk. The last one leads.
+/// Checks that the first member catches up after downtime, once with its data intact and once with
+/// an empty disk. The last member leads.
 async fn check_learner_catches_up(learner: Kind, others: Kind) {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::start(Some(&apache), &[learner, others, others], 0).await;
     let client = Client::connect(ensemble.addr(2)).await.unwrap();
     client.create("/all", "").await.unwrap();
-    // A member that has lost all it ever wrote gets an image, as one with an empty disk.
+    // Wait for the learner to log a write. With an empty log it would get a SNAP sync, as if its
+    // disk had been wiped.
     eventually(
-        "it is in the log of the learner",
+        "the learner has logged the write",
         WAIT_TIMEOUT,
         async || ensemble.has_written(0, b"/all").then_some(()),
     )
@@ -219,13 +243,16 @@ async fn check_learner_catches_up(learner: Kind, others: Kind) {
         assert_trees_equal(&ensemble).await;
         let (member, expected) = match (learner, is_wiped) {
             (Apache, false) => (0, "Getting a diff from the leader"),
-            // Our leader has all of it in its log.
+            // Our leader still has the full history in its log.
             (Apache, true) => (0, "Getting a diff from the leader"),
             (_, false) => (2, "Sending DIFF"),
             (_, true) => (2, "Sending snapshot"),
         };
         let log = ensemble.log(member);
-        assert!(log.contains(expected), "nobody says {expected:?}:\n{log}");
+        assert!(
+            log.contains(expected),
+            "{expected:?} not found in the log:\n{log}"
+        );
     }
 }
 
@@ -241,12 +268,12 @@ async fn apache_learner_catches_up_from_our_leader() {
     check_learner_catches_up(Apache, Ours).await;
 }
 
-/// A leader of ours whose log does not reach back to what the learner has.
+/// Our leader's log no longer reaches back to the learner's last zxid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn our_leader_sends_snapshot_to_apache_learner_after_log_purge() {
     let apache = Distribution::from_env().unwrap();
-    // What is old is removed when a member starts.
+    // Old snapshots and logs are purged when a member starts.
     let settings = "snapCount=20\nautopurge.purgeInterval=1\nautopurge.snapRetainCount=3\n";
     let kinds = [Apache, Ours, Ours];
     let mut ensemble = MixedEnsemble::start_with(settings, Some(&apache), &kinds, 0).await;
@@ -262,20 +289,28 @@ async fn our_leader_sends_snapshot_to_apache_learner_after_log_purge() {
         ensemble.kill(member).await;
         ensemble.start_member(member, Ours).await;
         ensemble.wait_all_serving().await;
-        eventually("its first log is purged", WAIT_TIMEOUT, async || {
-            let first = ensemble.data_dir(member).join("version-2/log.100000001");
-            (!first.exists()).then_some(())
-        })
+        eventually(
+            "the member's first log file is purged",
+            WAIT_TIMEOUT,
+            async || {
+                let first = ensemble.data_dir(member).join("version-2/log.100000001");
+                (!first.exists()).then_some(())
+            },
+        )
         .await;
     }
     ensemble.start_member(0, Apache).await;
     ensemble.wait_all_serving().await;
     assert_trees_equal(&ensemble).await;
     let (log, expected) = (ensemble.log(0), "Getting a snapshot from leader");
-    assert!(log.contains(expected), "nobody says {expected:?}:\n{log}");
+    assert!(
+        log.contains(expected),
+        "{expected:?} not found in the log:\n{log}"
+    );
 }
 
-/// The last member leads, and writes what nobody else has before it is killed. The others go on without that.
+/// Checks that a former leader truncates a transaction that only it logged before it was killed.
+/// The last member leads initially.
 async fn check_uncommitted_tail_is_truncated(former_leader: Kind, others: Kind) {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble =
@@ -283,12 +318,14 @@ async fn check_uncommitted_tail_is_truncated(former_leader: Kind, others: Kind) 
     let client = Client::connect(ensemble.addr(2)).await.unwrap();
     client.create("/all", "").await.unwrap();
     for member in [0, 1] {
-        eventually("both have the same", WAIT_TIMEOUT, async || {
-            ensemble.has_written(member, b"/all").then_some(())
-        })
+        eventually(
+            "the follower has logged the write",
+            WAIT_TIMEOUT,
+            async || ensemble.has_written(member, b"/all").then_some(()),
+        )
         .await;
     }
-    // Were they gone, the leader would give up at once.
+    // Pause the followers, because killing them would make the leader step down immediately.
     for member in [0, 1] {
         ensemble.set_paused(member, true);
     }
@@ -296,9 +333,11 @@ async fn check_uncommitted_tail_is_truncated(former_leader: Kind, others: Kind) 
         let client = client.without_retries();
         async move { client.create("/all/tail", "").await }
     });
-    eventually("it is in the log", WAIT_TIMEOUT, async || {
-        ensemble.has_written(2, b"/all/tail").then_some(())
-    })
+    eventually(
+        "the leader has logged the uncommitted write",
+        WAIT_TIMEOUT,
+        async || ensemble.has_written(2, b"/all/tail").then_some(()),
+    )
     .await;
     for member in [2, 0, 1] {
         ensemble.kill(member).await;
@@ -315,9 +354,12 @@ async fn check_uncommitted_tail_is_truncated(former_leader: Kind, others: Kind) 
         Apache => {
             let log = ensemble.log(2);
             let expected = "Truncating log to get in sync with the leader";
-            assert!(log.contains(expected), "nobody says {expected:?}:\n{log}");
+            assert!(
+                log.contains(expected),
+                "{expected:?} not found in the log:\n{log}"
+            );
         }
-        // A leader of Apache ZooKeeper says when it sends anything else.
+        // An Apache leader would log this line if it fell back to a SNAP sync.
         _ => assert!(!ensemble.log(1).contains("Sending snapshot")),
     }
     assert_trees_equal(&ensemble).await;
@@ -337,7 +379,8 @@ async fn apache_member_truncates_uncommitted_tail_under_our_leader() {
     check_uncommitted_tail_is_truncated(Apache, Ours).await;
 }
 
-/// Writes all the time, and remembers what was acknowledged.
+/// Creates nodes until `stop` is set. Maps each node's number to `true` if the write was
+/// acknowledged, or `false` if its outcome is unknown.
 async fn write_until_stopped(client: Client, stop: Arc<AtomicBool>) -> BTreeMap<u32, bool> {
     let mut written = BTreeMap::new();
     for number in 0.. {
@@ -355,7 +398,8 @@ async fn write_until_stopped(client: Client, stop: Arc<AtomicBool>) -> BTreeMap<
     written
 }
 
-/// One member after the other becomes one of ours on the same data, and then one of Apache ZooKeeper again, while a client writes.
+/// Replaces each Apache member with ours on the same data directory, then switches back, while a
+/// client keeps writing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn rolling_migration_from_apache_and_back_loses_no_writes() {
@@ -371,7 +415,7 @@ async fn rolling_migration_from_apache_and_back_loses_no_writes() {
     for kind in [Ours, Apache] {
         for member in 0..3 {
             ensemble.kill(member).await;
-            // The others go on without it.
+            // The remaining members still form a quorum.
             client.sync("/").await.unwrap();
             ensemble.start_member(member, kind).await;
             ensemble.wait_all_serving().await;
@@ -379,7 +423,11 @@ async fn rolling_migration_from_apache_and_back_loses_no_writes() {
     }
     stop.store(true, Ordering::Relaxed);
     let written = with_timeout(writing).await.unwrap();
-    assert_eq!(client.session_id(), session, "the session is the first one");
+    assert_eq!(
+        client.session_id(),
+        session,
+        "the original session must survive"
+    );
     assert!(client.exists("/mine").await.unwrap().is_some());
     for member in 0..3 {
         let reader = Client::connect(ensemble.addr(member)).await.unwrap();
@@ -387,7 +435,10 @@ async fn rolling_migration_from_apache_and_back_loses_no_writes() {
         let names = reader.get_children("/all").await.unwrap().names;
         for (number, is_acknowledged) in &written {
             let exists = names.contains(&number.to_string());
-            assert!(exists || !is_acknowledged, "{number} at member {member}");
+            assert!(
+                exists || !is_acknowledged,
+                "acknowledged node {number} is missing on member {member}"
+            );
         }
     }
     assert_trees_equal(&ensemble).await;
@@ -430,7 +481,8 @@ async fn out_of_order_rejections_do_not_break_connection() {
     }
 }
 
-/// Apache's leader does not log session moves, so our follower must close what it cannot verify.
+/// Apache's leader does not log session moves, so our follower must close connections whose session
+/// ownership it cannot verify.
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
 async fn old_connections_are_fenced_under_apache_leader() {

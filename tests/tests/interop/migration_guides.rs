@@ -1,16 +1,17 @@
-//! The pages for users of Curator and of kazoo have everything that these libraries have.
+//! Checks that the migration guides cover the entire public APIs of Curator and kazoo.
 //!
-//! A class is on the page if a heading names it, and then each of its methods has to stand below that heading; or if the first column of
-//! a table names it, as one thing. A package can stand for all of its classes. Only code counts, which is between backticks.
+//! A class is covered if a heading names it and each of its methods is listed under that heading,
+//! or if the first column of a table names the class as a whole. A package name covers all of its
+//! classes. Only names in backticks count.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use testkit::{java, python};
 
-/// A page, as far as it names what others have.
+/// The API names that a migration guide mentions.
 struct Page {
-    /// Each heading with the first columns of the tables below it.
+    /// One entry per heading, with the first column of each table under it.
     sections: Vec<Section>,
 }
 
@@ -45,7 +46,7 @@ impl Page {
         Self { sections }
     }
 
-    /// What is missing of a class.
+    /// Returns the class if the guide does not mention it, or else its members that are not listed.
     fn find_missing(&self, package: &str, class: &str, members: &[String]) -> Vec<String> {
         let names_class =
             |codes: &[String]| codes.iter().any(|code| code == class || code == package);
@@ -65,7 +66,7 @@ impl Page {
                 vec![format!("{package}: {class}")]
             };
         }
-        // The names in `create().forPath(path)` are `create`, `forPath` and `path`.
+        // Split into identifiers: `create().forPath(path)` yields `create`, `forPath` and `path`.
         let identifiers: Vec<&str> = class_sections
             .iter()
             .flat_map(|section| &section.listed)
@@ -79,7 +80,7 @@ impl Page {
     }
 }
 
-/// What is between backticks.
+/// Returns the backtick-delimited spans in `text`.
 fn code_spans(text: &str) -> Vec<String> {
     text.split('`')
         .skip(1)
@@ -100,7 +101,11 @@ fn curator_guide_covers_all_classes_and_methods() {
     let api = java::debian_jars(&jars, "libcurator-recipes-java libcurator-discovery-java")
         .and_then(|jars| java::public_api(&jars));
     let api = api.unwrap();
-    assert!(api.len() > 300, "{} classes: some are missing", api.len());
+    assert!(
+        api.len() > 300,
+        "incomplete Curator API listing: only {} classes",
+        api.len()
+    );
     let page = Page::read("from-curator.md");
     let missing: Vec<_> = api
         .iter()
@@ -116,7 +121,7 @@ fn curator_guide_covers_all_classes_and_methods() {
         .collect();
     assert!(
         missing.is_empty(),
-        "not on the page:\n{}",
+        "missing from the migration guide:\n{}",
         missing.join("\n")
     );
 }
@@ -133,7 +138,10 @@ fn kazoo_guide_covers_all_classes_and_methods() {
         .unwrap();
     assert!(output.status.success(), "{output:?}");
     let api = String::from_utf8(output.stdout).unwrap();
-    assert!(api.lines().count() > 90, "some are missing:\n{api}");
+    assert!(
+        api.lines().count() > 90,
+        "incomplete kazoo API listing:\n{api}"
+    );
     let page = Page::read("from-kazoo.md");
     let missing: Vec<_> = api
         .lines()
@@ -145,7 +153,7 @@ fn kazoo_guide_covers_all_classes_and_methods() {
         .collect();
     assert!(
         missing.is_empty(),
-        "not on the page:\n{}",
+        "missing from the migration guide:\n{}",
         missing.join("\n")
     );
 }

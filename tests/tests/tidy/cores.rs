@@ -1,10 +1,10 @@
-//! Cores decide and do nothing else: the same inputs must lead to the same results.
+//! Checks that the sans-I/O cores are deterministic and free of side effects.
 
 use std::collections::BTreeSet;
 
 use super::{assert_no_violations, find_files, product_code, read};
 
-/// Folders and files that decide and do not act.
+/// The directories and files that make up the sans-I/O cores.
 const CORES: [&str; 7] = [
     "zk-proto/src",
     "zk-zab/src",
@@ -15,7 +15,7 @@ const CORES: [&str; 7] = [
     "zk-server-lite/src/time.rs",
 ];
 
-/// What no core mentions, and the reason.
+/// Patterns that must not appear in a core, each with what it would introduce.
 const FORBIDDEN_IN_CORES: [(&str, &str); 18] = [
     ("tokio", "a runtime"),
     ("std::net::Tcp", "I/O"),
@@ -44,13 +44,16 @@ fn cores_have_no_side_effects() {
         for (number, line) in product_code(&read(&path)).lines().enumerate() {
             for (pattern, category) in FORBIDDEN_IN_CORES {
                 if line.contains(pattern) {
-                    violations.push(format!("{path}:{}: `{pattern}` is {category}", number + 1));
+                    violations.push(format!(
+                        "{path}:{}: `{pattern}` introduces {category}",
+                        number + 1
+                    ));
                 }
             }
         }
     }
     assert_no_violations(
-        "a core has no I/O, clock, spawn, lock or global state",
+        "cores must not use I/O, clocks, tasks, locks or global state",
         &violations,
     );
 }
@@ -61,11 +64,12 @@ fn fs_k1_client_and_recipes_do_not_read_wall_clock() {
     for path in find_files("zk-client/src", &[".rs"])
         .into_iter()
         .chain(find_files("zk-recipes/src", &[".rs"]))
-        // It says how old a node is, for people to read.
+        // Computes a node's age, for display only.
         .filter(|path| path != "zk-recipes/src/participant.rs")
-        // So does the registration of an instance.
+        // Records a service instance's registration time, also for display only.
         .filter(|path| path != "zk-recipes/src/discovery/instance.rs")
-        // From when on an item may be taken is in its name, by a clock that all processes have. No session depends on it.
+        // A delayed item's name holds its due time, which needs a clock that all processes share.
+        // No session depends on it.
         .filter(|path| !path.starts_with("zk-recipes/src/queues/"))
     {
         for clock in ["SystemTime", "UNIX_EPOCH"] {
@@ -74,10 +78,7 @@ fn fs_k1_client_and_recipes_do_not_read_wall_clock() {
             }
         }
     }
-    assert_no_violations(
-        "a session's life is told by a clock that does not jump",
-        &violations,
-    );
+    assert_no_violations("session timing must use a monotonic clock", &violations);
 }
 
 #[test]
@@ -94,16 +95,17 @@ fn cores_do_not_iterate_over_hash_tables() {
         }
     }
     assert_no_violations(
-        "the order of a hash table may decide nothing: look up in it, iterate a BTreeMap or a Vec, \
-         or say above the line why any order does (`tidy: any order`)",
+        "cores must not depend on hash table order; use lookups, iterate over a BTreeMap or Vec, \
+         or explain why order is irrelevant in a `tidy: any order` comment on the line above",
         &violations,
     );
 }
 
-/// In a comment above a line that iterates a hash table, with the reason.
+/// Exempts a hash table iteration when it appears, with a justification, in a comment on the line
+/// above.
 const ANY_ORDER_MARKER: &str = "tidy: any order";
 
-/// Lines that iterate something declared as a hash map, set or table in the same source.
+/// Finds the lines that iterate over a hash map, set or table declared in the same source.
 fn find_hash_iterations(code: &str) -> Vec<(usize, String)> {
     const ITERATION_METHODS: [&str; 7] = [
         ".iter()",
@@ -122,7 +124,8 @@ fn find_hash_iterations(code: &str) -> Vec<(usize, String)> {
         "HashSet::",
         "HashTable::",
     ];
-    // As they are written where they are used: `.name` for a field, `name` for a variable.
+    // Names are stored as they appear at the point of use: `.name` for a field and `name` for a
+    // variable.
     let mut names = BTreeSet::new();
     for line in code.lines() {
         let Some(index) = types.iter().filter_map(|name| line.find(name)).min() else {
@@ -181,7 +184,8 @@ fn find_hash_iterations(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Whether `text`, which begins with `name`, stands in the line without being the end of a longer name.
+/// Returns whether `line` contains `text` other than as the tail of a longer identifier or a field
+/// access. `text` must start with `name`.
 fn contains_use(line: &str, name: &str, text: &str) -> bool {
     line.match_indices(text).any(|(index, _)| {
         name.starts_with('.')

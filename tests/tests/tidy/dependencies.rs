@@ -1,4 +1,4 @@
-//! What the crates need: our own in one direction, and few of others.
+//! Checks the layering of the workspace crates and limits third-party dependencies.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -8,7 +8,8 @@ use super::{
     assert_no_violations, find_files, is_in_nested_package, read, workspace_members, workspace_root,
 };
 
-/// Crates that may not enter the lock file: unmaintained, with an advisory, or replaced by something smaller.
+/// Crates that must not appear in the lockfile because they are unmaintained, have a security
+/// advisory, or have a smaller replacement.
 const BANNED_CRATES: [&str; 7] = [
     "backoff",
     "im",
@@ -19,40 +20,40 @@ const BANNED_CRATES: [&str; 7] = [
     "rustls-pemfile",
 ];
 
-/// Whether a version is banned.
+/// Returns `true` for a banned version.
 type VersionPredicate = fn(Version) -> bool;
 
-/// Crates that may not be older, or not be newer, than a version.
+/// Crates that are banned in some versions, with the reason.
 const BANNED_VERSIONS: [(&str, VersionPredicate, &str); 3] = [
     (
         "rustls",
         |version| version < Version(0, 23, 45),
-        "RUSTSEC-2026-0285 below 0.23.45",
+        "versions before 0.23.45 are affected by RUSTSEC-2026-0285",
     ),
     (
         "imbl",
         |version| version < Version(7, 0, 2),
-        "advisories in what it pulls in below 7.0.2",
+        "versions before 7.0.2 have dependencies with security advisories",
     ),
     (
         "parking_lot",
         |version| version >= Version(0, 13, 0),
-        "needs a newer Rust than ours from 0.13",
+        "versions from 0.13 exceed our MSRV",
     ),
 ];
 
-/// Which of our crates may stand in a crate's dependencies, tests included.
+/// The workspace crates that each crate may depend on, including as dev-dependencies.
 const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 5] = [
     ("zk-proto", &[]),
     ("zk-zab", &["zk-proto"]),
     ("zk-client", &["zk-proto", "testkit", "zk-server-lite"]),
     ("zk-server-lite", &["zk-proto", "zk-zab", "testkit"]),
-    // Whatever else it knew, the tests of client and server would know as well.
+    // Any dependency added here would leak into the tests of both the client and the server.
     ("testkit", &["zk-proto"]),
 ];
 
-/// How many crates of others a user compiles with each of ours, with and without its default features, build-time ones
-/// included. Raise one only with a reason.
+/// The maximum number of third-party crates, including build-time ones, that a user compiles for
+/// each crate and feature set. Raise a limit only with good reason.
 const TREE_LIMITS: [(&str, &[&str], usize); 6] = [
     ("zk-proto", &[], 7),
     ("zk-client", &[], 22),
@@ -78,7 +79,7 @@ fn workspace_dependencies_follow_layering() {
             }
         }
     }
-    // Client and recipes use the server in their tests and examples, never in what users compile.
+    // The client and the recipes may use the server only as a dev-dependency.
     for name in ["zk-client", "zk-recipes"] {
         let manifest = read(&format!("{name}/Cargo.toml"));
         let product = manifest.split("[dev-dependencies]").next().unwrap();
@@ -87,12 +88,13 @@ fn workspace_dependencies_follow_layering() {
         }
     }
     assert_no_violations(
-        "zk-proto <- zk-client <- zk-recipes, zk-proto <- zk-zab <- zk-server-lite",
+        "dependencies must follow zk-proto <- zk-client <- zk-recipes and zk-proto <- zk-zab <- \
+         zk-server-lite",
         &violations,
     );
 }
 
-/// Name and line of every dependency of a manifest, of all kinds.
+/// Maps the name of every dependency in `manifest`, of any kind, to its specification.
 fn parse_dependencies(manifest: &str) -> BTreeMap<String, String> {
     let mut in_dependencies = false;
     let mut found = BTreeMap::new();
@@ -122,18 +124,18 @@ fn declared_dependencies_are_used() {
             let name = name.replace('-', "_");
             let used = |line: &str| {
                 let code = line.trim_start();
-                // Examples in pages count: they are compiled.
+                // Doc comments count, because doctests are compiled.
                 let is_code = ["///", "//!"].iter().any(|marker| code.starts_with(marker))
                     || !code.starts_with("//");
                 is_code && line.contains(&format!("{name}::"))
                     || code.starts_with(&format!("use {name} "))
             };
             if !sources.iter().any(|source| source.lines().any(used)) {
-                violations.push(format!("{member} names {name} and does not use it"));
+                violations.push(format!("{member} depends on {name} but does not use it"));
             }
         }
     }
-    assert_no_violations("no dependency without a use", &violations);
+    assert_no_violations("every dependency must be used", &violations);
 }
 
 #[test]
@@ -142,20 +144,25 @@ fn members_inherit_workspace_versions_and_lints() {
     for member in workspace_members() {
         let manifest = read(&format!("{member}/Cargo.toml"));
         for (name, value) in parse_dependencies(&manifest) {
-            // A crate whose own tests ask for a feature of it names itself by path: a version would be looked for in the registry.
+            // A crate that enables one of its own features for its tests must depend on itself by
+            // path. With a version, Cargo would look it up in the registry.
             let is_self = name == member && value.contains("path = \".\"");
             if !value.contains("workspace = true") && !is_self {
                 violations.push(format!("{member}: {name} = {value}"));
             }
         }
         if !manifest.contains("[lints]\nworkspace = true") {
-            violations.push(format!("{member}: does not take the workspace's lints"));
+            violations.push(format!("{member}: does not inherit the workspace lints"));
         }
     }
-    assert_no_violations("`workspace = true`", &violations);
+    assert_no_violations(
+        "dependencies and lints must use `workspace = true`",
+        &violations,
+    );
 }
 
-/// The workspace's profile is that of `zk-server`; whoever embeds the library decides for the whole program.
+/// The workspace profile applies to `zk-server`. Applications that embed the library use their own
+/// profile.
 #[test]
 fn fs_m16_release_builds_check_for_overflow() {
     let manifest = read("Cargo.toml");
@@ -164,7 +171,7 @@ fn fs_m16_release_builds_check_for_overflow() {
     assert!(release.contains("\noverflow-checks = true\n"), "{release}");
 }
 
-/// The packages of the lock file: name, version, dependencies.
+/// Returns the name, version and dependencies of every package in the lockfile.
 fn locked_packages() -> Vec<(String, Version, Vec<String>)> {
     let lock = read("Cargo.lock");
     let packages = lock.split("[[package]]").skip(1);
@@ -209,7 +216,7 @@ fn lockfile_has_no_banned_crates() {
                 violations.push(format!("{name}: {reason}"));
             }
         }
-        // `tracing-subscriber` needs it. `x509-parser` is optional and never built.
+        // `tracing-subscriber` needs `sharded-slab`. `x509-parser` is optional and never built.
         if dependencies
             .iter()
             .any(|dependency| dependency == "lazy_static")
@@ -218,10 +225,13 @@ fn lockfile_has_no_banned_crates() {
             violations.push(format!("{name} uses lazy_static"));
         }
     }
-    assert_no_violations("see deny.toml and dependencies", &violations);
+    assert_no_violations(
+        "the lockfile must not contain banned crates (see deny.toml)",
+        &violations,
+    );
 }
 
-/// The packages that are compiled, a line each: name and version.
+/// Runs `cargo tree` and returns one line per compiled package, with its name and version.
 fn cargo_tree(options: &[&str]) -> String {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--offline", "--prefix", "none"])
@@ -231,11 +241,12 @@ fn cargo_tree(options: &[&str]) -> String {
         .output()
         .unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "cargo tree: {stderr}");
+    assert!(output.status.success(), "cargo tree failed: {stderr}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The lock file has more than that: it names what features would need that nobody turns on.
+/// Uses `cargo tree` because the lockfile also lists the dependencies of features that are never
+/// enabled.
 #[test]
 fn no_crate_is_compiled_in_two_versions() {
     let tree = cargo_tree(&["--workspace", "-e", "normal,build,dev"]);
@@ -247,7 +258,7 @@ fn no_crate_is_compiled_in_two_versions() {
         }
     }
     assert!(versions.len() > 50, "{tree}");
-    // The same exceptions as in deny.toml.
+    // Keep these exceptions in sync with deny.toml.
     let allowed = |name| 1 + usize::from(["getrandom", "syn"].contains(&name));
     versions.retain(|name, versions| versions.len() > allowed(*name));
     assert!(versions.is_empty(), "{versions:?}");
@@ -271,5 +282,5 @@ fn dependency_trees_stay_within_limits() {
             ));
         }
     }
-    assert_no_violations("a dependency tree above its limit", &violations);
+    assert_no_violations("dependency trees must stay within TREE_LIMITS", &violations);
 }

@@ -1,16 +1,16 @@
-//! What the documentation and the comments name exists.
+//! Checks that references in the documentation and in comments resolve.
 
 use std::collections::BTreeSet;
 
 use super::{assert_no_violations, find_files, read, workspace_members, workspace_root};
 
-/// Comments cite `client-protocol, 6.2`, `disk-formats, 5` and `fs C18`.
+/// Citations have the form `client-protocol, 6.2`, `disk-formats, 5` or `(fs C18)`.
 #[test]
 fn citations_resolve_to_reference_docs() {
     let pages = ["client-protocol", "disk-formats", "quorum-protocol"]
         .map(|name| (name, read(&format!("docs/reference/{name}.md"))));
     let faults = read("docs/reference/faults.md");
-    // What follows `marker` in a line, each time, as far as it consists of `allowed`.
+    // Returns the run of `allowed` characters after each occurrence of `marker`.
     let cited = |line: &str, marker: &str, allowed: fn(char) -> bool| -> Vec<String> {
         line.split(marker)
             .skip(1)
@@ -50,17 +50,17 @@ fn citations_resolve_to_reference_docs() {
     }
     assert!(
         count > 20,
-        "{count} citations: the search does not find them"
+        "found only {count} citations; the scan is probably broken"
     );
-    assert_no_violations("what is cited is in docs/reference", &violations);
+    assert_no_violations("citations must resolve to docs/reference", &violations);
 }
 
-/// Links with a path, from the page that has them. Addresses and places within a page are not followed.
+/// Checks relative links only. URLs and anchors are not followed.
 #[test]
 fn markdown_links_point_to_existing_files() {
     let (mut count, mut violations) = (0, Vec::new());
     for page in find_files(".", &[".md"]) {
-        // Without code, in which the same characters mean something else.
+        // Skip code spans, where link syntax has no meaning.
         let text: String = read(&page).split('`').step_by(2).collect();
         let dir = workspace_root().join(&page).parent().unwrap().to_owned();
         for link in text.split("](").skip(1) {
@@ -74,11 +74,14 @@ fn markdown_links_point_to_existing_files() {
             }
         }
     }
-    assert!(count > 10, "{count} links: the search does not find them");
-    assert_no_violations("a link leads to a file", &violations);
+    assert!(
+        count > 10,
+        "found only {count} links; the scan is probably broken"
+    );
+    assert_no_violations("links must point to existing files", &violations);
 }
 
-/// `Client::state` and the like, in the pages that are not compiled.
+/// Checks paths such as `Client::state` in Markdown files, which rustdoc does not verify.
 #[test]
 fn methods_mentioned_in_markdown_exist() {
     let sources = workspace_members()
@@ -113,18 +116,25 @@ fn methods_mentioned_in_markdown_exist() {
             }
         }
     }
-    assert!(count > 10, "{count} methods: the search does not find them");
-    assert_no_violations("a method that a page names exists", &violations);
+    assert!(
+        count > 10,
+        "found only {count} methods; the scan is probably broken"
+    );
+    assert_no_violations(
+        "methods mentioned in the documentation must exist",
+        &violations,
+    );
 }
 
-/// The last columns of the tables on a page for users of another library. The others name what that library has.
+/// Returns the last column of each table in a migration guide. The other columns describe the API
+/// of the library being replaced.
 fn last_table_columns(page: &str) -> String {
     let rows = page.lines().filter(|line| line.starts_with("| "));
     let last = rows.filter_map(|row| row.trim_end_matches(" |").rsplit(" | ").next());
     last.collect::<Vec<_>>().join("\n")
 }
 
-/// Names of others that these columns quote, and of programs and features.
+/// Names in those columns that refer to other libraries, programs or Cargo features.
 const EXTERNAL_NAMES: [&str; 10] = [
     "CuratorFramework",
     "CuratorZookeeperClient",
@@ -138,8 +148,7 @@ const EXTERNAL_NAMES: [&str; 10] = [
     "zk",
 ];
 
-/// What the pages for users of other libraries say that there is here, as far as a word can be looked for: functions, fields, types and their
-/// variants.
+/// Looks up functions, fields, types and variants by name only.
 #[test]
 fn items_mentioned_in_migration_guides_exist() {
     let crates = ["zk-proto", "zk-client", "zk-recipes", "zk-server-lite"];
@@ -161,7 +170,7 @@ fn items_mentioned_in_migration_guides_exist() {
                 "const ",
             ];
             let named = kinds.iter().find_map(|kind| line.strip_prefix(kind));
-            // Otherwise the field of a struct, or a variant.
+            // A line without a keyword may declare a struct field or an enum variant.
             let name = named.unwrap_or(line);
             name.split(|ch: char| !ch.is_alphanumeric() && ch != '_')
                 .next()
@@ -177,7 +186,8 @@ fn items_mentioned_in_migration_guides_exist() {
             .skip(1)
             .step_by(2)
         {
-            // `client.multi().commit()` has two; `tokio::select!` is not ours.
+            // Skip method chains such as `client.multi().commit()` and external paths such as
+            // `tokio::select!`.
             let path = code.split(['(', ' ', '!', '[']).next().unwrap();
             let is_external = path.starts_with("tokio") || path.contains(['-', '.', '=', '*']);
             if is_external || EXTERNAL_NAMES.contains(&path) || is_java_name(path) {
@@ -191,11 +201,17 @@ fn items_mentioned_in_migration_guides_exist() {
             }
         }
     }
-    assert!(count > 200, "{count} names: the search does not find them");
-    assert_no_violations("what a page says that there is exists", &violations);
+    assert!(
+        count > 200,
+        "found only {count} names; the scan is probably broken"
+    );
+    assert_no_violations(
+        "items mentioned in the migration guides must exist",
+        &violations,
+    );
 }
 
-/// `lockPath`, or `CONNECTED`.
+/// Returns whether `name` looks like a Java identifier, such as `lockPath` or `CONNECTED`.
 fn is_java_name(name: &str) -> bool {
     let starts_lowercase = name.starts_with(char::is_lowercase);
     let has_uppercase = name.contains(char::is_uppercase);
@@ -203,7 +219,7 @@ fn is_java_name(name: &str) -> bool {
         || !name.contains(char::is_lowercase)
 }
 
-/// A program on a page for users of another library stands behind the link to its file, which a test runs.
+/// Each program in a migration guide follows a link to its source file, which a test runs.
 #[test]
 fn migration_guide_listings_match_tested_programs() {
     let (mut shown, mut violations) = (BTreeSet::new(), Vec::new());
@@ -220,7 +236,7 @@ fn migration_guide_listings_match_tested_programs() {
             }
             let program = block.split_once('\n').unwrap().1;
             if program != read(file) {
-                violations.push(format!("{page} shows something else than {file}"));
+                violations.push(format!("{page}: the listing differs from {file}"));
             }
             shown.insert(file.to_owned());
         }
@@ -229,8 +245,14 @@ fn migration_guide_listings_match_tested_programs() {
     let all = example_dirs.iter().flat_map(|dir| find_files(dir, &[""]));
     violations.extend(
         all.filter(|file| !shown.contains(file))
-            .map(|file| format!("{file} is on no page")),
+            .map(|file| format!("{file} does not appear in any migration guide")),
     );
-    assert!(shown.len() > 8, "{shown:?}: the search does not find them");
-    assert_no_violations("a page shows the program that a test runs", &violations);
+    assert!(
+        shown.len() > 8,
+        "found only {shown:?}; the scan is probably broken"
+    );
+    assert_no_violations(
+        "migration guides must show the programs that the tests run",
+        &violations,
+    );
 }

@@ -1,8 +1,8 @@
-//! The faults of `docs/reference/faults.md` have their tests.
+//! Checks that the scenarios in `docs/reference/faults.md` have tests.
 
 use super::{assert_no_violations, find_files, read};
 
-/// Of the fault catalogue: those of a client's session, and of clocks as a client sees them.
+/// Covers session faults and client-side clock faults.
 #[test]
 fn every_session_fault_scenario_has_test() {
     let scenarios = (1..=18)
@@ -11,8 +11,8 @@ fn every_session_fault_scenario_has_test() {
     assert_scenarios_have_tests(&["zk-client", "zk-recipes", "tests"], scenarios);
 }
 
-/// Of the fault catalogue: those of a server that runs alone. Of a disk, of a clock as a server sees it, and of hostile
-/// clients; those of peers and of an admin port have no place here.
+/// Covers disk faults, server-side clock faults and malicious clients. Scenarios that involve peers
+/// or an admin port are out of scope.
 #[test]
 fn every_standalone_server_fault_scenario_has_test() {
     let disk = (1..=13).map(|number| format!("d{number}"));
@@ -31,5 +31,8 @@ fn assert_scenarios_have_tests(members: &[&str], scenarios: impl Iterator<Item =
         .map(|scenario| format!("fn fs_{scenario}_"))
         .filter(|name| !sources.iter().any(|source| source.contains(name)))
         .collect();
-    assert_no_violations("each has a test that is named after it", &violations);
+    assert_no_violations(
+        "every fault scenario must have a test named after it",
+        &violations,
+    );
 }

@@ -1,21 +1,29 @@
-//! Rules for the sources that a program can check. They are checked as text, without a server and without a network.
+//! Lints that enforce the repository's conventions.
 //!
-//! | rule | why |
-//! |---|---|
-//! | a core uses no I/O, clock, spawn or lock, and iterates no hash table | the same inputs must lead to the same results |
-//! | client and recipes never read the wall clock | it jumps, and a session must not |
-//! | every source file begins with its documentation, and some file declares it | a new reader finds things from the file tree |
-//! | crates depend in one direction | otherwise a misreading of the protocol would be tested against itself |
-//! | a dependency that a manifest names is used | users compile nothing that is not needed |
-//! | versions and lints are in the workspace's manifest, and no banned crate is used | users compile few crates, and none with advisories |
-//! | no path of one machine | a clone works anywhere |
-//! | what a comment cites is in `docs/reference` | a reader can look it up |
-//! | links of the documentation lead to files, and the methods and tests that it names exist | a reader can follow them |
-//! | programs on the pages for users of other libraries are those that tests run | what a reader copies works |
-//! | every rule of the ensemble's protocol is named where it is decided, and in a test | a reader finds why, and whether it holds |
-//! | every fault scenario of sessions and standalone servers has a test | the catalogue stays true |
+//! The checks read the sources as text and need neither a server nor a network.
+//!
+//! * The sans-I/O cores use no I/O, clocks, tasks or locks, and never iterate over a hash table, so
+//!   that they are deterministic.
+//! * The client and the recipes never read the wall clock, because sessions must be unaffected by
+//!   clock jumps.
+//! * Every source file starts with module documentation and is part of the module tree, so that a
+//!   new reader can navigate by the file tree.
+//! * Dependencies between workspace crates go in one direction. Otherwise, a misreading of the
+//!   protocol could be tested against itself.
+//! * Every declared dependency is used.
+//! * Versions and lints are set in the workspace manifest, and no banned crate is used. Users
+//!   should compile few crates, and none with security advisories.
+//! * No file contains a machine-specific path, so that a clone works anywhere.
+//! * Citations in comments resolve to `docs/reference`.
+//! * The files and methods that the documentation refers to exist.
+//! * The programs in the migration guides are identical to the ones that the tests run.
+//! * Every quorum protocol rule is tagged where it is implemented and in the name of a test.
+//! * Every session and standalone server scenario in the fault catalog has a test.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers report failures by panicking"
+)]
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,7 +42,9 @@ fn workspace_root() -> PathBuf {
         .to_owned()
 }
 
-/// Every file below `dir` whose name ends in `.<extension>`, relative to the root, without build output.
+/// Lists the files under `dir` that end in one of `extensions`, skipping build output.
+///
+/// The paths are sorted and relative to the workspace root.
 fn find_files(dir: &str, extensions: &[&str]) -> Vec<String> {
     fn walk(dir: &Path, paths: &mut Vec<PathBuf>) {
         let Ok(entries) = fs::read_dir(dir) else {
@@ -91,7 +101,7 @@ fn workspace_members() -> Vec<String> {
         .collect()
 }
 
-/// The source without comments, literals' contents and the test module at its end.
+/// Strips comments, the contents of string literals and the trailing test module from `source`.
 fn product_code(source: &str) -> String {
     let mut lines = Vec::new();
     for line in source.lines() {
@@ -114,7 +124,7 @@ fn assert_no_violations(rule: &str, violations: &[String]) {
     );
 }
 
-/// Whether a file belongs to a package below the member's, outside the workspace.
+/// Returns whether `path` belongs to a non-workspace package nested inside `member`.
 fn is_in_nested_package(member: &str, path: &str) -> bool {
     let ancestors = Path::new(path).ancestors().skip(1);
     let nested_dirs = ancestors.take_while(|dir| *dir != Path::new(member));

@@ -1,10 +1,10 @@
-//! Each rule of `docs/reference/quorum-protocol.md` is decided somewhere, and tested.
+//! Checks that every rule in `docs/reference/quorum-protocol.md` is implemented and tested.
 
 use std::collections::BTreeSet;
 
 use super::{assert_no_violations, find_files, read};
 
-/// The rules that a text names: `H7`, or `h7` in a test's name.
+/// Returns the rule tags in `text`, such as `H7` in a comment or `h7` in a test name.
 fn rule_tags(text: &str, letters: &str) -> BTreeSet<String> {
     let words = text.split(|ch: char| !ch.is_ascii_alphanumeric());
     let is_rule = |word: &&str| {
@@ -21,7 +21,10 @@ fn quorum_protocol_rules_are_implemented_and_tested() {
     let rows = page.lines().filter_map(|line| line.strip_prefix("| "));
     let rows = rows.filter_map(|row| row.split(" |").next());
     let rules: BTreeSet<_> = rows.flat_map(|first| rule_tags(first, "EPHWBQ")).collect();
-    assert!(rules.len() > 50, "the search finds {rules:?}");
+    assert!(
+        rules.len() > 50,
+        "found only {rules:?}; the scan is probably broken"
+    );
 
     let (mut implemented, mut tested) = (BTreeSet::new(), BTreeSet::new());
     for path in find_files("zk-zab", &[".rs"]) {
@@ -41,11 +44,14 @@ fn quorum_protocol_rules_are_implemented_and_tested() {
             .map(|rule| format!("{rule} is not {place}"))
             .collect()
     };
-    let mut violations = missing_from(&implemented, "in the code");
-    violations.extend(missing_from(&tested, "in a test's name"));
+    let mut violations = missing_from(&implemented, "tagged in the code");
+    violations.extend(missing_from(&tested, "tagged in a test name"));
     let unknown = implemented
         .union(&tested)
         .filter(|rule| !rules.contains(*rule));
-    violations.extend(unknown.map(|rule| format!("{rule} is not on the page")));
-    assert_no_violations("every rule has its place and its test", &violations);
+    violations.extend(unknown.map(|rule| format!("{rule} is not defined in quorum-protocol.md")));
+    assert_no_violations(
+        "every rule must be documented, implemented and tested",
+        &violations,
+    );
 }

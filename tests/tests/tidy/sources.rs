@@ -1,4 +1,4 @@
-//! Where things are in the sources: every file has its page and its place.
+//! Checks that source files are documented, part of the module tree and portable.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ fn every_source_file_has_module_docs() {
         .flat_map(|member| find_files(&member, &[".rs"]));
     let violations: Vec<_> = all.filter(|path| !read(path).starts_with("//!")).collect();
     assert_no_violations(
-        "the first lines say what a file is about (`//!`)",
+        "every source file must start with a `//!` comment",
         &violations,
     );
 }
@@ -46,10 +46,10 @@ fn every_source_file_is_in_module_tree() {
             }
         }
     }
-    assert_no_violations("some file must declare it with `mod`", &violations);
+    assert_no_violations("every source file must be declared with `mod`", &violations);
 }
 
-/// Files that cargo finds by itself.
+/// Returns whether Cargo discovers this file as a target automatically.
 fn is_crate_root(relative_path: &str) -> bool {
     let parts: Vec<_> = relative_path.split('/').collect();
     matches!(
@@ -81,7 +81,7 @@ fn is_declared(path: &str) -> bool {
         dir.join("main.rs"),
         dir.with_extension("rs"),
     ];
-    // A module of an integration test or a binary is declared by a file beside its folder.
+    // In an integration test or a binary, any sibling file may declare the module.
     if let Ok(entries) = fs::read_dir(workspace_root().join(dir)) {
         parents.extend(
             entries
@@ -107,7 +107,7 @@ fn is_declared(path: &str) -> bool {
 
 #[test]
 fn files_contain_no_machine_specific_paths_or_hosts() {
-    // In pieces, so that this file does not name them.
+    // The patterns are split so that this file does not match them.
     let banned = [
         ["/ho", "me/"],
         ["/ro", "ot/"],
@@ -135,7 +135,7 @@ fn files_contain_no_machine_specific_paths_or_hosts() {
         }
     }
     assert_no_violations(
-        "no absolute path of a machine, no host of a registry",
+        "files must not contain machine-specific paths or registry host names",
         &violations,
     );
 }

@@ -1,5 +1,6 @@
-//! What a service has written down: a file with a line for each order. It is replaced as a whole, so that after a crash it is as it was before a
-//! change or after it. A real service has a database for this.
+//! What a service has written down: a file with a line for each order. It is replaced as a whole,
+//! so that after a crash it is as it was before a change or after it. A real service has a database
+//! for this.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

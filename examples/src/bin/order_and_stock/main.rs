@@ -1,8 +1,9 @@
-//! How do two services make a change together, or not at all? An order is accepted if, and only if, its apples are taken from the stock,
-//! whichever process is killed in the middle.
+//! How do two services make a change together, or not at all? An order is accepted if, and only if,
+//! its apples are taken from the stock, whichever process is killed in the middle.
 //!
-//! [`orders`] and [`stock`] are the services, each with a [`book`] of its own. Here is what kills each of them at every step, starts it again, and
-//! compares the books. The exit status is 0 only if they always agree, and nothing is left in ZooKeeper. Without arguments it starts a server of
+//! [`orders`] and [`stock`] are the services, each with a [`book`] of its own. Here is what kills
+//! each of them at every step, starts it again, and compares the books. The exit status is 0 only
+//! if they always agree, and nothing is left in ZooKeeper. Without arguments it starts a server of
 //! its own inside this process.
 
 use std::os::unix::process::ExitStatusExt as _;
@@ -30,10 +31,12 @@ const PATH: &str = "/examples/shop";
 const DIES_AT: &str = "DIES_AT";
 /// Nothing takes longer, unless something is wrong.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long the services have to vote, in milliseconds: longer than it takes to start one of them again.
+/// How long the services have to vote, in milliseconds: longer than it takes to start one of them
+/// again.
 const TIME_LIMIT: u64 = 120_000;
 
-/// Where a service is killed, and whether it also comes there for certain with an order that the stock refuses.
+/// Where a service is killed, and whether it also comes there for certain with an order that the
+/// stock refuses.
 const STEPS: [(Service, &str, bool); 17] = [
     (Service::Orders, "ordered", true),
     (Service::Orders, "begun", true),
@@ -245,7 +248,8 @@ impl Shop {
         Ok(Process::start(command)?)
     }
 
-    /// Waits until all are done with an order; returns what became of it. An error if the two books do not say the same.
+    /// Waits until all are done with an order; returns what became of it. An error if the two books
+    /// do not say the same.
     async fn settled(&self, order: &Order) -> Result<String, Failure> {
         self.until("nothing is left of the order", async || {
             for list in ["transactions", "participants/orders", "participants/stock"] {

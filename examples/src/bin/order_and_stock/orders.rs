@@ -37,7 +37,8 @@ async fn coordinate(client: &Client, book: &Book, time_limit: Duration) -> Resul
         let Some(apples) = apples(&order) else {
             continue;
         };
-        // An order whose transaction was finished is decided in the book: so this one was never begun.
+        // An order whose transaction was finished is decided in the book: so this one was never
+        // begun.
         if coordinator.resume(&id).await?.is_none() {
             let transaction = coordinator.begin(&id).timeout(time_limit);
             let transaction = transaction.participant("orders", "");
@@ -62,7 +63,8 @@ fn apples(order: &str) -> Option<&str> {
     prepared.or_else(|| order.strip_prefix("wants "))
 }
 
-/// Both the coordinator and the participant come here, in any order and more than once: the decision is the same.
+/// Both the coordinator and the participant come here, in any order and more than once: the
+/// decision is the same.
 fn decide(book: &Book, id: &str, decision: &TransactionDecision) -> Result<(), Failure> {
     book.change(|orders| {
         if let Some(order) = orders.get_mut(id)

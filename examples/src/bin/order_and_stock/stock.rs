@@ -1,4 +1,5 @@
-//! The stock service: reserves apples for an order before it votes, and sells them when all have said yes.
+//! The stock service: reserves apples for an order before it votes, and sells them when all have
+//! said yes.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,8 @@ pub(crate) async fn run(client: &Client, book: Book) -> Result<(), Failure> {
             TransactionTask::Vote(vote) => {
                 reached("asked");
                 let apples = std::str::from_utf8(vote.data())?.parse()?;
-                // On the disk before the vote: nobody else gets them, whatever happens to this process.
+                // On the disk before the vote: nobody else gets them, whatever happens to this
+                // process.
                 let reserved = book.change(|stock| reserve(stock, vote.id(), apples))?;
                 match reserved {
                     Ok(()) => {

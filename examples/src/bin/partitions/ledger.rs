@@ -13,7 +13,8 @@ impl Ledger {
     /// Takes in a line of a worker: `ada begins 3 ...` or `ada ends 3`.
     ///
     /// # Errors
-    /// Two are at work on one partition, somebody ends what he has not begun, or the line is none of a worker.
+    /// Two are at work on one partition, somebody ends what he has not begun, or the line is none
+    /// of a worker.
     pub(crate) fn learn(&mut self, line: &str) -> Result<(), String> {
         let mut words = line.split(' ');
         let (Some(name), Some(verb), Some(Ok(partition))) =
@@ -39,7 +40,8 @@ impl Ledger {
         })
     }
 
-    /// A worker is about to be killed: it will not say what it ends, and what it still says does not count.
+    /// A worker is about to be killed: it will not say what it ends, and what it still says does
+    /// not count.
     pub(crate) fn killed(&mut self, name: &str) {
         self.at_work.retain(|_, worker| worker != name);
         self.killed.insert(name.to_owned());

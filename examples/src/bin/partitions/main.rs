@@ -1,9 +1,10 @@
-//! How do workers divide numbered partitions among themselves? Processes join, leave, are paused and killed, while each partition is worked on by
-//! one of them at a time.
+//! How do workers divide numbered partitions among themselves? Processes join, leave, are paused
+//! and killed, while each partition is worked on by one of them at a time.
 //!
-//! [`worker`] is the program to copy. Here is what starts and ends the workers, and judges them: two must never be at work on one partition,
-//! and after each change every partition must have its worker again, within the time that servers take to notice a killed one. The exit status
-//! is 0 only if both were so. Without arguments it starts a server of its own inside this process.
+//! [`worker`] is the program to copy. Here is what starts and ends the workers, and judges them:
+//! two must never be at work on one partition, and after each change every partition must have its
+//! worker again, within the time that servers take to notice a killed one. The exit status is 0
+//! only if both were so. Without arguments it starts a server of its own inside this process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::PipeWriter;
@@ -91,7 +92,8 @@ struct Fleet {
     client: Client,
     hosts: String,
     workers: BTreeMap<&'static str, Process>,
-    /// All workers write into one pipe, so that their lines come in the order in which they were written.
+    /// All workers write into one pipe, so that their lines come in the order in which they were
+    /// written.
     pipe: PipeWriter,
     lines: Lines<BufReader<Receiver>>,
     ledger: Ledger,
@@ -125,8 +127,9 @@ impl Fleet {
         Ok(())
     }
 
-    /// Starts a worker while another one is paused, which goes on with partitions that are not its own any more: the new one has to wait for
-    /// the locks. Without these there would be two at work.
+    /// Starts a worker while another one is paused, which goes on with partitions that are not its
+    /// own any more: the new one has to wait for the locks. Without these there would be two at
+    /// work.
     async fn start_unnoticed(
         &mut self,
         name: &'static str,

@@ -1,14 +1,18 @@
-//! A worker that shares numbered partitions with others, so that each partition is worked on by one of them at a time.
+//! A worker that shares numbered partitions with others, so that each partition is worked on by one
+//! of them at a time.
 //!
 //! Four parts, each of which guarantees one thing:
 //!
-//! * The **group**: every worker learns who is there. But the workers do not learn it at the same moment.
-//! * [`owner`], a pure function of the members' ids: workers who know of the same members agree on who works on what, without a word to
-//!   each other. While they know of different ones, two may take a partition for theirs, or nobody does.
-//! * The **lock** of each partition: whoever takes a partition for his waits until the last owner has released it, or until the session of
-//!   the last owner has ended. So two are never at work on one partition, whatever they know of the group.
-//! * The **fencing token**: what the work writes to can refuse a worker that was paused for longer than its session, see
-//!   [`FencingToken`].
+//! * The **group**: every worker learns who is there. But the workers do not learn it at the same
+//!   moment.
+//! * [`owner`], a pure function of the members' ids: workers who know of the same members agree on
+//!   who works on what, without a word to each other. While they know of different ones, two may
+//!   take a partition for theirs, or nobody does.
+//! * The **lock** of each partition: whoever takes a partition for his waits until the last owner
+//!   has released it, or until the session of the last owner has ended. So two are never at work on
+//!   one partition, whatever they know of the group.
+//! * The **fencing token**: what the work writes to can refuse a worker that was paused for longer
+//!   than its session, see [`FencingToken`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,7 +28,8 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// All workers must know the same number.
 pub(crate) const PARTITIONS: usize = 6;
-/// How long the partitions of a worker rest at most after it was killed, but for one tick of the server.
+/// How long the partitions of a worker rest at most after it was killed, but for one tick of the
+/// server.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 const WORKERS: &str = "/examples/partitions/workers";
 
@@ -34,8 +39,9 @@ pub(crate) fn lock_path(partition: usize) -> String {
 
 /// Whose a partition is. `None` if there are no workers.
 ///
-/// The partitions are dealt out like cards: nobody has two more than another one. Many change hands when a worker comes or goes; where that is
-/// expensive, take a function that moves fewer, such as rendezvous hashing. Everything else remains as it is.
+/// The partitions are dealt out like cards: nobody has two more than another one. Many change hands
+/// when a worker comes or goes; where that is expensive, take a function that moves fewer, such as
+/// rendezvous hashing. Everything else remains as it is.
 pub(crate) fn owner(partition: usize, workers: &BTreeSet<String>) -> Option<&str> {
     let turn = partition.checked_rem(workers.len())?;
     workers.iter().nth(turn).map(String::as_str)
@@ -78,7 +84,8 @@ async fn attend(
     loop {
         drop(workers.wait_for(is_mine).await?);
         tokio::select! {
-            // Drops the wait for the lock; or the work, and after that the guard, which releases the lock.
+            // Drops the wait for the lock; or the work, and after that the guard, which releases
+            // the lock.
             other = async { workers.wait_for(|now| !is_mine(now)).await.map(drop) } => other?,
             refused = work_under(&lock, partition, &name) => return refused,
         }
@@ -88,7 +95,8 @@ async fn attend(
 async fn work_under(lock: &InterProcessMutex, partition: usize, name: &str) -> Result<(), Failure> {
     loop {
         let guard = lock.acquire().await?;
-        // `run` drops the work before another worker can have the lock. Then this one waits for it again.
+        // `run` drops the work before another worker can have the lock. Then this one waits for it
+        // again.
         if let Err(stopped) = guard
             .run(work(partition, name, guard.fencing_token()))
             .await

@@ -1,4 +1,7 @@
-//! Clients add to a number. Each sum is told once, and in the end it is what was acknowledged, and no more than that with what is in doubt.
+//! A workload that increments a shared counter.
+//!
+//! No two increments may return the same value. The final value must include every acknowledged
+//! increment, and may also include those with an unknown outcome.
 
 use std::collections::BTreeSet;
 
@@ -11,18 +14,18 @@ use super::{Scenario, outcome};
 const CLIENTS: usize = 2;
 const PATH: &str = "/counter";
 
-/// What clients were told.
+/// The increment results that clients observed.
 #[derive(Debug, Default)]
 struct Sums {
     acked: Vec<i64>,
-    /// How many additions may have happened.
+    /// The number of increments with an unknown outcome.
     in_doubt: usize,
 }
 
-/// See the page of the file.
+/// Increments the counter until the scenario stops, checks its value, and returns a summary.
 ///
 /// # Errors
-/// What does not hold.
+/// If an increment was lost or duplicated, none succeeded, or a request fails unexpectedly.
 pub async fn run(scenario: Scenario) -> Result<String, String> {
     let mut clients = JoinSet::new();
     for _ in 0..CLIENTS {
@@ -56,22 +59,23 @@ async fn work(client: Client, scenario: Scenario) -> Result<Sums, String> {
     Ok(sums)
 }
 
-/// Whether the counter can stand there.
+/// Checks that the final value `sum` is consistent with the observed increments.
 fn check(sums: &Sums, sum: i64) -> Result<String, String> {
     let mut acked = BTreeSet::new();
     if let Some(duplicate) = sums.acked.iter().find(|sum| !acked.insert(**sum)) {
         return Err(format!(
-            "two additions have made {duplicate} of the counter"
+            "two increments returned the same value {duplicate}"
         ));
     }
     let (acked_count, in_doubt) = (acked.len(), sums.in_doubt);
     let is_within =
         usize::try_from(sum).is_ok_and(|sum| (acked_count..=acked_count + in_doubt).contains(&sum));
     match is_within && acked.last().is_none_or(|last| *last <= sum) {
-        _ if acked_count == 0 => Err("nobody has added to the counter".to_owned()),
-        true => Ok(format!("{acked_count} additions")),
+        _ if acked_count == 0 => Err("no increment was acknowledged".to_owned()),
+        true => Ok(format!("{acked_count} increments")),
         false => Err(format!(
-            "the counter is {sum} after {acked_count} additions, with {in_doubt} in doubt; the last one told was {:?}",
+            "the counter is {sum} after {acked_count} acknowledged increments and {in_doubt} in \
+             doubt; the highest value returned was {:?}",
             acked.last()
         )),
     }

@@ -1,4 +1,4 @@
-//! Clients create nodes. Those that were acknowledged are there at the end, and those that were refused are not.
+//! A workload that checks that acknowledged creates are durable and rejected ones have no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,15 +8,15 @@ use zk_client::{Client, Outcome};
 use super::{Scenario, outcome};
 
 const WRITERS: usize = 2;
-/// Below this.
+/// The parent of all nodes that this workload creates.
 pub const PATH: &str = "/creates";
-/// What is said of a node that is missing.
-pub const LOST_MESSAGE: &str = "was acknowledged, and is not there";
+/// The error message suffix that reports a lost node.
+pub const LOST_MESSAGE: &str = "was acknowledged but does not exist";
 
-/// See the page of the file.
+/// Creates nodes until the scenario stops, checks which ones exist, and returns a summary.
 ///
 /// # Errors
-/// What does not hold.
+/// If the nodes do not match the replies, no create succeeded, or a request fails unexpectedly.
 pub async fn run(scenario: Scenario) -> Result<String, String> {
     let reader = scenario.client().await?;
     let created = reader.create(PATH, "").await;
@@ -35,7 +35,7 @@ pub async fn run(scenario: Scenario) -> Result<String, String> {
     check(&requested, &existing.into_iter().collect())
 }
 
-/// What went wrong. The parent of all was acknowledged.
+/// Formats an error. `NoNode` means data loss, because the parent's create was acknowledged.
 fn describe_error(error: &zk_client::Error) -> String {
     match error.is_no_node() {
         true => format!("{PATH} {LOST_MESSAGE}"),
@@ -62,7 +62,7 @@ async fn write(
     Ok(requested)
 }
 
-/// Whether these nodes can be what came of these requests.
+/// Checks that the existing nodes are consistent with the outcomes of the requests.
 fn check(
     requested: &BTreeMap<String, Outcome>,
     existing: &BTreeSet<String>,
@@ -74,15 +74,15 @@ fn check(
                 return Err(format!("{PATH}/{name} {LOST_MESSAGE}"));
             }
             (Outcome::NotDone, true) => {
-                return Err(format!("{PATH}/{name} was refused, and is there"));
+                return Err(format!("{PATH}/{name} was rejected but exists"));
             }
             (Outcome::Done, true) => acked += 1,
             (Outcome::Unknown | Outcome::NotDone, _) => {}
         }
     }
     match existing.iter().find(|name| !requested.contains_key(*name)) {
-        Some(name) => Err(format!("nobody has asked for {PATH}/{name}")),
-        None if acked == 0 => Err("not one create was acknowledged".to_owned()),
+        Some(name) => Err(format!("{PATH}/{name} exists but was never requested")),
+        None if acked == 0 => Err("no create was acknowledged".to_owned()),
         None => Ok(format!("{acked} of {} creates", requested.len())),
     }
 }

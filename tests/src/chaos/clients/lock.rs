@@ -1,4 +1,4 @@
-//! Clients take a lock in turn. Nobody works beside another, and each holder's token is greater than those before.
+//! A workload that checks a lock for mutual exclusion and increasing fencing tokens.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,10 +11,10 @@ use super::{Scenario, outcome};
 
 const CLIENTS: usize = 3;
 const PATH: &str = "/lock";
-/// The longest time for which somebody works under the lock, in milliseconds.
+/// The maximum time spent in the critical section.
 const MAX_HOLD_MS: u64 = 200;
 
-/// Who works, and who did.
+/// The current and most recent lock holders, and any violation detected.
 #[derive(Debug, Default)]
 struct LockLedger {
     holder: Option<FencingToken>,
@@ -23,7 +23,7 @@ struct LockLedger {
     violation: Option<String>,
 }
 
-/// Somebody at work, until it is dropped.
+/// Records a holder in the ledger until dropped.
 struct CriticalSection<'a>(&'a Mutex<LockLedger>);
 
 impl<'a> CriticalSection<'a> {
@@ -31,10 +31,13 @@ impl<'a> CriticalSection<'a> {
         let mut state = ledger.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(other) = state.holder {
             state.violation = Some(format!(
-                "{token} has the lock while the holder of {other} works"
+                "token {token} acquired the lock while the holder of token {other} was still \
+                 working"
             ));
         } else if let Some(last) = state.last.filter(|last| *last > token) {
-            state.violation = Some(format!("{token} has the lock after {last}"));
+            state.violation = Some(format!(
+                "token {token} acquired the lock after the newer token {last}"
+            ));
         }
         (state.holder, state.last) = (Some(token), Some(token));
         state.acquisitions += 1;
@@ -50,10 +53,11 @@ impl Drop for CriticalSection<'_> {
     }
 }
 
-/// See the page of the file.
+/// Contends for the lock until the scenario stops, and returns a summary.
 ///
 /// # Errors
-/// What does not hold.
+/// If holders overlap, a token decreases, the lock was never acquired, or a request fails
+/// unexpectedly.
 pub async fn run(scenario: Scenario) -> Result<String, String> {
     let ledger = Arc::new(Mutex::new(LockLedger::default()));
     let mut clients = JoinSet::new();
@@ -69,8 +73,8 @@ pub async fn run(scenario: Scenario) -> Result<String, String> {
         .unwrap_or_else(PoisonError::into_inner)
         .acquisitions;
     match acquisitions {
-        0 => Err("nobody has had the lock".to_owned()),
-        acquisitions => Ok(format!("{acquisitions} turns under a lock")),
+        0 => Err("the lock was never acquired".to_owned()),
+        acquisitions => Ok(format!("{acquisitions} lock acquisitions")),
     }
 }
 
@@ -85,7 +89,7 @@ async fn work(
             && !error.is_lost()
             && !error.is_in_doubt()
         {
-            // The fault of a member, or a real one.
+            // Tolerate only errors that an injected fault can explain.
             outcome(error.client_error().ok_or_else(|| error.to_string())?)?;
         }
         let ledger = ledger.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,5 +1,7 @@
-//! What clients do while members fail. Each kind of work is a file with what has to come of it: its `run` works until the faults are over, looks at
-//! what there is then, and says how much it was.
+//! Client workloads that run while faults are injected.
+//!
+//! Each module's `run` function generates load until the faults are cleared, checks its invariants,
+//! and returns a summary.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,10 +19,11 @@ pub mod watches;
 
 /// The session timeout. Pauses and partitions can last longer.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(8);
-/// Between two requests of a client, so that the nodes that there are at the end can be compared in a short time.
+/// The delay between a client's requests. Keeps the final data trees small enough to compare
+/// quickly.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What all clients are told.
+/// The connect string and stop signal shared by all workloads.
 #[derive(Debug, Clone)]
 pub struct Scenario {
     hosts: Arc<str>,
@@ -28,7 +31,7 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// With these members.
+    /// Creates a scenario for the ensemble with the connect string `hosts`.
     #[must_use]
     pub fn new(hosts: &str) -> Self {
         Self {
@@ -37,18 +40,18 @@ impl Scenario {
         }
     }
 
-    /// The faults are over: clients come to an end, and look at what there is.
+    /// Signals that the faults are cleared, so workloads should stop and run their final checks.
     pub fn stop(&self) {
         self.is_stopped.store(true, Ordering::Release);
     }
 
-    /// Waits a little before the next request; whether there is to be one.
+    /// Sleeps until the next request is due, and returns whether the workload should continue.
     async fn tick(&self) -> bool {
         tokio::time::sleep(REQUEST_INTERVAL).await;
         !self.is_stopped.load(Ordering::Acquire)
     }
 
-    /// Another client, with a session of its own.
+    /// Connects a client with a new session.
     pub(super) async fn client(&self) -> Result<Client, String> {
         let builder = Client::builder(&*self.hosts).map_err(|error| error.to_string())?;
         let client = builder.session_timeout(SESSION_TIMEOUT).connect().await;
@@ -56,10 +59,10 @@ impl Scenario {
     }
 }
 
-/// What is known of a request that has failed.
+/// Returns the outcome of a failed request.
 ///
 /// # Errors
-/// When no fault of a member explains that it has.
+/// If no injected fault can explain the failure.
 fn outcome(error: &Error) -> Result<Outcome, String> {
     match error.outcome() {
         Outcome::NotDone if !error.is_transient() => Err(error.to_string()),

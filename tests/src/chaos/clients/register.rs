@@ -1,7 +1,7 @@
-//! Clients write a register, and read it behind `sync`. What they are told is linearizable: each answer is true at a moment between the question and
-//! the answer.
+//! A workload that checks that writes and synced reads of a register are linearizable.
 //!
-//! Servers tell the transaction that has written what was read, so that the order of the writes is known, and no search for one is needed.
+//! Each read returns the zxid of the write that it saw. That gives the order of the writes, so the
+//! checker does not have to search for one.
 
 use std::collections::BTreeMap;
 
@@ -14,23 +14,24 @@ use super::{Scenario, outcome};
 const CLIENTS: usize = 3;
 const PATH: &str = "/register";
 
-/// Something that a client did with the register.
+/// A read or write of the register.
 #[derive(Debug, Clone)]
 struct Operation<T> {
     start: T,
-    /// `None` if there was no answer: it may still happen.
+    /// `None` if no reply arrived, in which case the operation may still take effect.
     end: Option<T>,
     is_write: bool,
-    /// What was written or read. No two writes have the same.
+    /// The value written or read. Every write uses a unique value.
     value: String,
-    /// Which transaction has written it, as far as it is known.
+    /// The zxid of the transaction that wrote the value, if known.
     zxid: Option<Zxid>,
 }
 
-/// See the page of the file.
+/// Reads and writes the register until the scenario stops, checks the history, and returns a
+/// summary.
 ///
 /// # Errors
-/// What does not hold.
+/// If the history is not linearizable, no operation completed, or a request fails unexpectedly.
 pub async fn run(scenario: Scenario) -> Result<String, String> {
     let first = scenario.client().await?;
     let start = Instant::now();
@@ -52,8 +53,8 @@ pub async fn run(scenario: Scenario) -> Result<String, String> {
     let completed = ops.iter().filter(|op| op.end.is_some()).count();
     check_linearizable(ops)?;
     match completed {
-        1 => Err("nobody has read or written the register".to_owned()),
-        completed => Ok(format!("{completed} uses of a register")),
+        1 => Err("no register operation completed".to_owned()),
+        completed => Ok(format!("{completed} register operations")),
     }
 }
 
@@ -82,7 +83,8 @@ async fn work(
                 zxid,
             });
         } else {
-            // A read that was not answered tells nothing. Without retries both go to one member.
+            // Failed reads constrain nothing, so they are not recorded. Without retries, the sync
+            // and the read go to the same member.
             let read = async {
                 no_retry.sync(PATH).await?;
                 no_retry.get_data(PATH).await
@@ -102,10 +104,10 @@ async fn work(
     Ok(ops)
 }
 
-/// Whether there is an order in which all of this can have happened, each deed between its beginning and its end.
+/// Checks that each operation can be linearized between its start and its end.
 ///
-/// That order is the one of the transactions, with reads behind the write that they tell of. So whatever has ended before a deed begins must not stand
-/// behind it.
+/// Writes are ordered by zxid, and each read follows the write that it saw. An operation that ended
+/// before another one started must not come later in that order.
 fn check_linearizable<T: Ord + Copy + std::fmt::Debug>(
     mut ops: Vec<Operation<T>>,
 ) -> Result<(), String> {
@@ -115,7 +117,9 @@ fn check_linearizable<T: Ord + Copy + std::fmt::Debug>(
             && let Some(other) = written.insert(op.value.clone(), zxid)
             && other != zxid
         {
-            return Err(format!("{op:?} was written by {other}"));
+            return Err(format!(
+                "{op:?} has a value that was also written at zxid {other}"
+            ));
         }
     }
     let writes = ops.iter().filter(|op| op.is_write);
@@ -123,11 +127,15 @@ fn check_linearizable<T: Ord + Copy + std::fmt::Debug>(
     for read in ops.iter().filter(|op| !op.is_write) {
         match write_starts.get(&read.value) {
             Some(start) if Some(*start) <= read.end => {}
-            Some(_) => return Err(format!("{read:?} tells of what is written later")),
-            None => return Err(format!("{read:?} tells of what nobody has written")),
+            Some(_) => {
+                return Err(format!(
+                    "{read:?} returned a value before its write started"
+                ));
+            }
+            None => return Err(format!("{read:?} returned a value that was never written")),
         }
     }
-    // Of writes in doubt, those that somebody has read.
+    // Keep in-doubt writes only if a read saw them, and take their zxid from that read.
     for op in &mut ops {
         op.zxid = written.get(&op.value).copied();
     }
@@ -147,7 +155,9 @@ fn check_linearizable<T: Ord + Copy + std::fmt::Debug>(
         if let Some(latest) = latest
             && (latest.zxid > op.zxid || op.is_write && latest.zxid == op.zxid)
         {
-            return Err(format!("{op:?} comes after {latest:?}"));
+            return Err(format!(
+                "{op:?} started after {latest:?} ended, but is ordered before it"
+            ));
         }
     }
     Ok(())
@@ -203,7 +213,7 @@ mod tests {
             b.clone(),
             read(2, 3, "b", 2)
         ]));
-        // Once somebody has read it, everybody does.
+        // Once a read has returned the new value, later reads must too.
         let (new, old) = (read(5, 5, "b", 2), read(6, 7, "a", 1));
         assert!(!is_linearizable(&[a.clone(), b.clone(), new, old]));
         assert!(!is_linearizable(&[a, b, read(9, 10, "c", 3)]));
@@ -233,7 +243,7 @@ mod tests {
             in_doubt.clone(),
             read(8, 9, "b", 2)
         ]));
-        // But not before it was asked for, nor twice.
+        // The write cannot take effect before it starts, or more than once.
         assert!(!is_linearizable(&[
             a.clone(),
             write(5, None, "b", None),

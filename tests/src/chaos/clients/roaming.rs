@@ -1,5 +1,6 @@
-//! A session that keeps moving between members and leaves its old connections open. Its requests
-//! must take effect in order across connections.
+//! A workload that checks that a session's requests stay ordered across connections.
+//!
+//! The session keeps moving between members and leaves its old connections open.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -20,7 +21,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 /// How many old connections stay open. The oldest gets one more write, like a delayed packet.
 const OLD_CONNECTIONS: usize = 32;
 
-/// Moves until the faults are over, and returns a summary.
+/// Moves the session between members until the scenario stops, and returns a summary.
 ///
 /// # Errors
 /// If a write takes effect after a newer connection of its session was served.

@@ -1,4 +1,6 @@
-//! Clients create nodes with sequence numbers. No number is given twice, later ones are greater, and no request gets two nodes.
+//! A workload that creates sequential nodes.
+//!
+//! Sequence numbers must increase strictly with the zxid, and no request may create two nodes.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +12,14 @@ use super::{Scenario, outcome};
 const WRITERS: usize = 2;
 const PATH: &str = "/sequence";
 
-/// What a client was told of its nodes: by the transaction that has made each, its path, and the data that no other node has.
+/// The zxid, path and unique data of each acknowledged create.
 type AckedCreates = Vec<(Zxid, String, String)>;
 
-/// See the page of the file.
+/// Creates sequential nodes until the scenario stops, checks them, and returns a summary.
 ///
 /// # Errors
-/// What does not hold.
+/// If a node is lost, duplicated or out of order, no create succeeded, or a request fails
+/// unexpectedly.
 pub async fn run(scenario: Scenario) -> Result<String, String> {
     let reader = scenario.client().await?;
     let created = reader.create(PATH, "").await;
@@ -57,32 +60,35 @@ async fn write(client: Client, writer: usize, scenario: Scenario) -> Result<Acke
     Ok(acked)
 }
 
-/// Whether these nodes, with their data, can be what came of it.
+/// Checks that the existing nodes and their data are consistent with the acknowledged creates.
 fn check(mut acked: AckedCreates, existing: &BTreeMap<String, String>) -> Result<String, String> {
     acked.sort_unstable();
     for pair in acked.windows(2) {
-        // All numbers have ten digits.
+        // Sequence numbers are padded to ten digits, so comparing paths compares the numbers.
         if pair[0].1 >= pair[1].1 {
-            return Err(format!("{:?} comes before {:?}", pair[0], pair[1]));
+            return Err(format!(
+                "sequence number did not increase from {:?} to {:?}",
+                pair[0], pair[1]
+            ));
         }
     }
     for (zxid, path, data) in &acked {
         if existing.get(path) != Some(data) {
             let actual = existing.get(path);
             return Err(format!(
-                "{path} was acknowledged by {zxid} with {data}, and has {actual:?}"
+                "{path} was acknowledged at zxid {zxid} with data {data}, but now has {actual:?}"
             ));
         }
     }
     let mut by_data = BTreeMap::new();
     for (path, data) in existing {
         if let Some(other) = by_data.insert(data, path) {
-            return Err(format!("one request has made {other} and {path}"));
+            return Err(format!("a single request created both {other} and {path}"));
         }
     }
     match acked.len() {
-        0 => Err("not one sequential node was acknowledged".to_owned()),
-        count => Ok(format!("{count} numbered nodes")),
+        0 => Err("no sequential create was acknowledged".to_owned()),
+        count => Ok(format!("{count} sequential nodes")),
     }
 }
 

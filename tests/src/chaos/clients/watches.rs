@@ -1,4 +1,6 @@
-//! A client creates, changes and deletes nodes, and another one is told of it by watches. In the end that one knows what there is.
+//! A workload that checks that a watch-driven cache converges to the server's state.
+//!
+//! One client creates, updates and deletes nodes, while another replays its cache's change stream.
 
 use std::time::Duration;
 
@@ -10,15 +12,18 @@ use super::{Scenario, outcome};
 use crate::cache_checker::{ChangeReplayer, server_nodes};
 
 const PATH: &str = "/watched";
-/// So few that each one changes often.
+/// Kept small so that each node changes often.
 const NODES: usize = 20;
-/// How long to wait for a change before the next look whether the faults are over.
+/// How long to wait for a change before checking whether the scenario has stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// See the page of the file. What contradicts what was told before is a panic.
+/// Replays cache changes until the scenario stops, waits for convergence, and returns a summary.
 ///
 /// # Errors
-/// What does not hold.
+/// If no change was received, or a request fails unexpectedly.
+///
+/// # Panics
+/// If a change contradicts an earlier one, or the cache does not converge.
 pub async fn run(scenario: Scenario) -> Result<String, String> {
     let (writer, watcher) = (scenario.client().await?, scenario.client().await?);
     let created = writer.create(PATH, "").await;
@@ -28,7 +33,7 @@ pub async fn run(scenario: Scenario) -> Result<String, String> {
     let writing = tokio::spawn(write(writer, scenario.clone()));
     let mut changes = 0;
     while scenario.tick().await {
-        // Whoever is dropped while he waits has missed nothing.
+        // `apply_next` is cancel safe, so a timeout does not lose a change.
         if timeout(POLL_INTERVAL, replayer.apply_next()).await.is_ok() {
             changes += std::mem::take(&mut replayer.events).len();
         }
@@ -38,8 +43,8 @@ pub async fn run(scenario: Scenario) -> Result<String, String> {
         .wait_for_nodes(&server_nodes(&writer, PATH).await)
         .await;
     match changes {
-        0 => Err("no change was told".to_owned()),
-        changes => Ok(format!("{changes} changes seen")),
+        0 => Err("the cache reported no changes".to_owned()),
+        changes => Ok(format!("{changes} cache changes")),
     }
 }
 

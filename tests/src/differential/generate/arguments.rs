@@ -1,4 +1,4 @@
-//! Chooses the paths, data, versions and ACLs of operations. There are few of each, so that operations affect each other.
+//! Random paths, data, versions and ACLs, drawn from small pools so that operations interact.
 
 use bytes::Bytes;
 use zk_proto::{Acl, Id, Perms};
@@ -6,7 +6,7 @@ use zk_proto::{Acl, Id, Perms};
 use super::Generator;
 use crate::differential::ApacheVersion;
 
-/// Kinds of watches that a path is used for; against 3.8.0 each path has one.
+/// A kind of watch. Against 3.8.0, each path is used for only one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WatchKind {
     OneShot,
@@ -14,7 +14,7 @@ pub(super) enum WatchKind {
     Recursive,
 }
 
-/// Paths that no server takes for a write.
+/// Paths that every server rejects in a write.
 const INVALID_PATHS: [&str; 14] = [
     "",
     "zzz",
@@ -43,7 +43,7 @@ const RESERVED_PATHS: [&str; 5] = [
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 impl Generator {
-    /// A path anywhere, often one that was used before.
+    /// Returns a random path, often a recently used one.
     pub(super) fn path(&mut self) -> String {
         if self.chance(45) && !self.recent_paths.is_empty() {
             let path = self.recent_paths[self.rng.usize(..self.recent_paths.len())].clone();
@@ -86,18 +86,18 @@ impl Generator {
         path
     }
 
-    /// A path whose node every connection may read.
+    /// Returns a path for `exists`. Against 3.8.0, it must be readable by every connection.
     pub(super) fn readable_path(&mut self) -> String {
         loop {
             let path = self.path();
-            // exists-unreadable
+            // See `exists-unreadable` in `DEVIATIONS_38`.
             if !(self.rules.version == ApacheVersion::V38 && may_deny_read(&path)) {
                 return path;
             }
         }
     }
 
-    /// A path that is used for this kind of watch.
+    /// Returns a path on which this kind of watch is allowed.
     pub(super) fn watch_path(&mut self, kind: WatchKind) -> String {
         loop {
             let path = self.echoed_path();
@@ -107,20 +107,19 @@ impl Generator {
         }
     }
 
-    /// A path that comes back in an answer or event as it was sent.
+    /// Returns a path that servers echo unchanged in replies and events.
     pub(super) fn echoed_path(&mut self) -> String {
         loop {
             let path = self.path();
-            // surrogates
+            // See `surrogates` in `DIFFERENCES`.
             if path.chars().all(|char| char.len_utf8() < 4) {
                 return path;
             }
         }
     }
 
-    /// Whether a path may have this kind of watch.
     pub(super) fn allows_watch(&self, path: &str, kind: WatchKind) -> bool {
-        // watch-modes
+        // See `watch-modes` in `DEVIATIONS_38`.
         self.rules.version == ApacheVersion::V39 || watch_kind_of(path) == kind
     }
 
@@ -145,7 +144,7 @@ impl Generator {
         }
     }
 
-    /// An ACL for a node at `path`. Against 3.8.0 it lets everyone read, except below `/l`.
+    /// Returns a random ACL for the node at `path`. Outside `/l`, it never denies READ.
     pub(super) fn acl(&mut self, path: &str) -> Option<Vec<Acl>> {
         if self.chance(55) {
             return Some(vec![Acl::open_unsafe()]);
@@ -157,7 +156,7 @@ impl Generator {
         }
         let count = self.rng.usize(1..4);
         let mut list: Vec<Acl> = (0..count).map(|_| self.acl_entry()).collect();
-        // exists-unreadable, setWatches-unreadable
+        // See `exists-unreadable` in `DEVIATIONS_38` and `setWatches-unreadable` in `DIFFERENCES`.
         if !may_deny_read(path) {
             let index = self.rng.usize(..=list.len());
             list.insert(index, Acl::read_unsafe());
@@ -205,11 +204,11 @@ impl Generator {
     }
 }
 
-/// Whether READ may be denied at the path.
+/// Returns whether an ACL at `path` may deny READ.
 pub(super) fn may_deny_read(path: &str) -> bool {
     path == "/l" || path.starts_with("/l/")
 }
-/// Which kind of watch a path is used for against 3.8.0.
+/// Returns the only kind of watch that `path` is used for against 3.8.0.
 fn watch_kind_of(path: &str) -> WatchKind {
     match path.bytes().fold(0u32, |sum, byte| {
         sum.wrapping_mul(31).wrapping_add(byte.into())

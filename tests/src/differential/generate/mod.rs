@@ -1,14 +1,15 @@
-//! Generates a history from a seed: valid and invalid operations, single and pipelined, on a few paths, so that they
-//! affect each other.
+//! Generates a history from a seed.
 //!
-//! | below | what happens there |
-//! |---|---|
-//! | `/o` | everything; everyone may read |
-//! | `/l` | ACLs that deny READ, so no setWatches, and against 3.8.0 no exists (see `DEVIATIONS_38`) |
-//! | `/q` | a quota; never in a pipeline, where Java compares against a state that depends on its threads |
-//! | `/zookeeper`, invalid paths | refusals |
+//! A history mixes valid and invalid operations, both single and pipelined. It uses only a few
+//! paths so that operations interact:
 //!
-//! Every choice depends on the seed and on nothing else. `HAZARDS` lists what is never sent.
+//! * `/o`: all operations; readable by everyone.
+//! * `/l`: ACLs that deny READ. Excluded from `setWatches` and, against 3.8.0, from `exists` (see
+//!   `DEVIATIONS_38`).
+//! * `/q`: a quota. Never pipelined, because Apache's quota checks then depend on thread timing.
+//! * `/zookeeper` and invalid paths: requests that should be rejected.
+//!
+//! Generation is deterministic. `HAZARDS` lists the requests that are never sent.
 
 mod arguments;
 mod operations;
@@ -27,19 +28,21 @@ use super::step::{Corruption, Op, PasswordKind, SeenZxid, Step};
 use super::{ApacheVersion, Rules};
 use testkit::dump::SUPER_PASSWORD;
 
-/// How many clients a history has.
+/// The number of clients in a history.
 pub const CLIENTS: usize = 4;
 
-/// How many of a thousand steps kill the server; each costs Java a second.
+/// Kept low because each restart of Apache ZooKeeper takes a second.
 const RESTARTS_PER_1000_STEPS: u32 = 2;
 
-/// Makes a history with about `count` operations. Those of even seeds restart the server, those of odd ones use quotas.
+/// Generates a history of about `count` operations.
+///
+/// Even seeds include server restarts, and odd seeds use quotas.
 #[must_use]
 pub fn history(seed: u64, count: usize, rules: Rules) -> Vec<Step> {
     let mut generator = Generator {
         rng: Rng::with_seed(seed),
         rules,
-        // quota-after-restart
+        // See `quota-after-restart` in `DIFFERENCES`.
         restarts: seed.is_multiple_of(2),
         pipelined: false,
         recent_paths: Vec::new(),
@@ -89,11 +92,11 @@ fn plain_create(path: &str) -> Op {
 struct Generator {
     rng: Rng,
     rules: Rules,
-    /// Whether the server is restarted now and then; there are no quotas then.
+    /// Whether the history includes restarts, which rules out quotas.
     restarts: bool,
-    /// Whether the operation being made shares its packet with others.
+    /// Whether the operation being generated is part of a pipeline.
     pipelined: bool,
-    /// Paths used lately: what happened at a place is worth asking about.
+    /// Recently used paths, which are reused to observe the effects of earlier operations.
     recent_paths: Vec<String>,
 }
 
@@ -152,7 +155,8 @@ impl Generator {
         }
     }
 
-    /// Operations that must be alone in their packet, because their answer overtakes or ends the connection.
+    /// Generates an operation that must not be pipelined, because its reply can overtake others or
+    /// close the connection.
     fn unpipelined_op(&mut self) -> Op {
         match self.rng.u32(..100) {
             0..=31 => {
@@ -201,7 +205,7 @@ impl Generator {
         Op::new(OpCode::AUTH, Request::Auth(body))
     }
 
-    /// Arms, disarms, reads and corrects the quota of `/q`.
+    /// Generates an operation that creates, updates, deletes or reads the quota nodes of `/q`.
     fn quota(&mut self) -> Op {
         let limits = "/zookeeper/quota/q/zookeeper_limits";
         let stats = "/zookeeper/quota/q/zookeeper_stats";
@@ -297,7 +301,7 @@ impl Generator {
                     Request::Path(PathRequest { path: path.into() }),
                 )
             }
-            // setACL-in-flight
+            // See `setACL-in-flight` in `DIFFERENCES`.
             67..=71 if !self.pipelined => self.set_acl(),
             67..=71 => self.read(),
             72 => {
@@ -329,7 +333,7 @@ impl Generator {
                 )
             }
         };
-        // undecodable-write
+        // See `undecodable-write` in `DEVIATIONS_38`.
         let may_truncate = self.rules.version == ApacheVersion::V39 || !is_write(op.code);
         op.corruption = match self.rng.u32(..100) {
             0 if may_truncate => Corruption::Truncate(self.rng.usize(..1000)),
@@ -340,7 +344,7 @@ impl Generator {
     }
 }
 
-/// Whether the operation is given a zxid.
+/// Returns whether the operation is assigned a zxid.
 fn is_write(code: OpCode) -> bool {
     matches!(
         code,

@@ -1,4 +1,4 @@
-//! Generates single operations: creates, reads, ACLs, multis.
+//! Generators for create, read, setACL and multi requests.
 
 use zk_proto::OpCode;
 use zk_proto::jute::Ustring;
@@ -30,7 +30,7 @@ impl Generator {
         ]);
         let mut body = self.create_body(true);
         if code == OpCode::CREATE_CONTAINER && self.pipelined {
-            // ephemeral-container-in-flight
+            // Clear the ephemeral flag (known difference `ephemeral-container-in-flight`).
             body.flags &= !1;
         }
         Op::new(code, Request::Create(body))
@@ -84,7 +84,7 @@ impl Generator {
         }
     }
 
-    /// Turns a path into the prefix of a sequential one, now and then into its parent and a slash.
+    /// Turns `path` into a prefix for a sequential node, occasionally one that ends in `/` or `/.`.
     pub(super) fn make_sequential_prefix(&mut self, path: &mut String) {
         match self.rng.u32(..10) {
             0 => path.push('/'),
@@ -128,7 +128,7 @@ impl Generator {
     pub(super) fn set_acl(&mut self) -> Op {
         let path = loop {
             let path = self.path();
-            // What everything else happens below stays open to all.
+            // Leave the base nodes world-accessible, since all other requests operate under them.
             if !matches!(
                 path.as_str(),
                 "/" | ""
@@ -182,16 +182,16 @@ impl Generator {
             35..=41 => {
                 let mut body = self.multi_create();
                 if self.rules.version == ApacheVersion::V38 {
-                    // container-flags-in-multi
+                    // Always use the container flags (known difference `container-flags-in-multi`).
                     body.flags = 4;
                 }
-                // ephemeral-container-in-flight
+                // Clear the ephemeral flag (known difference `ephemeral-container-in-flight`).
                 body.flags &= !1;
                 MultiOp::CreateContainer(body)
             }
             42..=46 => {
                 let mut body = self.create_ttl_body(false);
-                // null-acl-in-multi
+                // Never send a null ACL (known difference `null-acl-in-multi`).
                 body.acl.get_or_insert_default();
                 MultiOp::CreateTtl(body)
             }
@@ -222,26 +222,26 @@ impl Generator {
         }
     }
 
-    /// The body of a create in a multi, without what the versions refuse differently there.
+    /// Generates a create for a multi, avoiding inputs that Apache versions reject differently.
     fn multi_create(&mut self) -> CreateRequest<'static> {
         loop {
             let body = self.create_body(false);
-            // null-path-in-multi, null-acl-in-multi
+            // Known differences `null-path-in-multi` and `null-acl-in-multi`.
             if body.path.0.is_some() && body.acl.is_some() {
                 return body;
             }
         }
     }
 
-    /// A multi with an operation that no multi has, or without its end.
+    /// Generates a multi that contains an unsupported operation or lacks its terminator.
     pub(super) fn malformed_multi(&mut self) -> Op {
         let bytes = match self.rng.u32(..3) {
-            // exists inside
+            // An exists operation, which a multi does not support.
             0 => b"\0\0\0\x03\0\xff\xff\xff\xff\0\0\0\x02/o\0\xff\xff\xff\xff\x01\xff\xff\xff\xff"
                 .to_vec(),
-            // opcode 99 inside
+            // Unknown opcode 99.
             1 => b"\0\0\0\x63\0\xff\xff\xff\xff\xff\xff\xff\xff\x01\xff\xff\xff\xff".to_vec(),
-            // no end
+            // A delete with no terminating header.
             _ => b"\0\0\0\x02\0\xff\xff\xff\xff\0\0\0\x02/z\0\0\0\0".to_vec(),
         };
         let code = self.pick(&[OpCode::MULTI, OpCode::MULTI, OpCode::MULTI_READ]);

@@ -1,4 +1,4 @@
-//! Generates requests that set, check, remove and restore watches.
+//! Generators for requests that add, check, remove and restore watches.
 
 use zk_proto::jute::Ustring;
 use zk_proto::session::{
@@ -36,7 +36,8 @@ impl Generator {
     pub(super) fn check_or_remove_watches(&mut self) -> Op {
         let v38 = self.rules.version == ApacheVersion::V38;
         let code = if v38 {
-            // check-finds-strangers
+            // On 3.8.0, checkWatches also matches the watches of other connections, so never send
+            // it.
             OpCode::REMOVE_WATCHES
         } else {
             self.pick(&[OpCode::CHECK_WATCHES, OpCode::REMOVE_WATCHES])
@@ -65,7 +66,7 @@ impl Generator {
         let list = |generator: &mut Self, kind: WatchKind| {
             let count = generator.rng.usize(..3);
             let paths = (0..count).map(|_| generator.watch_path(kind));
-            // setWatches-unreadable
+            // Skip nodes that may deny READ (known difference `setWatches-unreadable`).
             let readable = paths.filter(|path| kind != WatchKind::OneShot || !may_deny_read(path));
             Some(readable.map(Ustring::from).collect::<Vec<_>>())
         };

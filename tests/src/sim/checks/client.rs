@@ -1,5 +1,7 @@
-//! `ClientChecker`: what one client was told, against the [`History`] (I6, I8, I9, I10). An answer names a transaction, and has to be what is true there. So it is
-//! judged as soon as that transaction is known to be agreed on.
+//! Validation of one client's replies and events against the [`History`] (I6, I8, I9, I10, I12).
+//!
+//! Every reply carries a zxid and must match the state at that zxid, so it is checked as soon as
+//! that transaction is known to be committed.
 
 use std::collections::VecDeque;
 
@@ -10,159 +12,162 @@ use zk_proto::{ErrorCode, OpCode, SessionId, Stat, Zxid};
 use super::history::{Children, History, parent};
 use super::watches::{Event, Watches};
 
-/// What a client writes.
+/// A write operation issued by a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Write {
-    /// A new node. With `numbered` the server appends a number.
+    /// Creates a node.
     Create {
-        /// Where.
+        /// The node's path, or its prefix if the node is sequential.
         path: String,
-        /// Its data.
+        /// The initial data.
         data: Bytes,
-        /// Whether it goes with its session.
+        /// Whether the node is ephemeral.
         is_ephemeral: bool,
-        /// Whether the path is a beginning.
+        /// Whether the server appends a sequence number to the path.
         is_sequential: bool,
     },
-    /// A node less.
+    /// Deletes a node.
     Delete {
-        /// Which.
+        /// The node's path.
         path: String,
-        /// Its version, or −1.
+        /// The expected version, or -1 for any version.
         version: i32,
     },
-    /// New data.
+    /// Sets a node's data.
     Set {
-        /// Of which node.
+        /// The node's path.
         path: String,
-        /// What.
+        /// The new data.
         data: Bytes,
-        /// The version before, or −1.
+        /// The expected version, or -1 for any version.
         version: i32,
     },
-    /// A new access list, which lets in everybody as well.
+    /// Replaces a node's ACL with a different one that still grants full access.
     SetAcl {
-        /// Of which node.
+        /// The node's path.
         path: String,
     },
-    /// Nothing, if the node has this version.
+    /// Checks a node's version without modifying it.
     Check {
-        /// Which node.
+        /// The node's path.
         path: String,
-        /// Its version.
+        /// The expected version, or -1 for any version.
         version: i32,
     },
 }
 
-/// What a client reads.
+/// A read operation issued by a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Read {
-    /// Whether the node is there.
+    /// An `exists` request.
     Exists,
-    /// Its data.
+    /// A `getData` request.
     Data,
-    /// The names of its children.
+    /// A `getChildren2` request.
     Children,
 }
 
-/// What a client has asked for.
+/// A client request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// One operation.
+    /// A single write.
     Write(Write),
-    /// Several as one. None of them concerns a node of another one, or its parent.
+    /// An atomic batch of writes. No write may touch another write's node or its parent.
     Multi(Vec<Write>),
-    /// A read, and whether it leaves a watch.
+    /// A read of the given path, and whether it sets a watch.
     Read(Read, String, bool),
-    /// To be shown what is newest.
+    /// A sync, which brings the client's member up to date with the leader.
     Sync,
-    /// A persistent watch, which may be recursive.
+    /// A request for a persistent watch on the given path, and whether it is recursive.
     AddWatch(String, bool),
-    /// The watches of the last connection, which has shown everything up to this transaction.
+    /// A request to restore watches after a reconnect, with the last zxid that the client saw.
     SetWatches(Zxid, Watches),
-    /// The end of the session.
+    /// A request to close the session.
     CloseSession,
-    /// Nothing.
+    /// A heartbeat.
     Ping,
 }
 
-/// What an answer has beside its header.
+/// The decoded body of a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplyBody {
-    /// Nothing that matters.
+    /// No body, or one that is not checked.
     Empty,
-    /// The path of a new node.
+    /// The path of the created node.
     Path(String),
-    /// A node, and its data if they were asked for.
+    /// A node's stat, and its data if requested.
     Node(Stat, Option<Bytes>),
-    /// Children.
+    /// The number of children and the sum of their name hashes.
     Children(usize, u64),
-    /// What came of each operation.
+    /// The result of each operation in a multi.
     Multi(Vec<ErrorCode>),
 }
 
-/// An answer.
+/// A reply, paired with its request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
-    /// To what.
+    /// The request being replied to.
     pub request: Request,
-    /// The newest transaction that any client had seen when this was asked.
+    /// The highest zxid that any client had seen when the request was sent.
     pub global_zxid: Zxid,
-    /// What the header says is shown.
+    /// The zxid in the reply header.
     pub zxid: Zxid,
-    /// What came of it.
+    /// The error code in the reply header.
     pub err: ErrorCode,
-    /// The rest.
+    /// The reply body.
     pub body: ReplyBody,
 }
 
-/// What a client hears.
+/// An event observed by a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Observation {
-    /// A connection, which goes on with this session or begins it.
+    /// The client connected, creating or resuming this session.
     Connected(SessionId),
-    /// An answer.
+    /// A reply arrived.
     Reply(Box<Reply>),
-    /// An event, with its transaction, or −1 for one that was missed.
+    /// A watch event arrived. Its zxid is -1 if `setWatches` replayed it.
     Event(Zxid, EventType, String),
-    /// The end of a connection, with what was not answered, in order.
+    /// The connection closed with these requests in flight, listed in send order.
     Disconnected(Vec<Request>),
-    /// The session was refused: it is over.
+    /// The server rejected a reconnect because this session has expired.
     Expired(SessionId),
 }
 
-/// Hears what one client hears, and judges it.
+/// The checker for one client's observations.
 #[derive(Debug, Default)]
 pub struct ClientChecker {
     session: SessionId,
-    /// Not judged yet.
+    /// Observations waiting for the history to reach their zxid.
     unchecked: VecDeque<Observation>,
-    /// What the server has to know of what is watched here.
+    /// The watches that the server should hold for this connection.
     watches: Watches,
-    /// Everything that changed up to here has led to its events.
+    /// Events have been verified for all changes up to this zxid.
     events_checked_up_to: Zxid,
-    /// Events that came since the last answer.
+    /// Events received since the last reply.
     events: VecDeque<(Zxid, Event)>,
-    /// Writes that have lost their connection, by connection and in order.
+    /// The payloads of writes in flight at each disconnect, grouped by connection and in send
+    /// order.
     lost_writes: Vec<Vec<Bytes>>,
-    /// The data of this session's writes that lost their connection since its last reply.
+    /// The payloads of this session's writes that have lost their connection since its last reply.
     in_doubt: Vec<Bytes>,
-    /// Such writes, each with the zxid of the session's first reply on a later connection.
+    /// Formerly in-doubt payloads, each with the zxid of the session's first reply on a later
+    /// connection.
     superseded: Vec<(Bytes, Zxid)>,
-    /// Sessions that were refused.
+    /// Sessions that a server reported as expired.
     expired: Vec<SessionId>,
 }
 
 impl ClientChecker {
-    /// The client was told this.
+    /// Queues an observation for checking.
     pub fn observe(&mut self, observation: Observation) {
         self.unchecked.push_back(observation);
     }
 
-    /// Judges what can be judged by now.
+    /// Checks the queued observations that `history` already covers.
     ///
     /// # Errors
-    /// What the client must not have been told.
+    ///
+    /// Returns the first invariant violation.
     pub fn check(&mut self, history: &History) -> Result<(), String> {
         while let Some(next) = self.unchecked.front()
             && self.required_zxid(next) <= history.last_zxid()
@@ -173,7 +178,7 @@ impl ClientChecker {
         Ok(())
     }
 
-    /// Which transaction must be known.
+    /// Returns the zxid that the history must reach before `observation` can be checked.
     fn required_zxid(&self, observation: &Observation) -> Zxid {
         match observation {
             Observation::Reply(reply) => reply.zxid,
@@ -200,11 +205,11 @@ impl ClientChecker {
                     Request::SetWatches(since, watches) if reply.err == ErrorCode::OK => {
                         self.check_set_watches(history, *since, watches, reply.zxid)
                     }
-                    // Nothing was shown.
+                    // The reply carries no zxid, so it implies no events.
                     _ if reply.zxid <= Zxid(0) => Ok(()),
                     _ => self.check_events(history, reply.zxid, false),
                 };
-                events_result.map_err(|reason| format!("I10: {reason}, and then {reply:?}"))?;
+                events_result.map_err(|reason| format!("I10: {reason} before {reply:?}"))?;
                 self.check_reply(&reply, history)?;
                 if reply.zxid > Zxid(0) {
                     let writes = self.in_doubt.drain(..);
@@ -215,7 +220,7 @@ impl ClientChecker {
             Observation::Disconnected(pending) => {
                 if let Some((last, _)) = self.events.back().filter(|(zxid, _)| *zxid > Zxid(0)) {
                     self.check_events(history, *last, true)
-                        .map_err(|reason| format!("I10: {reason}, and then no more"))?;
+                        .map_err(|reason| format!("I10: {reason} before the connection closed"))?;
                 }
                 self.events.clear();
                 self.watches = Watches::default();
@@ -227,7 +232,8 @@ impl ClientChecker {
         Ok(())
     }
 
-    /// The client sees everything up to this transaction: it has to have the events of that. Only the first of them if the connection has ended.
+    /// Checks that the client received exactly the events for changes up to `zxid`. If it has
+    /// disconnected, a prefix of them is enough.
     fn check_events(
         &mut self,
         history: &History,
@@ -248,7 +254,7 @@ impl ClientChecker {
                     None if is_disconnected => return Ok(()),
                     other => {
                         return Err(format!(
-                            "{event:?} of {} was due, and {other:?} came",
+                            "expected event {event:?} for {}, but received {other:?}",
                             change.zxid
                         ));
                     }
@@ -261,12 +267,12 @@ impl ClientChecker {
             .front()
             .filter(|(event_zxid, _)| *event_zxid <= zxid)
         {
-            Some(event) => Err(format!("{event:?} came, and nothing was due")),
+            Some(event) => Err(format!("received unexpected event {event:?}")),
             None => Ok(()),
         }
     }
 
-    /// What was watched at the last connection is watched again.
+    /// Restores the previous connection's watches and checks that the missed events were replayed.
     fn check_set_watches(
         &mut self,
         history: &History,
@@ -280,7 +286,8 @@ impl ClientChecker {
         let received: Vec<_> = self.events.drain(..).map(|(_, event)| event).collect();
         if missed != received {
             return Err(format!(
-                "{missed:?} was missed between {since} and {now}, and {received:?} came"
+                "expected a replay of {missed:?} for changes between {since} and {now}, but \
+                 received {received:?}"
             ));
         }
         Ok(())
@@ -295,7 +302,7 @@ impl ClientChecker {
             body,
         } = reply;
         let zxid = *zxid;
-        // The session was ending, or is at another member.
+        // The request was not processed: the session is closing or has moved to another member.
         if [ErrorCode::SESSION_EXPIRED, ErrorCode::SESSION_MOVED].contains(err) {
             return Ok(());
         }
@@ -305,12 +312,13 @@ impl ClientChecker {
         );
         if is_write && zxid <= *global_zxid || *request == Request::Sync && zxid < *global_zxid {
             return Err(format!(
-                "linearizability: {global_zxid} was seen before this was asked: {reply:?}"
+                "linearizability violation: a client saw {global_zxid} before this request was \
+                 sent: {reply:?}"
             ));
         }
         if is_write && history.origin(zxid).map(|(session, _)| session) != Some(self.session) {
             return Err(format!(
-                "I6: {zxid} is not of session {}, which has {reply:?}",
+                "I6: {zxid} does not belong to session {}, which received {reply:?}",
                 self.session
             ));
         }
@@ -325,7 +333,9 @@ impl ClientChecker {
             Request::Multi(writes) => {
                 let expected = expected_multi_codes(writes, history, zxid);
                 if *body != ReplyBody::Multi(expected.clone()) {
-                    return Err(format!("I6: {expected:?} is true at {zxid}: {reply:?}"));
+                    return Err(format!(
+                        "I6: expected multi results {expected:?} at {zxid}, but received {reply:?}"
+                    ));
                 }
                 if expected.iter().all(|code| *code == ErrorCode::OK) {
                     for write in writes {
@@ -358,7 +368,7 @@ impl ClientChecker {
             Request::CloseSession => {
                 if history.origin(zxid) != Some((self.session, OpCode::CLOSE_SESSION)) {
                     return Err(format!(
-                        "I8: {zxid} does not end session {}: {reply:?}",
+                        "I8: {zxid} does not close session {}: {reply:?}",
                         self.session
                     ));
                 }
@@ -369,7 +379,7 @@ impl ClientChecker {
         check_error_code(expected, reply)
     }
 
-    /// Whether a write that was confirmed is in the history.
+    /// Checks that an acknowledged write took effect at `zxid`.
     fn check_write(
         &self,
         write: &Write,
@@ -391,7 +401,7 @@ impl ClientChecker {
                         created
                     }
                     ReplyBody::Empty => path,
-                    _ => return Err(format!("I6: {write:?} is answered with {body:?}")),
+                    _ => return Err(format!("I6: unexpected reply body {body:?} for {write:?}")),
                 };
                 history.node(path, zxid).is_some_and(|node| {
                     let is_ours = node.owner == self.session;
@@ -416,12 +426,12 @@ impl ClientChecker {
         match is_applied {
             true => Ok(()),
             false => Err(format!(
-                "I6: {write:?} was confirmed as {zxid}, which has not done it"
+                "I6: {write:?} was acknowledged at {zxid}, but that transaction did not apply it"
             )),
         }
     }
 
-    /// Whether what was read is what was true, and what should have come of it.
+    /// Checks a read result against the state at `zxid` and returns the expected error code.
     fn check_read(
         &self,
         (read, path): (Read, &str),
@@ -446,31 +456,34 @@ impl ClientChecker {
                 } = history.children(path, zxid);
                 (*count, *names) == (expected_count, expected_names)
             }
-            // An error, which is compared.
+            // An error reply has no body; the caller checks its code.
             _ => true,
         };
         match is_consistent {
             true => Ok(ErrorCode::OK),
             false => Err(format!(
-                "I9: {path} is {node:?} at {zxid}, and {body:?} was read"
+                "I9: {path} is {node:?} at {zxid}, but the read returned {body:?}"
             )),
         }
     }
 
-    /// Nothing more will come, and the client has heard everything.
+    /// Runs the end-of-run checks, once the client has received all of its replies and events.
     ///
     /// # Errors
-    /// What does not hold.
+    ///
+    /// Returns the first invariant violation.
     pub fn check_final(&mut self, history: &History) -> Result<(), String> {
         self.check(history)?;
         if let Some(observation) = self.unchecked.front() {
-            return Err(format!("I6: nobody has agreed on {observation:?}"));
+            return Err(format!(
+                "I6: a client observed a transaction that never committed: {observation:?}"
+            ));
         }
         self.check_events(history, history.last_zxid(), false)
-            .map_err(|reason| format!("I10: {reason}, at the end"))?;
+            .map_err(|reason| format!("I10: {reason} by the end of the run"))?;
         if let Some(session) = self.expired.iter().find(|id| history.is_live(**id)) {
             return Err(format!(
-                "I8: session {session} was refused, and lives at the end"
+                "I8: session {session} was reported as expired, but is live at the end of the run"
             ));
         }
         for (data, seen) in &self.superseded {
@@ -484,13 +497,13 @@ impl ClientChecker {
         for writes in &self.lost_writes {
             let committed = writes.iter().map(|data| history.zxid_of_write(data));
             let committed: Vec<_> = committed.collect();
-            // The first ones, in their order.
+            // The committed writes must be a prefix of those sent, in the same order.
             let prefix_len = committed.iter().take_while(|zxid| zxid.is_some()).count();
             if !committed.is_sorted_by(|one, other| other.is_none() || one < other)
                 || committed[prefix_len..].iter().any(Option::is_some)
             {
                 return Err(format!(
-                    "I9: writes of one connection were done as {committed:?}"
+                    "I9: writes on one connection did not commit in FIFO order: {committed:?}"
                 ));
             }
         }
@@ -501,7 +514,9 @@ impl ClientChecker {
 fn check_error_code(expected: ErrorCode, reply: &Reply) -> Result<(), String> {
     match expected == reply.err {
         true => Ok(()),
-        false => Err(format!("I9: {expected:?} is true at that time: {reply:?}")),
+        false => Err(format!(
+            "I9: expected error code {expected:?}, but received {reply:?}"
+        )),
     }
 }
 
@@ -518,7 +533,8 @@ fn payloads(request: &Request) -> impl Iterator<Item = Bytes> {
     })
 }
 
-/// The data of a write that nothing can keep from being done, if its session lives.
+/// Returns the payload of a write that cannot fail while its session is live, namely a sequential
+/// create.
 fn infallible_payload(request: Request) -> Option<Bytes> {
     match request {
         Request::Write(Write::Create {
@@ -530,7 +546,7 @@ fn infallible_payload(request: Request) -> Option<Bytes> {
     }
 }
 
-/// What comes of a write by what this transaction has found.
+/// Returns the error code that `write` should produce, given the state just before `zxid`.
 fn expected_code(write: &Write, history: &History, zxid: Zxid) -> ErrorCode {
     let check_version = |path: &str, expected: i32| match history.node_before(path, zxid) {
         None => ErrorCode::NO_NODE,
@@ -563,7 +579,7 @@ fn expected_code(write: &Write, history: &History, zxid: Zxid) -> ErrorCode {
     }
 }
 
-/// What comes of several writes as one.
+/// Returns the error code that each operation of a multi should produce at `zxid`.
 fn expected_multi_codes(writes: &[Write], history: &History, zxid: Zxid) -> Vec<ErrorCode> {
     let each = writes
         .iter()

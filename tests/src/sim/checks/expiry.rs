@@ -1,4 +1,7 @@
-//! When sessions may expire (I8): not before their client has been silent for the whole timeout, as far as the leader knows who ends them.
+//! Detection of premature session expiry (I8).
+//!
+//! A leader may expire a session only after it has seen no activity from the client for the full
+//! session timeout.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,34 +12,35 @@ use zk_proto::txn::{Txn, TxnHeader, decode_txn};
 use zk_proto::{OpCode, SessionId, Xid};
 use zk_server_lite::time::Time;
 
-/// What leaders have heard of sessions.
+/// The checker for session expiry, which tracks the session activity known to each leader.
 #[derive(Debug, Default)]
 pub struct ExpiryChecker {
     timeouts: BTreeMap<SessionId, Duration>,
-    /// Since when each member leads. It gives all sessions their whole timeout then.
+    /// When each member last became leader. A new leader restarts every session's timeout.
     leading_since: BTreeMap<usize, Time>,
     last_touch: BTreeMap<(usize, SessionId), Time>,
 }
 
 impl ExpiryChecker {
-    /// A member leads from now on.
+    /// Records that `member` became leader at `now`.
     pub fn on_leading(&mut self, member: usize, now: Time) {
         self.leading_since.insert(member, now);
     }
 
-    /// A leader has heard from a client, at this time or later.
+    /// Records that `member` saw activity on `session` at or after `since`.
     pub fn on_touch(&mut self, member: usize, session: SessionId, since: Time) {
         let last_touch = self.last_touch.entry((member, session)).or_default();
         *last_touch = since.max(*last_touch);
     }
 
-    /// A leader proposes this transaction.
+    /// Checks a transaction proposed by the leader `member`.
     ///
     /// # Errors
-    /// When it ends a session too early.
+    ///
+    /// Fails if the transaction expires a session too early or cannot be decoded.
     pub fn on_proposal(&mut self, member: usize, bytes: &Bytes, now: Time) -> Result<(), String> {
         let header = TxnHeader::decode(&mut Reader::new(bytes, "TxnHeader"))
-            .map_err(|error| format!("I3: a proposal cannot be read: {error}"))?;
+            .map_err(|error| format!("I3: failed to decode a proposal: {error}"))?;
         let session = header.client_id;
         match header.op {
             OpCode::CREATE_SESSION => {
@@ -46,7 +50,7 @@ impl ExpiryChecker {
                 }
                 self.on_touch(member, session, now);
             }
-            // With a number it was asked for.
+            // A cxid of 0 marks an expiry; a client's own closeSession has a nonzero one.
             OpCode::CLOSE_SESSION if header.cxid == Xid(0) => {
                 let last_touch = self
                     .last_touch
@@ -58,7 +62,8 @@ impl ExpiryChecker {
                 let timeout = self.timeouts.get(&session).copied().unwrap_or_default();
                 if silence < timeout {
                     return Err(format!(
-                        "I8: member {member} ends session {session} after {silence:?} of silence, and its timeout is {timeout:?}"
+                        "I8: member {member} expired session {session} after {silence:?} of \
+                         inactivity, but its timeout is {timeout:?}"
                     ));
                 }
             }

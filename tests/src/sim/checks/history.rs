@@ -1,5 +1,7 @@
-//! `History`: what members have agreed on, and what each transaction makes of the nodes. It is a plain reading of the transactions, which shares
-//! nothing with the tree of the server. So whatever a client is told can be compared with what was true at that transaction.
+//! A reference model of the committed transactions and the state after each one.
+//!
+//! The model shares no code with the server's data tree, so it provides an independent check of any
+//! reply at any zxid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -8,53 +10,53 @@ use bytes::Bytes;
 use zk_proto::txn::{CreateTxn, Txn, decode_txn};
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
 
-/// A node, without its children.
+/// The state of a node, excluding its children.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Node {
-    /// The transaction that created it.
+    /// The zxid that created the node.
     pub czxid: Zxid,
-    /// The transaction that last set its data.
+    /// The zxid that last modified the node's data.
     pub mzxid: Zxid,
-    /// How often that was.
+    /// The number of changes to the node's data.
     pub version: i32,
-    /// How often its access list was set.
+    /// The number of changes to the node's ACL.
     pub aversion: i32,
-    /// Its data.
+    /// The node's data.
     pub data: Option<Bytes>,
-    /// Whose it is, or nobody's.
+    /// The owning session if the node is ephemeral, otherwise 0.
     pub owner: SessionId,
 }
 
-/// The children of a node.
+/// A summary of a node's children.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Children {
-    /// How many.
+    /// The number of children.
     pub count: usize,
-    /// The sum of the [hashes](hash) of their names.
+    /// The wrapping sum of [`hash_name`] over the children's names.
     pub name_hash_sum: u64,
-    /// The transaction that last created or deleted one; that of the node itself if none has.
+    /// The zxid that last created or deleted a child, or the node's `czxid` if there is none.
     pub pzxid: Zxid,
 }
 
-/// What happened to a node.
+/// The kind of a [`Change`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// It was created.
+    /// The node was created.
     Created,
-    /// It was deleted.
+    /// The node was deleted.
     Deleted,
-    /// Its data was set.
+    /// The node's data was set.
     DataChanged,
 }
 
-/// A change that may concern those who watch.
+/// A change to a node that can trigger watches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// By which transaction.
+    /// The zxid of the transaction that made the change.
     pub zxid: Zxid,
-    /// What.
+    /// The kind of change.
     pub kind: ChangeKind,
-    /// Of which node.
+    /// The path of the changed node.
     pub path: Box<str>,
 }
 
@@ -64,10 +66,10 @@ struct Session {
     ephemerals: BTreeSet<Box<str>>,
 }
 
-/// Something from each transaction on that changed it.
+/// The successive values of an item, each with the zxid at which it took effect.
 type Versions<T> = Vec<(Zxid, T)>;
 
-/// What all members agree on. The page of the file says more.
+/// The committed history, which can be queried for the state at any zxid.
 #[derive(Debug, Default)]
 pub struct History {
     last_zxid: Zxid,
@@ -75,16 +77,16 @@ pub struct History {
     children: BTreeMap<Box<str>, Versions<Children>>,
     changes: Vec<Change>,
     sessions: BTreeMap<SessionId, Session>,
-    /// Who asked for each transaction, and for what.
+    /// The session and opcode of each transaction.
     origins: BTreeMap<Zxid, (SessionId, OpCode)>,
     requests: BTreeSet<(SessionId, Xid)>,
-    /// Data that clients have written, which are all different.
+    /// The zxid that wrote each payload. Clients never write the same payload twice.
     zxid_by_data: BTreeMap<Bytes, Zxid>,
     /// The highest sequence number under each parent.
     sequences: BTreeMap<Box<str>, u32>,
 }
 
-/// A name in [`Children::name_hash_sum`].
+/// Hashes a child name for [`Children::name_hash_sum`].
 #[must_use]
 pub fn hash_name(name: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
@@ -92,7 +94,6 @@ pub fn hash_name(name: &str) -> u64 {
     hasher.finish()
 }
 
-/// The path above.
 #[must_use]
 pub(super) fn parent(path: &str) -> &str {
     match path.rsplit_once('/') {
@@ -101,7 +102,7 @@ pub(super) fn parent(path: &str) -> &str {
     }
 }
 
-/// What there was after a transaction, or just before it.
+/// Returns the value in effect after `zxid`.
 fn version_at<T>(versions: Option<&Versions<T>>, zxid: Zxid) -> Option<&T> {
     let versions = versions?;
     let next = versions.partition_point(|(since, _)| *since <= zxid);
@@ -118,25 +119,25 @@ fn prev_zxid(zxid: Zxid) -> Zxid {
 }
 
 impl History {
-    /// The last transaction.
+    /// Returns the zxid of the last committed transaction.
     #[must_use]
     pub fn last_zxid(&self) -> Zxid {
         self.last_zxid
     }
 
-    /// A node as it was after this transaction.
+    /// Returns the state of the node at `path` after `zxid`.
     #[must_use]
     pub fn node(&self, path: &str, zxid: Zxid) -> Option<&Node> {
         version_at(self.nodes.get(path), zxid)?.as_ref()
     }
 
-    /// A node as this transaction found it.
+    /// Returns the state of the node at `path` just before `zxid`.
     #[must_use]
     pub fn node_before(&self, path: &str, zxid: Zxid) -> Option<&Node> {
         self.node(path, prev_zxid(zxid))
     }
 
-    /// The children of a node after this transaction.
+    /// Returns a summary of the children of `path` after `zxid`.
     #[must_use]
     pub fn children(&self, path: &str, zxid: Zxid) -> Children {
         version_at(self.children.get(path), zxid)
@@ -144,13 +145,13 @@ impl History {
             .unwrap_or_default()
     }
 
-    /// How many children this transaction found.
+    /// Returns the number of children of `path` just before `zxid`.
     #[must_use]
     pub fn child_count_before(&self, path: &str, zxid: Zxid) -> usize {
         self.children(path, prev_zxid(zxid)).count
     }
 
-    /// What has changed behind the first transaction, up to the second.
+    /// Returns the changes with a zxid greater than `after` and at most `up_to`.
     #[must_use]
     pub fn changes(&self, after: Zxid, up_to: Zxid) -> &[Change] {
         let position = |zxid| self.changes.partition_point(|change| change.zxid <= zxid);
@@ -158,47 +159,50 @@ impl History {
         &self.changes[position(after).min(end)..end]
     }
 
-    /// Who asked for a transaction, and for what.
+    /// Returns the session and opcode of the transaction at `zxid`.
     #[must_use]
     pub fn origin(&self, zxid: Zxid) -> Option<(SessionId, OpCode)> {
         self.origins.get(&zxid).copied()
     }
 
-    /// By which transaction these data were written.
+    /// Returns the zxid of the transaction that wrote `data`.
     #[must_use]
     pub fn zxid_of_write(&self, data: &Bytes) -> Option<Zxid> {
         self.zxid_by_data.get(data).copied()
     }
 
-    /// Whether a session has begun and not ended.
+    /// Returns whether `session` has been created and not yet closed.
     #[must_use]
     pub fn is_live(&self, session: SessionId) -> bool {
         let session = self.sessions.get(&session);
         session.is_some_and(|session| session.closed_at.is_none())
     }
 
-    /// Returns the sessions that have not ended.
+    /// Returns the sessions that have not been closed.
     pub fn live_sessions(&self) -> impl Iterator<Item = SessionId> {
         let sessions = self.sessions.keys().copied();
         sessions.filter(|session| self.is_live(*session))
     }
 
-    /// All nodes that there are now.
+    /// Returns all nodes that exist at the end of the history.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, &Node)> {
         let nodes = self.nodes.iter();
         nodes.filter_map(|(path, versions)| Some((&**path, versions.last()?.1.as_ref()?)))
     }
 
-    /// The next transaction.
+    /// Appends a committed transaction.
     ///
     /// # Errors
-    /// When nobody can have agreed on it: it does what was done before, or what cannot be done.
+    ///
+    /// Fails if the transaction is malformed or out of order, repeats an earlier request, or cannot
+    /// be applied to the current state.
     pub fn push(&mut self, zxid: Zxid, bytes: &Bytes) -> Result<(), String> {
         let (header, txn, _) =
-            decode_txn(bytes).map_err(|error| format!("I3: {zxid} cannot be read: {error}"))?;
+            decode_txn(bytes).map_err(|error| format!("I3: failed to decode {zxid}: {error}"))?;
         if header.zxid != zxid || zxid <= self.last_zxid {
             return Err(format!(
-                "I3: {} stands at {zxid}, behind {}",
+                "I3: mislabeled or out-of-order transaction: header zxid {}, committed as {zxid} \
+                 after {}",
                 header.zxid, self.last_zxid
             ));
         }
@@ -207,7 +211,7 @@ impl History {
         // The leader's own transactions have no positive cxid.
         if header.cxid.0 > 0 && !self.requests.insert((session, header.cxid)) {
             return Err(format!(
-                "I3: {zxid} is done for request {} of session {session}, as another one before",
+                "I3: {zxid} commits request {} of session {session} a second time",
                 header.cxid
             ));
         }
@@ -227,23 +231,25 @@ impl History {
         match txn {
             Txn::CreateSession { .. } => match self.sessions.insert(session, Session::default()) {
                 None => Ok(()),
-                Some(_) => Err(format!("begins session {session} again")),
+                Some(_) => Err(format!("creates session {session} again")),
             },
             Txn::CloseSession { paths } => {
                 let closing = self.sessions.get_mut(&session);
                 let Some(closing) = closing.filter(|session| session.closed_at.is_none()) else {
-                    return Err(format!("ends session {session}, which does not live"));
+                    return Err(format!("closes session {session}, which is not live"));
                 };
                 closing.closed_at = Some(zxid);
                 let mut ephemerals = std::mem::take(&mut closing.ephemerals);
                 for path in paths.iter().flatten() {
                     if !ephemerals.remove(path.or_empty()) {
                         let path = path.or_empty();
-                        return Err(format!("deletes {path}, which {session} does not own"));
+                        return Err(format!(
+                            "deletes {path}, which session {session} does not own"
+                        ));
                     }
                     self.delete(zxid, path.or_empty())?;
                 }
-                // Whatever the list says: nothing of a session outlives it.
+                // Ephemeral nodes never outlive their session, even if the transaction omits them.
                 ephemerals
                     .iter()
                     .try_for_each(|path| self.delete(zxid, path))
@@ -272,7 +278,7 @@ impl History {
                 node.aversion = set.version;
             }),
             Txn::Check(_) | Txn::Error(_) => Ok(()),
-            other => Err(format!("is {other:?}, which nobody asks for here")),
+            other => Err(format!("is {other:?}, which the workload never requests")),
         }
     }
 
@@ -281,12 +287,13 @@ impl History {
         self.changes.push(Change { zxid, kind, path });
     }
 
-    /// No data are written twice, as no client does that.
+    /// Records the zxid that wrote `data`. Payloads are unique, so a repeat means that a write was
+    /// applied twice.
     fn record_data(&mut self, zxid: Zxid, data: Option<&Bytes>) -> Result<(), String> {
         let data = data.filter(|data| !data.is_empty());
         match data.and_then(|data| self.zxid_by_data.insert(data.clone(), zxid)) {
             None => Ok(()),
-            Some(earlier) => Err(format!("writes what {earlier} has written")),
+            Some(earlier) => Err(format!("repeats the payload written by {earlier}")),
         }
     }
 
@@ -298,11 +305,11 @@ impl History {
     ) -> Result<(), String> {
         let path = create.path.or_empty();
         if self.node(path, zxid).is_some() {
-            return Err(format!("creates {path}, which is there"));
+            return Err(format!("creates {path}, which already exists"));
         }
         let parent_path = parent(path);
         if parent_path != "/" && self.node(parent_path, zxid).is_none() {
-            return Err(format!("creates {path}, and its parent is not there"));
+            return Err(format!("creates {path}, whose parent does not exist"));
         }
         if let Some(number) = sequence_number(path)
             && let Some(last) = self.sequences.insert(parent_path.into(), number)
@@ -316,7 +323,7 @@ impl History {
                 let owner = self.sessions.get_mut(&session);
                 let Some(owner) = owner.filter(|owner| owner.closed_at.is_none()) else {
                     return Err(format!(
-                        "creates {path} for session {session}, which does not live (I8)"
+                        "creates {path} for session {session}, which is not live (I8)"
                     ));
                 };
                 owner.ephemerals.insert(path.into());
@@ -349,7 +356,7 @@ impl History {
 
     fn delete(&mut self, zxid: Zxid, path: &str) -> Result<(), String> {
         if self.node(path, zxid).is_none() {
-            return Err(format!("deletes {path}, which is not there"));
+            return Err(format!("deletes {path}, which does not exist"));
         }
         if self.children(path, zxid).count > 0 {
             return Err(format!("deletes {path}, which has children"));
@@ -371,7 +378,7 @@ impl History {
         change: impl FnOnce(&mut Node),
     ) -> Result<(), String> {
         let Some(mut node) = self.node(path, zxid).cloned() else {
-            return Err(format!("changes {path}, which is not there"));
+            return Err(format!("modifies {path}, which does not exist"));
         };
         change(&mut node);
         let versions = self.nodes.entry(path.into()).or_default();
@@ -379,7 +386,8 @@ impl History {
         Ok(())
     }
 
-    /// The list of the parent of `path` changes.
+    /// Updates the child summary of the parent of `path`. `change` receives the hash of the child's
+    /// name.
     fn update_children(&mut self, zxid: Zxid, path: &str, change: impl FnOnce(&mut Children, u64)) {
         let parent_path = parent(path);
         let mut children = self.children(parent_path, zxid);

@@ -1,7 +1,10 @@
-//! What members write, against the rules by which an ensemble agrees (I1 to I6): all have one history, which only grows; each transaction of it was
-//! proposed by the leader of its epoch, and is on the disks of a majority; epochs never go back; and a disk keeps what it has confirmed.
+//! Validation of the members' disk writes against ZAB's safety properties (I1 to I6).
 //!
-//! It only hears what members want to have written, and does not know how they come to it.
+//! All members share a single, append-only history. Each committed transaction was proposed by the
+//! leader of its epoch and is durable on a majority. Epochs never decrease, and acknowledged writes
+//! survive a restart.
+//!
+//! The checker sees only the writes that members issue, not the protocol that leads to them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,14 +12,14 @@ use bytes::Bytes;
 use zk_proto::Zxid;
 use zk_zab::{Role, Ticket, Write};
 
-/// What a disk has.
+/// A summary of a member's persistent state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DiskState {
-    /// `acceptedEpoch`.
+    /// The member's `acceptedEpoch`.
     pub accepted_epoch: u32,
-    /// `currentEpoch`.
+    /// The member's `currentEpoch`.
     pub current_epoch: u32,
-    /// The last transaction.
+    /// The zxid of the last logged transaction.
     pub last_zxid: Zxid,
 }
 
@@ -40,11 +43,12 @@ impl DiskState {
 #[derive(Debug, Default)]
 struct Member {
     is_voter: bool,
-    /// What the disk has confirmed.
+    /// The state that the disk has acknowledged as durable.
     durable: DiskState,
-    /// What it will have after each write that it has not confirmed.
+    /// The state that results from each unacknowledged write.
     pending: VecDeque<(Ticket, DiskState)>,
-    /// The last transaction of the disk that it has lost. It may have been counted on, and until the member has it again, it does not vote.
+    /// The highest zxid on any disk that this member has lost. It still counts as a copy: a commit
+    /// may have relied on it, and the member does not vote until it has caught up.
     wiped_zxid: Zxid,
     role: Option<Role>,
 }
@@ -57,26 +61,26 @@ impl Member {
     }
 }
 
-/// A transaction that somebody has written, with the one before it.
+/// A logged transaction and the zxid of its predecessor.
 #[derive(Debug)]
 struct Entry {
     prev_zxid: Zxid,
     bytes: Bytes,
 }
 
-/// What all members have written.
+/// The checker for all members' logs and epochs.
 #[derive(Debug)]
 pub struct LogChecker {
     members: Vec<Member>,
     entries: BTreeMap<Zxid, Entry>,
-    /// Who has led each epoch, and the last transaction before it.
+    /// The leader of each epoch, and the last zxid before that epoch.
     leaders: BTreeMap<u32, (usize, Zxid)>,
-    /// What members have shown to clients, in order.
+    /// The zxids that have become visible to clients, in order.
     committed: Vec<Zxid>,
 }
 
 impl LogChecker {
-    /// Members with empty disks, of whom the first ones vote.
+    /// Creates a checker for `members` members with empty disks. The first `voters` of them vote.
     #[must_use]
     pub fn new(members: usize, voters: usize) -> Self {
         let members = (0..members).map(|index| Member {
@@ -91,7 +95,7 @@ impl LogChecker {
         }
     }
 
-    /// A member has lost its disk.
+    /// Records that a member lost its disk.
     pub fn on_wipe(&mut self, index: usize) {
         let member = &mut self.members[index];
         member.wiped_zxid = member.durable.last_zxid.max(member.wiped_zxid);
@@ -99,12 +103,15 @@ impl LogChecker {
         member.pending.clear();
     }
 
-    /// A member starts with what its disk has: all that was confirmed, and perhaps the next writes.
+    /// Checks the state that a member recovered at startup.
+    ///
+    /// It must consist of every acknowledged write, plus any prefix of the unacknowledged ones.
     ///
     /// # Errors
-    /// When it is anything else.
+    ///
+    /// Fails if the member recovered any other state.
     pub fn on_start(&mut self, index: usize, recovered: DiskState) -> Result<(), String> {
-        // A log that was cut at the beginning of an epoch ends with the transaction before.
+        // A log truncated to the start of an epoch ends with the preceding transaction.
         let normalize = |state: DiskState| {
             let last = self.last_txn_zxid(state.last_zxid);
             DiskState {
@@ -118,7 +125,7 @@ impl LogChecker {
             && !possible.any(|state| state == normalize(recovered))
         {
             return Err(format!(
-                "I6: member {index} starts with {recovered:?}, and its disk has confirmed {:?}",
+                "I6: member {index} recovered {recovered:?}, but its disk had acknowledged {:?}",
                 member.durable
             ));
         }
@@ -129,10 +136,11 @@ impl LogChecker {
         Ok(())
     }
 
-    /// A member has another role.
+    /// Records a member's role change.
     ///
     /// # Errors
-    /// When it leads an epoch that another one has led.
+    ///
+    /// Fails if the member leads an epoch that another member has led.
     pub fn on_role(&mut self, index: usize, role: Role) -> Result<(), String> {
         self.members[index].role = Some(role);
         if let Role::Leading(epoch) = role {
@@ -140,17 +148,22 @@ impl LogChecker {
             let (leader, _) = *self.leaders.entry(epoch).or_insert((index, prev_zxid));
             if leader != index {
                 return Err(format!(
-                    "I4: members {leader} and {index} have led epoch {epoch}"
+                    "I4: members {leader} and {index} both led epoch {epoch}"
                 ));
             }
         }
         Ok(())
     }
 
-    /// A member wants to have something written. True if nobody has written it before: it is a proposal.
+    /// Checks a write issued by a member.
+    ///
+    /// Returns `true` if the write is a new proposal, that is, a transaction that no member has
+    /// logged before.
     ///
     /// # Errors
-    /// When an epoch goes back, or the transaction has another place or content than elsewhere, or no leader has proposed it.
+    ///
+    /// Fails if an epoch decreases or was never accepted, or if the transaction skips a zxid,
+    /// differs from other logs in content or position, or was not proposed by a leader.
     pub fn on_write(
         &mut self,
         index: usize,
@@ -165,12 +178,12 @@ impl LogChecker {
             || after.current_epoch < before.current_epoch
         {
             return Err(format!(
-                "I4: the epochs of member {index} go back from {before:?} to {after:?}"
+                "I4: an epoch of member {index} decreased from {before:?} to {after:?}"
             ));
         }
         if after.current_epoch > after.accepted_epoch {
             return Err(format!(
-                "I4: member {index} has not accepted its current epoch: {after:?}"
+                "I4: currentEpoch exceeds acceptedEpoch on member {index}: {after:?}"
             ));
         }
         let Write::Append(txn) = write else {
@@ -179,11 +192,14 @@ impl LogChecker {
         let zxid = txn.zxid;
         if let Some(entry) = self.entries.get(&zxid) {
             if entry.bytes != txn.bytes {
-                return Err(format!("I1: member {index} has another transaction {zxid}"));
+                return Err(format!(
+                    "I1: member {index} logged a conflicting transaction at {zxid}"
+                ));
             }
             if entry.prev_zxid != self.last_txn_zxid(before.last_zxid) {
                 return Err(format!(
-                    "I2: member {index} has {zxid} behind {}, and others have it behind {}",
+                    "I2: member {index} logged {zxid} after {}, but other members logged it after \
+                     {}",
                     before.last_zxid, entry.prev_zxid
                 ));
             }
@@ -191,7 +207,7 @@ impl LogChecker {
         }
         if member.role != Some(Role::Leading(zxid.epoch())) {
             return Err(format!(
-                "I3: member {index} writes {zxid}, which nobody has proposed"
+                "I3: member {index} logged {zxid}, which no leader proposed"
             ));
         }
         let last = self.last_txn_zxid(before.last_zxid);
@@ -200,7 +216,9 @@ impl LogChecker {
             false => 0,
         };
         if last >= zxid || counter + 1 != zxid.counter() {
-            return Err(format!("I5: member {index} proposes {zxid} behind {last}"));
+            return Err(format!(
+                "I5: member {index} proposed {zxid}, which does not directly follow {last}"
+            ));
         }
         let entry = Entry {
             prev_zxid: last,
@@ -210,7 +228,7 @@ impl LogChecker {
         Ok(true)
     }
 
-    /// The disk of a member has confirmed this write, and all before it.
+    /// Records that a member's writes up to and including `ticket` are durable.
     pub fn on_persisted(&mut self, index: usize, ticket: Ticket) {
         let member = &mut self.members[index];
         while let Some((next, state)) = member.pending.front()
@@ -221,16 +239,20 @@ impl LogChecker {
         }
     }
 
-    /// What disk a member has, for whoever tells of it.
+    /// Returns the state that a member's disk has acknowledged as durable.
     #[must_use]
     pub fn durable_state(&self, index: usize) -> DiskState {
         self.members[index].durable
     }
 
-    /// A member shows its clients everything up to this transaction. Returns what nobody has shown before, in order.
+    /// Records that a member has made all transactions up to `last` visible to its clients.
+    ///
+    /// Returns the transactions that are visible for the first time on any member, in order.
     ///
     /// # Errors
-    /// When it has not all that others have shown, or something else, or what a majority has not on disk.
+    ///
+    /// Fails if the member's history omits or conflicts with a committed transaction, or is not
+    /// durable on a majority.
     pub fn on_visible(&mut self, index: usize, last: Zxid) -> Result<Vec<(Zxid, Bytes)>, String> {
         let newest = self.committed.last().copied().unwrap_or_default();
         let last = self.last_txn_zxid(last);
@@ -239,7 +261,8 @@ impl LogChecker {
             return match is_known {
                 true => Ok(Vec::new()),
                 false => Err(format!(
-                    "I1: member {index} shows {last}, which is not in the history up to {newest}"
+                    "I1: member {index} exposed {last}, which is not in the committed history up \
+                     to {newest}"
                 )),
             };
         }
@@ -247,7 +270,7 @@ impl LogChecker {
         while next > newest {
             let Some(entry) = self.entries.get(&next) else {
                 return Err(format!(
-                    "I3: member {index} shows {next}, which nobody wrote"
+                    "I3: member {index} exposed {next}, which no member logged"
                 ));
             };
             newly_committed.push((next, entry.bytes.clone()));
@@ -255,10 +278,11 @@ impl LogChecker {
         }
         if next != newest {
             return Err(format!(
-                "I6: the history of member {index} up to {last} lacks {newest}, which was shown to clients"
+                "I6: the history of member {index} up to {last} is missing {newest}, which was \
+                 visible to clients"
             ));
         }
-        // All before the last one is where the last one is.
+        // A log that contains `last` also contains every earlier transaction.
         let is_durable_on = |member: &&Member| {
             let mut ends = [member.durable.last_zxid, member.wiped_zxid].into_iter();
             member.is_voter && ends.any(|end| self.log_contains(end, last))
@@ -267,7 +291,8 @@ impl LogChecker {
         let copies = self.members.iter().filter(is_durable_on).count();
         if copies <= voters / 2 {
             return Err(format!(
-                "I6: member {index} shows {last}, which {copies} of {voters} have on disk"
+                "I6: member {index} exposed {last}, which is durable on only {copies} of {voters} \
+                 voters"
             ));
         }
         newly_committed.reverse();
@@ -276,8 +301,10 @@ impl LogChecker {
         Ok(newly_committed)
     }
 
-    /// The last transaction of a history that ends so. An image may end with the number 0 of an epoch, which no transaction has: it has all of the
-    /// epochs before.
+    /// Returns the zxid of the last real transaction in a history that ends at `end`.
+    ///
+    /// A snapshot's zxid may have a counter of 0, which no transaction has. Such a snapshot covers
+    /// all earlier epochs.
     fn last_txn_zxid(&self, end: Zxid) -> Zxid {
         if end == Zxid(0) || end.counter() > 0 {
             return end;
@@ -293,7 +320,7 @@ impl LogChecker {
         last.unwrap_or_default()
     }
 
-    /// Whether a log with that end has this transaction.
+    /// Returns whether the log that ends at `end` contains `zxid`.
     fn log_contains(&self, end: Zxid, zxid: Zxid) -> bool {
         let mut end = self.last_txn_zxid(end);
         while end > zxid {

@@ -1,19 +1,29 @@
-//! What must hold in a simulated ensemble. `docs/testing.md` says what each name stands for.
+//! Invariant checkers for the simulated ensemble.
 //!
-//! | | | where |
-//! |---|---|---|
-//! | I1 to I6 | agreement, order, one leader for each epoch, durability | [`LogChecker`], and [`History`] for the content |
-//! | I7 | equal trees after equal histories | [`Checks`] |
-//! | I8 | sessions and what they own | [`ExpiryChecker`] for when they may end, [`History`] and [`Checks`] for what goes with them |
-//! | I9 | the order in which clients are answered, and what they read | [`ClientChecker`] |
-//! | I10 | watches | [`Watches`], by which a [`ClientChecker`] judges |
-//! | I11 | service after all faults | [`run`](super::run) |
-//! | I12 | a session's requests are ordered across its connections | [`ClientChecker`] |
-//! | I13 | sequence numbers increase | [`History`] |
-//! | I14 | bounded staleness | [`TimelinessChecker`] |
-//! | I15 | abandoned sessions expire | [`Checks`] |
+//! Violation messages cite the invariants by number:
 //!
-//! Each of them knows only what it is told, so that a short story is enough to see it fail.
+//! * I1: members never log different transactions at the same zxid ([`LogChecker`]).
+//! * I2: every member's history is a prefix of a single history ([`LogChecker`]).
+//! * I3: only transactions proposed by the epoch's leader commit, and each request commits at most
+//!   once ([`LogChecker`], and [`History`] for their contents).
+//! * I4: each epoch has one leader, epochs never decrease, and a member's current epoch has been
+//!   accepted ([`LogChecker`]).
+//! * I5: transactions are ordered as proposed, without gaps ([`LogChecker`]).
+//! * I6: anything visible to a client is durable on a majority and present in every later history
+//!   ([`LogChecker`], [`ClientChecker`]).
+//! * I7: equal histories produce equal data trees ([`Checks`]).
+//! * I8: sessions never expire early ([`ExpiryChecker`]), and their ephemeral nodes are deleted
+//!   with them ([`History`], [`Checks`]).
+//! * I9: replies arrive in order and match the history ([`ClientChecker`]).
+//! * I10: watches deliver exactly the expected events ([`Watches`], used by [`ClientChecker`]).
+//! * I11: the ensemble resumes serving once all faults are cleared ([`run`](super::run)).
+//! * I12: a session's requests are ordered across its connections ([`ClientChecker`]).
+//! * I13: sequence numbers increase ([`History`]).
+//! * I14: staleness is bounded ([`TimelinessChecker`]).
+//! * I15: abandoned sessions expire ([`Checks`]).
+//!
+//! Each checker depends only on the events fed to it, so a short scripted sequence is enough to
+//! test that it detects a violation.
 
 mod client;
 mod expiry;
@@ -39,28 +49,29 @@ pub use watches::{Event, Watches};
 
 use super::World;
 
-/// What was seen so far.
+/// The checker for invariants that compare the members' data trees.
 #[derive(Debug, Default)]
 pub struct Checks {
-    /// What clients were shown.
+    /// The transactions that have become visible to clients.
     history: History,
-    /// The digest of the state after a transaction, on whichever member.
+    /// The state digest after each zxid, as first observed on any member.
     digests: BTreeMap<Zxid, u64>,
-    /// What each member had when it was looked at last.
+    /// Each member's last zxid at the previous check.
     last_checked: Vec<Zxid>,
 }
 
 impl Checks {
-    /// What members have agreed on.
+    /// Returns the committed history.
     #[must_use]
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// Looks at all members.
+    /// Checks the current state of every member and extends the committed history.
     ///
     /// # Errors
-    /// What does not hold.
+    ///
+    /// Returns the first invariant violation.
     pub fn check(&mut self, world: &mut World) -> Result<(), String> {
         world.recorder.take_violation()?;
         self.last_checked.resize(world.members(), Zxid(-1));
@@ -68,10 +79,11 @@ impl Checks {
             let counters = world.engine(member).map(Engine::counters);
             if counters.is_some_and(|counters| counters.digest_mismatches > 0) {
                 return Err(format!(
-                    "I7: member {member} has applied what it was sent, and its tree differs from the leader's"
+                    "I7: member {member} reported a digest mismatch with the leader"
                 ));
             }
-            // Who looks for a leader may have what was never agreed on. So may one that has not taken up its role yet.
+            // Skip members that are electing or syncing, since they may hold uncommitted
+            // transactions.
             let Some(engine) = world.engine(member).filter(|engine| engine.is_serving()) else {
                 self.last_checked[member] = Zxid(-1);
                 continue;
@@ -84,7 +96,7 @@ impl Checks {
             let digest = digest(engine)?;
             if *self.digests.entry(last).or_insert(digest) != digest {
                 return Err(format!(
-                    "I7: member {member} has another tree after {last} than others"
+                    "I7: member {member} has a different data tree at {last} than other members"
                 ));
             }
             for (zxid, bytes) in world.recorder.logs.on_visible(member, last)? {
@@ -94,42 +106,47 @@ impl Checks {
         Ok(())
     }
 
-    /// All faults are over, and nobody writes any more: all members have all of the history, and nothing else.
+    /// Checks that every member holds exactly the committed history.
+    ///
+    /// Call this after all faults are cleared and writes have stopped.
     ///
     /// # Errors
-    /// What does not hold.
+    ///
+    /// Returns the first invariant violation.
     pub fn check_final(&mut self, world: &mut World) -> Result<(), String> {
         self.check(world)?;
         let last = self.history.last_zxid();
         let mut first_acl_digest = None;
         for member in 0..world.members() {
             let Some(engine) = world.engine(member) else {
-                return Err(format!("I11: member {member} does not run"));
+                return Err(format!("I11: member {member} is not running"));
             };
             if engine.tree().last_zxid() != last {
                 return Err(format!(
-                    "I11: member {member} is at {}, and others are at {last}",
+                    "I11: member {member} is at {}, but the committed history ends at {last}",
                     engine.tree().last_zxid()
                 ));
             }
             let acl_digest = self.check_tree(engine).map_err(|reason| {
                 format!(
-                    "I7: at the end member {member} has another tree than its history makes: {reason}"
+                    "I7: the final data tree of member {member} does not match the history: \
+                     {reason}"
                 )
             })?;
             if *first_acl_digest.get_or_insert(acl_digest) != acl_digest {
                 return Err(format!(
-                    "I7: member {member} has other access lists than others"
+                    "I7: member {member} has different ACLs than other members"
                 ));
             }
         }
         Ok(())
     }
 
-    /// Checks that no session is left, long after all clients have gone.
+    /// Checks that no session is still live long after all clients have disconnected.
     ///
     /// # Errors
-    /// If one is.
+    ///
+    /// Fails if a session has not expired.
     pub fn check_all_expired(history: &History) -> Result<(), String> {
         match history.live_sessions().next() {
             Some(session) => Err(format!("I15: abandoned session {session} never expired")),
@@ -137,14 +154,15 @@ impl Checks {
         }
     }
 
-    /// Compares a whole tree with the history. Returns a digest of its access lists, of which the history knows nothing.
+    /// Compares the entire data tree with the history. Returns a digest of the tree's ACLs, which
+    /// the history does not model.
     fn check_tree(&self, engine: &Engine) -> Result<u64, String> {
         let (tree, last) = (engine.tree(), self.history.last_zxid());
         let mut acl_hasher = DefaultHasher::new();
         let mut count = 0;
         for (path, node) in self.history.nodes() {
             let Some(id) = tree.find(path) else {
-                return Err(format!("{path} is missing, which is {node:?}"));
+                return Err(format!("{path} is missing; expected {node:?}"));
             };
             let (stat, children) = (tree.stat(id), self.history.children(path, last));
             let actual = Node {
@@ -156,7 +174,7 @@ impl Checks {
                 owner: stat.ephemeral_owner,
             };
             if actual != *node {
-                return Err(format!("{path} is {actual:?}, and not {node:?}"));
+                return Err(format!("{path} is {actual:?}; expected {node:?}"));
             }
             let names = tree.children(id).map(hash_name);
             let actual = Children {
@@ -171,13 +189,14 @@ impl Checks {
                 });
                 let unexpected: Vec<_> = unexpected.collect();
                 return Err(format!(
-                    "{path} has {actual:?}, and not {children:?}; {unexpected:?} should not be there"
+                    "{path} has {actual:?}; expected {children:?} (unexpected children: \
+                     {unexpected:?})"
                 ));
             }
             format!("{:?}", tree.acl(id)).hash(&mut acl_hasher);
             count += 1;
         }
-        // Every server has a root, and three nodes of its own below it.
+        // The root and the three system nodes are not created by transactions.
         let builtin = ["/", "/zookeeper", "/zookeeper/quota", "/zookeeper/config"];
         let builtin = builtin
             .iter()
@@ -185,7 +204,7 @@ impl Checks {
             .count();
         if tree.node_count() != count + builtin {
             return Err(format!(
-                "there are {} nodes, and not {}",
+                "the tree has {} nodes; expected {}",
                 tree.node_count(),
                 count + builtin
             ));
@@ -194,7 +213,8 @@ impl Checks {
     }
 }
 
-/// The digest of the tree, with the sessions and what they own.
+/// Hashes the data tree, the sessions and their ephemeral nodes. Fails if an ephemeral node has
+/// outlived its session.
 fn digest(engine: &Engine) -> Result<u64, String> {
     let mut hasher = DefaultHasher::new();
     engine.tree().digest().hash(&mut hasher);
@@ -204,7 +224,7 @@ fn digest(engine: &Engine) -> Result<u64, String> {
     for (session, paths) in engine.tree().all_ephemerals() {
         if !paths.is_empty() && engine.sessions().all(|(id, _)| id != session) {
             return Err(format!(
-                "I8: session {session} is over, and {paths:?} are there"
+                "I8: ephemeral nodes {paths:?} outlived their session {session}"
             ));
         }
         (session, paths).hash(&mut hasher);

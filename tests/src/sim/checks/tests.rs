@@ -1,4 +1,5 @@
-//! Each check fails when it should: a short story that is true passes, and the same story with one thing that must not happen does not.
+//! Tests for the checkers: a short valid sequence of events passes, and the same sequence with one
+//! violation fails.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ fn zx(epoch: u32, counter: u32) -> Zxid {
     Zxid::new(epoch, counter)
 }
 
-/// A transaction as logs have it. Without a number the leader itself has asked for it.
+/// Encodes a transaction as it is logged. A `cxid` of 0 marks one that the leader initiated.
 fn txn(zxid: Zxid, cxid: i32, txn: &Txn<'_>) -> Bytes {
     let header = TxnHeader {
         client_id: SESSION,
@@ -32,18 +33,19 @@ fn txn(zxid: Zxid, cxid: i32, txn: &Txn<'_>) -> Bytes {
 }
 
 fn assert_violation<T: std::fmt::Debug>(result: Result<T, String>, expected: &str) {
-    let error = result.expect_err("it must not hold");
+    let error = result.expect_err("the checker should report a violation");
     assert!(error.contains(expected), "{error}");
 }
 
-/// Three members whose disks answer at once.
+/// Three members whose writes become durable immediately.
 struct Ensemble {
     logs: LogChecker,
     tickets: Vec<Ticket>,
 }
 
 impl Ensemble {
-    /// Members 0 and 1 have two transactions of epoch 1, which member 0 leads.
+    /// Creates an ensemble in which member 0 leads epoch 1, and members 0 and 1 have logged two
+    /// transactions.
     fn new() -> Self {
         let mut ensemble = Self {
             logs: LogChecker::new(3, 3),
@@ -80,7 +82,7 @@ impl Ensemble {
     }
 }
 
-/// Tickets can only be had from a member.
+/// Collects tickets from a real `Member`, since they cannot be constructed directly.
 fn tickets(count: usize) -> Vec<Ticket> {
     use zk_proto::quorum::ServerId;
     use zk_zab::{Member, Output, RecoveredState, Timeouts};
@@ -199,7 +201,7 @@ fn i6_detects_new_leader_missing_committed_txn() {
             .unwrap();
         ensemble.write(member, &DiskWrite::CurrentEpoch(2)).unwrap();
     }
-    // Member 2 never had the two.
+    // Member 2 never logged the two committed transactions.
     ensemble.logs.on_role(2, Role::Leading(2)).unwrap();
     ensemble.append(2, zx(2, 1), 1).unwrap();
     ensemble.write(1, &DiskWrite::Truncate(Zxid(0))).unwrap();
@@ -207,8 +209,8 @@ fn i6_detects_new_leader_missing_committed_txn() {
     assert_violation(ensemble.logs.on_visible(2, zx(2, 1)), "I6");
 }
 
-/// An image that a leader gives after the beginning of its epoch ends with the number 0, which no transaction has. It has all before that, also
-/// what no client has seen yet.
+/// A snapshot sent at the start of an epoch has a zxid with counter 0, which no transaction has. It
+/// covers all earlier transactions, including any that no client has seen yet.
 #[test]
 fn snapshot_at_epoch_start_covers_earlier_epochs() {
     for seen in [2, 1] {
@@ -237,7 +239,7 @@ fn snapshot_at_epoch_start_covers_earlier_epochs() {
 fn i6_detects_durable_write_lost_on_restart() {
     let start_with = |change: &dyn Fn(&mut DiskState)| {
         let mut ensemble = Ensemble::new();
-        // These two are not confirmed.
+        // These two writes are never acknowledged.
         for epoch in [2, 3] {
             let ticket = ensemble.tickets.remove(0);
             let write = DiskWrite::AcceptedEpoch(epoch);
@@ -278,7 +280,7 @@ fn i8_detects_premature_session_expiry() {
     checker.on_touch(0, SESSION, ms(900));
     assert_violation(checker.on_proposal(0, &expire, ms(1899)), "I8");
     checker.on_proposal(0, &expire, ms(1900)).unwrap();
-    // The next leader gives it all its time.
+    // A new leader restarts the session's timeout.
     checker.on_leading(1, ms(1500));
     assert_violation(checker.on_proposal(1, &expire, ms(2499)), "I8");
     checker.on_proposal(1, &expire, ms(2500)).unwrap();
@@ -306,12 +308,12 @@ fn delete(path: &str) -> Txn<'_> {
     Txn::Delete(DeleteTxn { path: path.into() })
 }
 
-/// What follows the session of a client, each as request of its number.
+/// Builds a history that creates a session and then commits `txns` as its consecutive requests.
 fn history(txns: &[Txn<'_>]) -> Result<History, String> {
     let mut history = History::default();
     let create_session = Txn::CreateSession { timeout: 1000 };
     for (zxid, next) in (1..).zip([&create_session].into_iter().chain(txns)) {
-        let cxid = i32::try_from(zxid).expect("a short story");
+        let cxid = i32::try_from(zxid).expect("test histories are short");
         history.push(zx(1, zxid), &txn(zx(1, zxid), cxid, next))?;
     }
     Ok(history)
@@ -321,15 +323,15 @@ fn history(txns: &[Txn<'_>]) -> Result<History, String> {
 fn i3_detects_committed_txn_that_cannot_apply() {
     let a = create("/a", "1", false);
     for (expected, txns) in [
-        ("there", vec![a.clone(), create("/a", "2", false)]),
-        ("not there", vec![create("/a/b", "1", false)]),
-        ("not there", vec![delete("/a")]),
-        ("not there", vec![set("/a", "1", 1)]),
+        ("already exists", vec![a.clone(), create("/a", "2", false)]),
+        ("does not exist", vec![create("/a/b", "1", false)]),
+        ("does not exist", vec![delete("/a")]),
+        ("does not exist", vec![set("/a", "1", 1)]),
         (
             "children",
             vec![a.clone(), create("/a/b", "2", false), delete("/a")],
         ),
-        ("has written", vec![a.clone(), set("/a", "1", 1)]),
+        ("repeats the payload", vec![a.clone(), set("/a", "1", 1)]),
         ("again", vec![Txn::CreateSession { timeout: 1 }]),
     ] {
         assert_violation(history(&txns), expected);
@@ -346,17 +348,17 @@ fn i8_session_closes_once_and_deletes_only_its_ephemerals() {
     let after = history(&[own.clone(), other.clone(), close(&["/own"])]).unwrap();
     let left: Vec<_> = after.nodes().map(|(path, _)| path).collect();
     assert_eq!((left, after.is_live(SESSION)), (vec!["/other"], false));
-    // Also if the list has not all of it.
+    // Ephemeral nodes are deleted even if the transaction does not list them.
     assert_eq!(
         history(&[own.clone(), close(&[])]).unwrap().nodes().count(),
         0
     );
-    assert_violation(history(&[close(&[]), close(&[])]), "does not live");
+    assert_violation(history(&[close(&[]), close(&[])]), "is not live");
     assert_violation(history(&[close(&[]), own]), "I8");
     assert_violation(history(&[other, close(&["/other"])]), "does not own");
 }
 
-/// What a client hears that has the session.
+/// Checks `observations` for a client connected with `SESSION`.
 fn check_client(
     history: &History,
     observations: impl IntoIterator<Item = Observation>,
@@ -383,7 +385,8 @@ fn event(zxid: u32, kind: EventType, path: &str) -> Observation {
     Observation::Event(zx(1, zxid), kind, path.to_owned())
 }
 
-/// The session, `/a`, its second data, its end, and `/a` again.
+/// Returns a history of five transactions: create a session, then create, set, delete and recreate
+/// `/a`.
 fn sample_history() -> History {
     let txns = [
         create("/a", "one", false),
@@ -394,12 +397,12 @@ fn sample_history() -> History {
     history(&txns).unwrap()
 }
 
-/// `/a` as it is read from transaction 2 or 3 on.
+/// Returns the body of a read of `/a` as last modified by transaction `mzxid` (2 or 3).
 fn node_a(mzxid: u32, data: &'static str) -> ReplyBody {
     let stat = Stat {
         czxid: zx(1, 2),
         mzxid: zx(1, mzxid),
-        version: i32::try_from(mzxid).expect("a short story") - 2,
+        version: i32::try_from(mzxid).expect("test histories are short") - 2,
         ..Stat::default()
     };
     ReplyBody::Node(stat, Some(Bytes::from_static(data.as_bytes())))
@@ -424,7 +427,7 @@ fn i6_detects_acknowledged_write_missing_from_history() {
     check(3, "two", ErrorCode::OK).unwrap();
     assert_violation(check(3, "other", ErrorCode::OK), "I6");
     assert_violation(check(3, "two", ErrorCode::BAD_VERSION), "I9");
-    // Nobody has agreed on it at the end.
+    // This zxid never commits.
     assert_violation(check(9, "two", ErrorCode::OK), "I6");
 }
 
@@ -491,7 +494,7 @@ fn i10_event_must_precede_reply_that_shows_change() {
         "I10",
     );
     assert_violation(check_client(&history, [watch_read(), later_read()]), "I10");
-    // Also if nobody asks any more.
+    // The event is required even if no further reply follows.
     assert_violation(check_client(&history, [watch_read()]), "I10");
     check_client(&history, [watch_read(), changed()]).unwrap();
 }
@@ -511,7 +514,7 @@ fn i10_watch_fires_once_unless_persistent() {
         "I10",
     );
     assert_violation(check_client(&history, [changed()]), "I10");
-    // One that is persistent goes on.
+    // A persistent watch keeps firing.
     let persistent = || {
         reply(
             2,
@@ -556,7 +559,7 @@ fn i10_set_watches_must_replay_missed_events() {
         check(vec![missed(EventType::NODE_DELETED), resumed(3)]),
         "I10",
     );
-    // Nothing has changed yet, and then it does.
+    // Nothing was missed, so the restored watch must fire on the next change.
     let changed = event(3, EventType::NODE_DATA_CHANGED, "/a");
     check(vec![resumed(2), changed]).unwrap();
     assert_violation(check(vec![resumed(2)]), "I10");

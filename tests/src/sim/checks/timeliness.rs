@@ -9,10 +9,10 @@ use zk_proto::Zxid;
 /// notice that within another one.
 const MAX_STALENESS: Duration = Duration::from_secs(5);
 
-/// Tracks which transactions are too old for any reply to miss.
+/// The checker for stale replies, which tracks the transactions that every reply must reflect.
 #[derive(Debug, Default)]
 pub struct TimelinessChecker {
-    /// When each recent transaction was first shown to a client.
+    /// When a client first saw each recent transaction.
     recent: VecDeque<(Duration, Zxid)>,
     overdue: Zxid,
 }
@@ -25,10 +25,11 @@ impl TimelinessChecker {
         }
     }
 
-    /// Checks a reply that shows `zxid` at `now`.
+    /// Checks a reply that carries `zxid` and arrives at `now`.
     ///
     /// # Errors
-    /// If it misses a transaction that another client saw too long ago.
+    ///
+    /// Fails if the reply misses a transaction that a client saw more than the staleness bound ago.
     pub fn check(&mut self, now: Duration, zxid: Zxid) -> Result<(), String> {
         while let Some(&(since, seen)) = self.recent.front()
             && since + MAX_STALENESS < now
@@ -38,7 +39,7 @@ impl TimelinessChecker {
         }
         match zxid < self.overdue {
             true => Err(format!(
-                "I14: a reply shows {zxid}, but {} was seen more than {MAX_STALENESS:?} ago",
+                "I14: stale reply at {zxid}: a client saw {} more than {MAX_STALENESS:?} ago",
                 self.overdue
             )),
             false => Ok(()),

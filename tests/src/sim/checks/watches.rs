@@ -1,4 +1,7 @@
-//! Which events a client is due (I10). A server keeps the same in its own way; here it is plain sets, and the changes of the [`History`].
+//! A reference model of watches (I10).
+//!
+//! It derives the events that a client should receive from the changes in the [`History`], using
+//! plain sets of paths instead of the server's watch tables.
 
 use std::collections::BTreeSet;
 
@@ -7,26 +10,26 @@ use zk_proto::session::EventType;
 
 use super::history::{Change, ChangeKind, History, parent};
 
-/// An event: what has happened, and where.
+/// A watch event's type and path.
 pub type Event = (EventType, String);
 
-/// What one client watches.
+/// The paths watched by one client, by kind of watch.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Watches {
-    /// Nodes that were there, until they change.
+    /// One-shot watches on existing nodes.
     pub data: BTreeSet<String>,
-    /// Nodes that were not there, until they are.
+    /// One-shot watches on nodes that do not exist yet.
     pub exist: BTreeSet<String>,
-    /// Lists of children, until they change.
+    /// One-shot watches on a node's children.
     pub child: BTreeSet<String>,
-    /// Nodes and their lists, for good.
+    /// Persistent watches on a node and its list of children.
     pub persistent: BTreeSet<String>,
-    /// Nodes and all below them, for good.
+    /// Persistent recursive watches on a subtree.
     pub recursive: BTreeSet<String>,
 }
 
 impl Watches {
-    /// Whether it is nothing.
+    /// Returns whether there are no watches.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         let [data, exist, child] = [&self.data, &self.exist, &self.child];
@@ -34,7 +37,7 @@ impl Watches {
         no_one_shot && self.persistent.is_empty() && self.recursive.is_empty()
     }
 
-    /// An event has come: it uses up what waited for it.
+    /// Removes the one-shot watches that an event of type `kind` on `path` consumes.
     pub fn remove_triggered(&mut self, kind: EventType, path: &str) {
         if kind != EventType::NODE_CHILDREN_CHANGED {
             self.data.remove(path);
@@ -45,7 +48,8 @@ impl Watches {
         }
     }
 
-    /// The events that a change is due, in their order.
+    /// Fires the watches that `change` triggers and appends their events to `events` in delivery
+    /// order.
     pub fn trigger(&mut self, change: &Change, events: &mut Vec<Event>) {
         if self.is_empty() {
             return;
@@ -78,8 +82,10 @@ impl Watches {
         }
     }
 
-    /// A client that has seen everything up to `since` watches the same at another connection, where `now` is reached. Returns what it has
-    /// missed; what waits for that waits no more. Nobody is told what persistent watches have missed.
+    /// Models `setWatches` for a client that last saw `since` and reconnects to a member at `now`.
+    ///
+    /// Returns the missed events and removes the one-shot watches that they consume. Events missed
+    /// by persistent watches are not replayed.
     pub fn restore(&mut self, history: &History, since: Zxid, now: Zxid) -> Vec<Event> {
         let mut missed = Vec::new();
         for path in &self.data {

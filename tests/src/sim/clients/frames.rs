@@ -1,4 +1,4 @@
-//! Requests as bytes, and answers as what they say.
+//! Request encoding and reply decoding for the simulated clients.
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::jute::{Decode, Encode, Reader, Ustring};
@@ -12,14 +12,14 @@ use zk_proto::{Acl, CreateMode, DecodeError, ErrorCode, OpCode, Xid};
 
 use crate::sim::checks::{Read, ReplyBody, Request, Write, hash_name};
 
-/// A request.
+/// Encodes `request` with its header.
 pub(super) fn encode(xid: Xid, request: &Request) -> Bytes {
     let mut out = BytesMut::new();
     let op = op(request);
     RequestHeader { xid, op }.encode(&mut out);
     match request {
         Request::Write(Write::SetAcl { path }) => {
-            // Everybody may do everything, by two lists that are not the same.
+            // This differs from the ACL set at creation but still grants full access.
             let acl = vec![Acl::open_unsafe(), Acl::read_unsafe()];
             SetAclRequest {
                 path: path.as_str().into(),
@@ -118,11 +118,11 @@ fn write_op(write: &Write) -> MultiOp<'_> {
             path: path.as_str().into(),
             version: *version,
         }),
-        Write::SetAcl { .. } => unreachable!("no multi has one"),
+        Write::SetAcl { .. } => unreachable!("a multi cannot contain setACL"),
     }
 }
 
-/// What stands behind the header of an answer.
+/// Decodes the body of the reply to `request`.
 pub(super) fn decode(
     request: &Request,
     err: ErrorCode,

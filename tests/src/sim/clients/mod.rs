@@ -1,6 +1,9 @@
-//! Clients of a simulated ensemble. They do what services do: write, read and watch, hold ephemeral nodes, move to another member when theirs is
-//! gone or because they like to, end their session and begin another one, or are silent until it expires. Whatever they are told goes to their
-//! [`ClientChecker`], which judges it.
+//! Simulated clients.
+//!
+//! They behave like real applications: they read, write, set watches and own ephemeral nodes. They
+//! also switch members (after a failure or at random), close and recreate their sessions, and go
+//! silent until a session expires. A [`ClientChecker`] validates everything that each client
+//! receives.
 
 mod frames;
 mod workload;
@@ -24,32 +27,32 @@ use super::checks::{
 };
 use super::{ClientConnId, World, trace};
 
-/// What the password of no session is.
+/// The all-zero password sent when requesting a new session.
 const NO_PASSWORD: Bytes = Bytes::from_static(&[0; 16]);
-/// After a connection was lost.
+/// The delay before reconnecting after a connection loss.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
-/// Requests that a client has on their way.
+/// The maximum number of requests that a client pipelines.
 const MAX_IN_FLIGHT: usize = 4;
-/// How long a client thinks before it asks again, at most.
+/// The maximum pause between requests, in microseconds.
 const MAX_THINK_TIME_US: u64 = 20_000;
 /// The longest delay of a frame, or of a FIN, on an abandoned connection.
 const MAX_DELAY: Duration = Duration::from_secs(3);
 
-/// What all clients together know.
+/// State shared by all clients.
 #[derive(Debug, Default)]
 pub struct SharedState {
-    /// How many requests were answered.
+    /// The number of replies received.
     pub replies: u64,
-    /// The newest transaction that anybody has seen.
+    /// The highest zxid that any client has seen.
     global_zxid: Zxid,
     timeliness: TimelinessChecker,
-    /// How many of the nodes are there that everybody needs.
+    /// The number of `SETUP_PATHS` created so far.
     setup_nodes_created: usize,
-    /// How many data were written.
+    /// The counter from which unique payloads are generated.
     payload_counter: u64,
 }
 
-/// What is on its way.
+/// A request awaiting its reply.
 #[derive(Debug)]
 struct InFlight {
     xid: Xid,
@@ -58,7 +61,7 @@ struct InFlight {
     sent_at: Time,
 }
 
-/// One client.
+/// A simulated client.
 #[derive(Debug)]
 pub struct Client {
     id: usize,
@@ -66,39 +69,39 @@ pub struct Client {
     workload: Workload,
     checker: ClientChecker,
     conn: Option<ClientConnId>,
-    /// Connections that this client has given up, and when their members will notice.
+    /// Connections that this client has abandoned, each with the time at which its member notices.
     abandoned: Vec<(ClientConnId, Time)>,
-    /// The member of the connection.
+    /// The member at the other end of `conn`.
     member: usize,
     is_connected: bool,
-    /// Whether it stays away because it wants to.
+    /// Whether the client is deliberately staying disconnected.
     is_offline: bool,
-    /// The one that it has, or wants to go on with.
+    /// The current session or the one to resume, or 0 if there is none.
     session: SessionId,
     passwd: Bytes,
     timeout: Duration,
-    /// What the last answer has shown. With the number 0 it is the beginning of an epoch, and all before.
+    /// The zxid of the last reply. A counter of 0 denotes the start of an epoch and covers all
+    /// earlier transactions.
     last_zxid_seen: Zxid,
-    /// The last transaction that it has seen.
+    /// The last zxid seen that belongs to a real transaction.
     last_txn_zxid: Zxid,
     xid: i32,
     watches: Watches,
     read_buf: BytesMut,
     in_flight: VecDeque<InFlight>,
-    /// When to connect again, or to ask.
+    /// When to reconnect or send the next request.
     next_action_at: Time,
-    /// When it was answered last, or connected.
+    /// When the client last received data or opened a connection.
     last_recv: Time,
-    /// When it has sent something last.
     last_send: Time,
-    /// When the newest write was sent that was answered.
+    /// When the most recently acknowledged write was sent.
     last_acked_write_sent_at: Time,
-    /// Whether it asks for more.
+    /// Whether the client issues new requests.
     pub is_busy: bool,
 }
 
 impl Client {
-    /// Connects soon.
+    /// Creates a client that connects on its first [`step`](Self::step).
     #[must_use]
     pub fn new(id: usize, seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
@@ -129,35 +132,37 @@ impl Client {
         }
     }
 
-    /// Whether it has a session and a connection, or wants none now.
+    /// Returns whether the client is connected or deliberately offline.
     #[must_use]
     pub fn is_connected_or_offline(&self) -> bool {
         self.is_connected || self.is_offline
     }
 
-    /// Whether a write was answered that it has sent since then.
+    /// Returns whether the client is connected and has a reply to a write sent after `since`.
     #[must_use]
     pub fn has_acked_write_since(&self, since: Time) -> bool {
         self.is_connected && self.last_acked_write_sent_at > since
     }
 
-    /// Whether it waits for nothing.
+    /// Returns whether the client is connected and has no requests in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.is_connected && self.in_flight.is_empty()
     }
 
-    /// It has been away for long enough.
+    /// Makes an offline client reconnect on its next step.
     pub fn go_online(&mut self) {
         if self.is_offline {
             self.next_action_at = Time::default();
         }
     }
 
-    /// Takes what has arrived, and asks for more.
+    /// Processes received frames, then reconnects or sends further requests as needed.
     ///
     /// # Errors
-    /// What it was told and must not have been, as far as that is known at once.
+    ///
+    /// Returns any violation that can be detected without the history, such as an out-of-order
+    /// reply.
     pub fn step(&mut self, world: &mut World, shared: &mut SharedState) -> Result<(), String> {
         let now = world.now();
         for (conn, _) in self.abandoned.extract_if(.., |(_, until)| *until <= now) {
@@ -219,7 +224,7 @@ impl Client {
         Ok(())
     }
 
-    /// Whether its session is not to end.
+    /// Returns `false` if a closeSession request is in flight.
     fn keeps_session(&self) -> bool {
         let mut in_flight = self.in_flight.iter();
         !in_flight.any(|entry| entry.request == Request::CloseSession)
@@ -242,7 +247,7 @@ impl Client {
         let (id, member, now) = (self.id, self.member, world.now());
         world.recorder.trace(now, || {
             format!(
-                "client {id} connects to {member} with session {}, and has seen {}",
+                "client {id} connects to {member} with session {}, last zxid seen {}",
                 request.session_id,
                 trace::format_zxid(request.last_zxid_seen)
             )
@@ -252,7 +257,8 @@ impl Client {
         if self.session == SessionId(0) || self.rng.u8(0..8) > 0 {
             return world.send_frame(conn, out.freeze());
         }
-        // Like the Java client on Netty, pipeline a write. Both arrive after the next attempt.
+        // Pipeline a write after the handshake, as the Java client does on Netty. Both are delayed
+        // so that they arrive after the next connection attempt.
         let delay = self.late_delay();
         world.send_frame_delayed(conn, out.freeze(), delay);
         self.send_late_write(world, conn, delay, shared);
@@ -263,10 +269,11 @@ impl Client {
         MAX_DELAY.mul_f32(self.rng.f32().powi(3)) + Duration::from_millis(1)
     }
 
-    /// Its connection is gone, and it connects again after that time.
+    /// Abandons the connection and schedules a reconnect after `reconnect_delay`.
     fn disconnect(&mut self, world: &mut World, reconnect_delay: Duration) {
         if let Some(conn) = self.conn.take() {
-            // The FIN may be lost, so that the member still processes what it has received.
+            // The FIN may be lost, in which case the member keeps processing frames from this
+            // connection.
             let fin_delay = if self.rng.bool() {
                 MAX_DELAY
             } else {
@@ -278,7 +285,7 @@ impl Client {
         self.read_buf.clear();
         self.next_action_at = world.now() + reconnect_delay;
         if !self.keeps_session() {
-            // Whatever became of it: nobody wants it any more.
+            // The client was closing the session, so abandon it whether or not the close committed.
             self.reset_session();
         }
         let pending = self
@@ -296,7 +303,7 @@ impl Client {
         self.watches = Watches::default();
     }
 
-    /// Ends its session or its connection. False if it stays.
+    /// Closes the session or drops the connection in a randomly chosen way. Always returns `true`.
     fn maybe_leave(
         &mut self,
         world: &mut World,
@@ -305,9 +312,9 @@ impl Client {
     ) -> bool {
         match self.rng.u8(0..10) {
             0..3 => self.send_request(world, conn, Request::CloseSession, shared),
-            // To another member.
+            // Reconnect immediately to a random member.
             3..6 => self.disconnect(world, Duration::ZERO),
-            // As a process that is killed, and starts again.
+            // Simulate a process that is killed and restarts with a new session.
             6 => {
                 self.disconnect(world, RECONNECT_DELAY);
                 self.reset_session();
@@ -317,7 +324,7 @@ impl Client {
                 self.send_late_write(world, conn, delay, shared);
                 self.disconnect(world, Duration::ZERO);
             }
-            // Perhaps for so long that the session expires.
+            // Go offline, possibly for long enough that the session expires.
             _ => {
                 let reconnect_delay = self.timeout.mul_f32(0.5 + self.rng.f32());
                 self.disconnect(world, reconnect_delay);
@@ -384,7 +391,7 @@ impl Client {
         });
         self.last_send = sent_at;
         world.send_frame(conn, frames::encode(xid, &request));
-        // Pings have no place in the order of requests.
+        // Ping replies are not ordered relative to other replies.
         if request != Request::Ping {
             let global_zxid = shared.global_zxid;
             self.in_flight.push_back(InFlight {
@@ -413,8 +420,8 @@ impl Client {
         world: &mut World,
         shared: &mut SharedState,
     ) -> Result<(), String> {
-        let mut reader = Reader::new(frame, "Answer");
-        let decode_error = |error| format!("an answer cannot be read: {error}");
+        let mut reader = Reader::new(frame, "Reply");
+        let decode_error = |error| format!("failed to decode a reply: {error}");
         if !self.is_connected {
             let response = ConnectResponse::decode(&mut reader).map_err(decode_error)?;
             return self.on_connect_response(&response, world, shared);
@@ -431,7 +438,7 @@ impl Client {
         if zxid > Zxid(0) {
             if zxid < self.last_txn_zxid {
                 return Err(format!(
-                    "I9: {header:?} is older than {}",
+                    "I9: reply {header:?} is older than the previously seen zxid {}",
                     self.last_txn_zxid
                 ));
             }
@@ -452,7 +459,12 @@ impl Client {
             },
             _ => match self.in_flight.pop_front() {
                 Some(entry) if entry.xid == xid => entry,
-                other => return Err(format!("I9: {header:?} comes, and next is {other:?}")),
+                other => {
+                    return Err(format!(
+                        "I9: out-of-order reply {header:?}; the oldest request in flight is \
+                         {other:?}"
+                    ));
+                }
             },
         };
         let InFlight {
@@ -484,7 +496,6 @@ impl Client {
         Ok(())
     }
 
-    /// A member has answered the handshake.
     fn on_connect_response(
         &mut self,
         response: &ConnectResponse,
@@ -493,9 +504,10 @@ impl Client {
     ) -> Result<(), String> {
         let (requested, granted) = (self.session, response.session_id);
         if granted == SessionId(0) {
-            // The connection ends, and the next one begins a new session.
+            // The session has expired. The server closes the connection, and the next one creates a
+            // new session.
             if requested == SessionId(0) {
-                return Err("I8: no session was given".to_owned());
+                return Err("I8: the server rejected a request for a new session".to_owned());
             }
             self.reset_session();
             self.observe(world, Observation::Expired(requested));
@@ -503,7 +515,7 @@ impl Client {
         }
         if requested != SessionId(0) && requested != granted {
             return Err(format!(
-                "I8: {requested} was asked for, and {granted} given"
+                "I8: requested session {requested}, but the server granted {granted}"
             ));
         }
         self.session = granted;
@@ -520,7 +532,7 @@ impl Client {
         Ok(())
     }
 
-    /// What it remembers of an answer.
+    /// Updates the client's watches and workload state from a reply.
     fn on_reply(
         &mut self,
         request: &Request,
@@ -534,7 +546,8 @@ impl Client {
                 Request::Write(Write::Create { path, .. }),
                 ErrorCode::OK | ErrorCode::NODE_EXISTS,
             ) if SETUP_PATHS.get(shared.setup_nodes_created) == Some(&path.as_str()) => {
-                // The answer to the first attempt may have been lost.
+                // `NodeExists` counts as success, since the reply to an earlier attempt may have
+                // been lost.
                 shared.setup_nodes_created += 1;
             }
             (
@@ -572,19 +585,21 @@ impl Client {
         }
     }
 
-    /// Judges what it was told, as far as that can be judged by now.
+    /// Checks this client's observations as far as `history` covers them.
     ///
     /// # Errors
-    /// What it must not have been told.
+    ///
+    /// Returns the first invariant violation.
     pub fn check(&mut self, history: &History) -> Result<(), String> {
         let result = self.checker.check(history);
         result.map_err(|reason| format!("client {}: {reason}", self.id))
     }
 
-    /// As [`check`](Self::check), when nothing more will happen.
+    /// Like [`check`](Self::check), but for the end of the run, when nothing may be outstanding.
     ///
     /// # Errors
-    /// What it must not have been told, or should have been.
+    ///
+    /// Returns the first invariant violation, including a missing watch event.
     pub fn check_final(&mut self, history: &History) -> Result<(), String> {
         let result = self.checker.check_final(history);
         result.map_err(|reason| format!("client {}: {reason}", self.id))

@@ -1,4 +1,4 @@
-//! What clients ask for: all that services do, on few nodes, so that they get in each other's way.
+//! The simulated clients' workload: a realistic mix of requests on few nodes, to create contention.
 
 use std::collections::VecDeque;
 
@@ -7,29 +7,29 @@ use fastrand::Rng;
 
 use crate::sim::checks::{Read, Request, Write};
 
-/// Whose data all clients write, and read after a `sync`.
+/// The path of a node that all clients write, and read after a `sync`.
 pub const REGISTER: &str = "/register";
-/// Nodes that everybody creates, changes, deletes and watches.
+/// The root of a subtree in which all clients create, modify, delete and watch nodes.
 const SHARED: &str = "/shared";
-/// Below it each client lines up nodes, as for a lock.
+/// The parent under which clients create sequential nodes, as a lock recipe would.
 const QUEUE: &str = "/line";
 
-/// Nodes that have to be there before anything else.
+/// The nodes that must exist before the workload starts.
 pub(super) const SETUP_PATHS: [&str; 3] = [REGISTER, SHARED, QUEUE];
 
-/// Nodes below [`SHARED`], and below each of those.
+/// The number of children of [`SHARED`], and of each of those children.
 const FANOUT: [usize; 2] = [5, 3];
 
-/// What a client wants, one thing after the other.
+/// A random request generator for one client.
 #[derive(Debug)]
 pub(super) struct Workload {
     rng: Rng,
     queued: VecDeque<Request>,
-    /// Its nodes in the line.
+    /// This client's sequential nodes under `QUEUE`, oldest first.
     queue_nodes: VecDeque<String>,
 }
 
-/// Data that nobody else writes.
+/// Returns a payload that no other write uses.
 pub(super) fn unique_payload(counter: &mut u64) -> Bytes {
     *counter += 1;
     Bytes::copy_from_slice(&counter.to_be_bytes())
@@ -53,12 +53,12 @@ impl Workload {
         }
     }
 
-    /// A node of this client is in the line.
+    /// Records a sequential node that this client created, so that it can be deleted later.
     pub(super) fn on_sequential_created(&mut self, path: String) {
         self.queue_nodes.push_back(path);
     }
 
-    /// What it wants next. `counter` counts the data of all clients.
+    /// Generates the next request. `counter` is the payload counter shared by all clients.
     pub(super) fn next_request(&mut self, counter: &mut u64) -> Request {
         if let Some(queued) = self.queued.pop_front() {
             return queued;
@@ -87,7 +87,7 @@ impl Workload {
             }
             67..82 => Request::Write(self.write(counter)),
             82..85 => {
-                // One of them for each part, so that none depends on another one.
+                // Use one write per subtree so that the writes are independent.
                 let first = self.rng.usize(0..FANOUT[0] - 1);
                 let subtrees = [first, first + 1];
                 let writes = subtrees.map(|subtree| self.write_below(subtree, counter));
@@ -126,7 +126,7 @@ impl Workload {
     fn write(&mut self, counter: &mut u64) -> Write {
         let subtree = self.rng.usize(0..FANOUT[0]);
         match self.write_below(subtree, counter) {
-            // Only a multi has one.
+            // A check is valid only inside a multi.
             Write::Check { path, version } => Write::Delete { path, version },
             write => write,
         }
@@ -134,7 +134,7 @@ impl Workload {
 
     fn write_below(&mut self, subtree: usize, counter: &mut u64) -> Write {
         let path = self.path_below(subtree);
-        // Versions are low, as nodes come and go.
+        // Versions stay low because nodes are often deleted and recreated.
         let version = match self.rng.u8(0..4) {
             0 => self.rng.i32(0..3),
             _ => -1,

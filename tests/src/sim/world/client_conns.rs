@@ -1,4 +1,4 @@
-//! The connections of clients.
+//! Simulated connections between clients and members.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -8,11 +8,10 @@ use zk_server_lite::pipeline::ConnId;
 
 use super::{Event, MemberIndex, World};
 
-/// A client's connection to a member, by a number that is used once.
+/// The id of a client connection. Ids are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientConnId(pub u64);
 
-/// All of them.
 #[derive(Debug, Default)]
 pub(super) struct ClientConns {
     conns: BTreeMap<ClientConnId, ConnState>,
@@ -24,19 +23,17 @@ struct ConnState {
     member: MemberIndex,
     incarnation: u64,
     engine_conn: ConnId,
-    /// Frames that the member has not taken yet.
+    /// Frames that have arrived but that the engine has not accepted yet.
     pending_frames: VecDeque<Bytes>,
     received: BytesMut,
     is_open: bool,
 }
 
 impl ClientConns {
-    /// The member at which a connection ends.
     pub(super) fn member_of(&self, conn: ClientConnId) -> Option<MemberIndex> {
         Some(self.conns.get(&conn)?.member)
     }
 
-    /// A member is gone.
     pub(super) fn close_all_to(&mut self, member: MemberIndex) {
         for state in self
             .conns
@@ -49,7 +46,8 @@ impl ClientConns {
 }
 
 impl World {
-    /// Connects a client to a member. The connection is closed if nobody is there.
+    /// Opens a client connection to `member`. If the member is stopped, the connection starts out
+    /// closed.
     pub fn attach(&mut self, member: usize) -> ClientConnId {
         self.client_conns.last_id += 1;
         let conn = ClientConnId(self.client_conns.last_id);
@@ -73,7 +71,7 @@ impl World {
         conn
     }
 
-    /// A client sends a frame. It arrives a little later.
+    /// Sends a frame from the client, which arrives after a short delay.
     pub fn send_frame(&mut self, conn: ClientConnId, frame: Bytes) {
         self.send_frame_delayed(conn, frame, Duration::from_micros(100));
     }
@@ -90,7 +88,8 @@ impl World {
         }
     }
 
-    /// What has arrived at a client since the last call, and whether its connection is open.
+    /// Returns the bytes that the client has received since the last call, and whether the
+    /// connection is still open.
     pub fn receive(&mut self, conn: ClientConnId) -> (BytesMut, bool) {
         match self.client_conns.conns.get_mut(&conn) {
             Some(state) => (state.received.split(), state.is_open),
@@ -98,7 +97,7 @@ impl World {
         }
     }
 
-    /// A client ends its connection.
+    /// Closes a connection from the client side.
     pub fn detach(&mut self, conn: ClientConnId) {
         if let Some(state) = self.client_conns.conns.remove(&conn)
             && state.is_open
@@ -109,8 +108,7 @@ impl World {
         }
     }
 
-    /// A client's frame has arrived.
-    pub(super) fn frame(&mut self, conn: ClientConnId, frame: Bytes) {
+    pub(super) fn on_client_frame(&mut self, conn: ClientConnId, frame: Bytes) {
         if let Some(state) = self.client_conns.conns.get_mut(&conn) {
             state.pending_frames.push_back(frame);
             let member = state.member;
@@ -119,7 +117,7 @@ impl World {
         }
     }
 
-    /// Offers a client's frames to its member, which may leave them for later.
+    /// Delivers queued frames to the engine until it applies backpressure.
     fn deliver_frames(&mut self, conn: ClientConnId) {
         let (now, wall_ms) = (self.now, self.wall_ms());
         let Some(state) = self.client_conns.conns.get_mut(&conn) else {
@@ -139,7 +137,7 @@ impl World {
         }
     }
 
-    /// Takes what an engine has for a client.
+    /// Moves the engine's output for a connection into the client's receive buffer.
     pub(super) fn collect_output(
         &mut self,
         member: MemberIndex,

@@ -1,4 +1,4 @@
-//! What the members write, and what their disks make of it.
+//! Simulated disk I/O and disk faults.
 
 use std::time::Duration;
 
@@ -11,39 +11,42 @@ use super::{DEFAULT_DISK_LATENCY, Event, MemberIndex, World};
 use crate::sim::member::{DiskJob, RunningMember};
 
 impl World {
-    /// A member ends, and its disk is gone.
+    /// Crashes `member` and replaces its disk with an empty one.
     pub fn wipe(&mut self, member: usize) {
         self.crash(member, CrashMode::KeepAll);
         self.hosts[member].disk = MemoryDisk::new();
         self.recorder.on_wipe(self.now, member);
     }
 
-    /// Each write of a member takes up to so long from now on.
+    /// Sets the maximum write latency of the disk of `member`.
     pub fn slow_disk(&mut self, member: usize, latency: Duration) {
         self.hosts[member].disk_latency = latency;
         self.recorder.trace(self.now, || {
-            format!("the disk of {member} takes up to {latency:?}")
+            format!("disk of member {member} slows to a write latency of up to {latency:?}")
         });
     }
 
-    /// One of the next writes of a member fails, and the member ends.
+    /// Makes an fsync on `member` fail after `after` successful ones, which crashes the member.
     pub fn fail_disk(&mut self, member: usize, after: u64) {
         self.hosts[member].disk.fail_sync_after(after);
         self.recorder.trace(self.now, || {
-            format!("the disk of {member} fails after {after} more writes")
+            format!("disk of member {member} will fail after {after} more fsyncs")
         });
     }
 
-    /// A member ends after so many more steps of its disk, also in the middle of a write, and its disk keeps what such a crash leaves.
+    /// Crashes `member` after `after` more disk operations, possibly in the middle of a write.
+    ///
+    /// The crash mode determines which unsynced writes survive.
     pub fn crash_after_disk_steps(&mut self, member: usize, after: u64, crash: CrashMode) {
         self.hosts[member].pending_crash = Some(crash);
         self.hosts[member].disk.power_off_after(after);
         self.recorder.trace(self.now, || {
-            format!("the disk of {member} ends after {after} more steps")
+            format!("disk of member {member} will lose power after {after} more operations")
         });
     }
 
-    /// Ends [`slow_disk`](Self::slow_disk), [`fail_disk`](Self::fail_disk) and [`crash_after_disk_steps`](Self::crash_after_disk_steps).
+    /// Cancels the effects of [`slow_disk`](Self::slow_disk), [`fail_disk`](Self::fail_disk) and
+    /// [`crash_after_disk_steps`](Self::crash_after_disk_steps).
     pub fn heal_disk(&mut self, member: usize) {
         let host = &mut self.hosts[member];
         host.disk_latency = DEFAULT_DISK_LATENCY;
@@ -52,7 +55,7 @@ impl World {
         host.disk.power_off_after(u64::MAX);
     }
 
-    /// A member begins to write a snapshot, unless it does already.
+    /// Starts a snapshot on `member`, unless one is already in progress.
     pub fn start_snapshot(&mut self, member: usize) {
         let host = &mut self.hosts[member];
         if let Some(running) = host
@@ -62,13 +65,12 @@ impl World {
         {
             running.start_snapshot(&host.disk);
             self.recorder
-                .trace(self.now, || format!("member {member} begins a snapshot"));
+                .trace(self.now, || format!("member {member} starts a snapshot"));
             let event = Event::WriteSnapshot(member, host.incarnation);
             self.schedule(Duration::from_micros(500), event);
         }
     }
 
-    /// What a member wants to have written.
     pub(super) fn queue_write(
         &mut self,
         member: MemberIndex,
@@ -81,7 +83,7 @@ impl World {
             return;
         };
         if matches!(write, Write::Truncate(_) | Write::InstallSnapshot(_)) {
-            // It would mix two states.
+            // Abort any snapshot in progress, since it would mix the old and new state.
             running.snapshot = None;
         }
         match bug {
@@ -90,7 +92,7 @@ impl World {
         }
     }
 
-    /// A disk that has something to do begins.
+    /// Schedules an I/O completion if the disk is idle and has queued jobs.
     pub(super) fn start_disk_io(&mut self, member: MemberIndex, incarnation: u64) {
         let max_us = self.hosts[member].disk_latency.as_micros();
         let max_us = u64::try_from(max_us).unwrap_or(u64::MAX);
@@ -104,9 +106,9 @@ impl World {
         }
     }
 
-    /// A disk is done with some of it.
+    /// Executes a batch of queued writes and reports them as persisted.
     pub(super) fn on_disk_io_done(&mut self, member: MemberIndex, incarnation: u64) {
-        // A crash may come between any two writes.
+        // Randomize the batch size so that a crash can fall between any two writes.
         let max_batch = self.rng.usize(1..=20);
         let Some(running) = self.running(member, incarnation) else {
             return;
@@ -153,7 +155,7 @@ impl World {
         running.map_or(Ok(()), |running| running.store.write(writes))
     }
 
-    /// A member reads its state again.
+    /// Reloads a member's database from disk.
     fn rebuild(&mut self, member: MemberIndex, incarnation: u64) {
         let stale = self.rebuild_with_bug(member);
         let Some(running) = self.running(member, incarnation) else {
@@ -167,7 +169,8 @@ impl World {
         }
     }
 
-    /// What the disk of a member has is not known. The member ends, as it does.
+    /// Crashes a member after a disk error. A real server also exits, because the state of its disk
+    /// is unknown.
     fn crash_on_disk_error(&mut self, member: MemberIndex) {
         let crash = self.hosts[member].pending_crash;
         let crash = crash.unwrap_or_else(|| self.random_crash());

@@ -1,5 +1,7 @@
-//! What disks and networks do if a fault is put back. Each has an occasion when something happens that would not happen without it: a fault that
-//! never has one cannot be found.
+//! Implementations of the injectable bugs in the simulated disks and network.
+//!
+//! Each bug counts a trigger whenever it changes the simulation's behavior. A bug that is never
+//! triggered cannot be detected.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -19,23 +21,22 @@ use super::{Event, MemberIndex, World};
 use crate::sim::bugs::Bug;
 use crate::sim::member::{DATA_DIR, DiskJob, RunningMember, SyncPhase};
 
-/// What a member with a fault keeps besides.
+/// Per-member state used by the injected bugs.
 #[derive(Debug, Default)]
 pub(in crate::sim) struct BugState {
-    /// What is to be written when the leader says NEWLEADER.
+    /// Writes held back until NEWLEADER arrives.
     deferred: Vec<(Ticket, Write)>,
-    /// The log was cut since the leader began to give its history.
+    /// Whether the log was truncated or replaced during the current sync.
     is_truncated: bool,
-    /// The state from before the log was cut.
+    /// The database as it was before the log was truncated.
     stale_database: Option<Database>,
-    /// What was written last.
+    /// The most recently appended transaction.
     last_append: Option<(Zxid, Write)>,
-    /// What came from a leader before NEWLEADER.
+    /// The zxids committed during a sync, before NEWLEADER.
     synced: BTreeSet<Zxid>,
 }
 
 impl World {
-    /// The fault has shown itself.
     fn count_bug_trigger(&mut self) {
         self.bug_triggers += 1;
     }
@@ -44,7 +45,7 @@ impl World {
         self.bug == Some(bug)
     }
 
-    /// A member wants this to be written.
+    /// Queues a write, which `bug` may defer, acknowledge early or follow with a stale append.
     pub(super) fn queue_write_with_bug(
         &mut self,
         bug: Bug,
@@ -105,7 +106,7 @@ impl World {
         }
     }
 
-    /// The leader has said NEWLEADER, and the member has heard it.
+    /// Queues the deferred writes once the member has processed NEWLEADER.
     pub(super) fn flush_deferred(&mut self, member: MemberIndex) {
         let is_early = self.has_bug(Bug::EpochBeforeHistory);
         let incarnation = self.hosts[member].incarnation;
@@ -121,7 +122,7 @@ impl World {
             let epoch = deferred.remove(last);
             deferred.retain(|(_, write)| !is_epoch(write));
             deferred.insert(0, epoch);
-            // The answers keep their order all the same.
+            // Reassign the tickets so that acknowledgments stay in order.
             let tickets = &tickets[tickets.len() - deferred.len()..];
             for ((slot, _), ticket) in deferred.iter_mut().zip(tickets) {
                 *slot = *ticket;
@@ -135,9 +136,9 @@ impl World {
         }
     }
 
-    /// The member gives up what it was doing.
+    /// Disposes of the deferred writes when the member steps down.
     pub(super) fn abandon_deferred(&mut self, member: MemberIndex) {
-        // Only the memory has it, and that counts.
+        // Lost writes exist only in memory, but are still reported as persisted.
         let is_lost = !self.has_bug(Bug::EpochBeforeHistory);
         let incarnation = self.hosts[member].incarnation;
         let Some(running) = self.running(member, incarnation) else {
@@ -160,7 +161,7 @@ impl World {
         }
     }
 
-    /// The disk is at work.
+    /// Executes a batch of writes, applying the effects of `bug`.
     pub(super) fn store_with_bug(
         &mut self,
         bug: Bug,
@@ -179,7 +180,8 @@ impl World {
                     .windows(2)
                     .any(|pair| is_epoch(&pair[0]) && matches!(pair[1], Write::Append(_)));
                 if is_late {
-                    // What cuts the log or replaces it keeps its place.
+                    // The sort is stable, so truncations and snapshot installs keep their relative
+                    // order.
                     writes.sort_by_key(is_epoch);
                     self.count_bug_trigger();
                 }
@@ -201,7 +203,7 @@ impl World {
             }
             Bug::WriteErrorIgnored => match running.store.write(writes) {
                 Err(_) if !is_crashing => {
-                    // The failed write is gone, and the disk is well again.
+                    // The failed write is lost, and the disk works again.
                     host.disk = disk.crash(CrashMode::LoseAll);
                     running.snapshot = None;
                     running.store = RunningMember::open(Arc::new(host.disk.clone()))?.0;
@@ -211,7 +213,7 @@ impl World {
                         }
                     }
                     self.count_bug_trigger();
-                    // It gives up its role, and looks for a leader with what it has in memory.
+                    // Force the member into a new election with its in-memory state intact.
                     self.close_quorum_conns(member);
                     Ok(())
                 }
@@ -221,7 +223,7 @@ impl World {
         }
     }
 
-    /// The state that a member reads from its disk.
+    /// Returns the stale database that the bug substitutes for a reload from disk, if any.
     pub(super) fn rebuild_with_bug(&mut self, member: MemberIndex) -> Option<Database> {
         let running = self.hosts[member].running.as_mut()?;
         let stale_database = running.bug_state.stale_database.take()?;
@@ -229,7 +231,8 @@ impl World {
         Some(stale_database)
     }
 
-    /// A member ends, and its disk with it.
+    /// Counts a trigger if a member crashes with writes that were acknowledged but not yet
+    /// persisted.
     pub(super) fn on_crash_with_bug(&mut self, member: MemberIndex) {
         let running = self.hosts[member].running.as_ref();
         let is_early = self.has_bug(Bug::AckBeforeFsync)
@@ -239,7 +242,10 @@ impl World {
         }
     }
 
-    /// The disk from which a member starts.
+    /// Returns the disk that a member starts from.
+    ///
+    /// If the injected bug suppresses fsync during startup, also returns the flag that re-enables
+    /// it.
     pub(super) fn startup_disk(
         &mut self,
         member: MemberIndex,
@@ -260,7 +266,7 @@ impl World {
         (Arc::new(no_fsync), Some(fsync_enabled))
     }
 
-    /// A learner has heard this from its leader.
+    /// Tracks the transactions that a learner commits during a sync.
     pub(super) fn on_message_with_bug(&mut self, member: MemberIndex, message: &QuorumMessage) {
         if let Some(running) = &mut self.hosts[member].running
             && let QuorumMessage::Commit(zxid) = message
@@ -270,7 +276,8 @@ impl World {
         }
     }
 
-    /// A leader says this, before NEWLEADER or behind it. Whether the learner hears it.
+    /// Returns whether to send `message`, or `false` if it falls into the gap in the leader's
+    /// committed log.
     pub(super) fn should_send_with_bug(
         &mut self,
         member: MemberIndex,
@@ -290,7 +297,7 @@ impl World {
         !is_missing
     }
 
-    /// What is committed before a learner is told that it is up to date. Whether it takes that.
+    /// Returns whether to send a COMMIT that precedes the learner's UPTODATE.
     pub(super) fn should_send_early_commit(&mut self) -> bool {
         let is_lost = self.has_bug(Bug::CommitSkipped);
         if is_lost {
@@ -300,7 +307,7 @@ impl World {
     }
 }
 
-/// The files of a member whose names begin so.
+/// Returns the name and contents of each data file whose name starts with `prefix`.
 fn files(disk: &MemoryDisk, prefix: &str) -> VecDeque<(String, Vec<u8>)> {
     let dir = Path::new(DATA_DIR).join(VERSION_DIR);
     let names = disk.list(&dir).unwrap_or_default().into_iter();
@@ -323,7 +330,7 @@ fn snapshots_after(disk: &MemoryDisk, last: Zxid) -> Vec<(String, Vec<u8>)> {
     files.filter(|(name, _)| is_after(name)).collect()
 }
 
-/// A disk that forces nothing at first.
+/// A disk that ignores fsync until `fsync_enabled` is set.
 #[derive(Debug)]
 struct NoFsyncDisk {
     disk: MemoryDisk,

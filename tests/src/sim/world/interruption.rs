@@ -1,4 +1,4 @@
-//! Faults that come while a member takes a leader's history: that is when it has part of one thing and part of another.
+//! Faults injected during a learner sync, when the learner holds a mix of old and new state.
 
 use std::collections::BTreeSet;
 
@@ -7,34 +7,34 @@ use zk_zab::QuorumConnId;
 
 use super::{MemberIndex, World};
 
-/// What ends, or fails, and when.
+/// A fault that interrupts a learner sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Interruption {
-    /// The connection, after so many messages.
+    /// The connection drops after this many messages.
     Connection(u32),
-    /// The leader, after so many messages.
+    /// The leader crashes after this many messages.
     Leader(u32),
-    /// The learner, after so many steps of its disk.
+    /// The learner crashes after this many disk operations.
     Learner(u64),
-    /// A write of the learner, after so many others.
+    /// An fsync on the learner fails after this many successful ones.
     Write(u64),
 }
 
-/// What is planned, and what has come of it.
+/// Scheduled interruptions and the effects of past ones.
 #[derive(Debug, Default)]
 pub(super) struct Interruptions {
     next: Option<Interruption>,
     next_trunc_or_snap: Option<Interruption>,
-    /// Where messages are counted.
+    /// The connection whose messages are being counted down to an interruption.
     countdown: Option<(MemberIndex, QuorumConnId, Interruption)>,
-    /// Connections of which nothing arrives any more.
+    /// Connections on which all further messages are dropped.
     broken: BTreeSet<(MemberIndex, QuorumConnId)>,
-    /// Who was interrupted last.
+    /// The most recently interrupted member.
     last: Option<MemberIndex>,
 }
 
 impl Interruptions {
-    /// A member starts, and counts its connections anew.
+    /// Clears the state of a restarted member, which reuses connection ids.
     pub(super) fn on_start(&mut self, member: MemberIndex) {
         self.broken.retain(|(to, _)| *to != member);
         self.countdown.take_if(|(to, ..)| *to == member);
@@ -42,31 +42,32 @@ impl Interruptions {
 }
 
 impl World {
-    /// Interrupts the member that is next given a history, or none.
+    /// Schedules an interruption of the next learner sync, or cancels it if given `None`.
     pub fn interrupt_next_sync(&mut self, interruption: Option<Interruption>) {
         self.interruptions.next = interruption;
         self.interruptions.countdown = None;
         self.interruptions.last = None;
     }
 
-    /// Interrupts the member that next has to forget something or gets an image. Few do.
+    /// Schedules an interruption of the next TRUNC or SNAP sync, which are much rarer than DIFF.
     pub fn interrupt_next_trunc_or_snap(&mut self, interruption: Option<Interruption>) {
         self.interruptions.next_trunc_or_snap = interruption;
     }
 
-    /// The member that was interrupted since the last call of [`interrupt_next_sync`](Self::interrupt_next_sync).
+    /// Returns the member interrupted since the last call to
+    /// [`interrupt_next_sync`](Self::interrupt_next_sync), if any.
     #[must_use]
     pub fn interrupted(&self) -> Option<usize> {
         self.interruptions.last
     }
 
-    /// Whether the connection or the leader has not ended yet that is to end.
+    /// Returns whether a scheduled connection drop or leader crash has yet to occur.
     #[must_use]
     pub fn has_pending_interruption(&self) -> bool {
         self.interruptions.next.is_some() || self.interruptions.countdown.is_some()
     }
 
-    /// Nothing that is on its way arrives any more on this connection.
+    /// Drops all messages still in flight to `member` on this connection.
     pub(super) fn drop_in_flight(&mut self, member: MemberIndex, conn_id: QuorumConnId) {
         self.interruptions.broken.insert((member, conn_id));
     }
@@ -75,7 +76,7 @@ impl World {
         self.interruptions.broken.contains(&(member, conn_id))
     }
 
-    /// Whether a member does not hear this any more.
+    /// Advances any scheduled interruption. Returns `true` if `message` must be dropped.
     pub(super) fn interrupt_if_due(
         &mut self,
         member: MemberIndex,

@@ -1,5 +1,6 @@
-//! `World`: the members, and whatever connects them, in simulated time. Here are the members and the time; networks and disks have files of their
-//! own.
+//! The discrete-event core of the simulation: the members, the clock and the event queue.
+//!
+//! The network, disks and client connections are in submodules.
 
 mod client_conns;
 mod disks;
@@ -31,47 +32,52 @@ pub use interruption::Interruption;
 use interruption::Interruptions;
 use network::Network;
 
-/// The wall clock at the start.
+/// The simulated wall-clock time at startup, in milliseconds since the Unix epoch.
 const START_WALL_MS: i64 = 1_700_000_000_000;
 
-/// A disk that has nothing else to do.
+/// The maximum write latency of a healthy disk.
 const DEFAULT_DISK_LATENCY: Duration = Duration::from_millis(3);
 
-/// Why members look for a leader, if nothing is wrong but what the simulation does to them.
+/// The step-down reasons that injected faults can legitimately cause. Any other reason fails the
+/// run.
+///
+/// These must match the messages in `zk-zab` verbatim.
 const EXPECTED_STEP_DOWN_REASONS: [&str; 10] = [
-    "a learner has accepted a later epoch",
-    "no quorum follows any more",
-    "no quorum has agreed in time",
-    "the connection to the leader is lost",
-    "the disk cannot go back to this transaction",
-    "the epoch has no more numbers",
-    "the leader proposes an epoch that is over, or that cannot be",
-    "the leader says nothing",
-    "this history does not help",
-    "too few accept the epoch for the first time",
+    "FOLLOWERINFO or OBSERVERINFO reports an acceptedEpoch later than this leader's epoch",
+    "leader lost its quorum: too few followers are connected and synced",
+    "timed out after initLimit waiting for a quorum to connect and acknowledge NEWLEADER",
+    "connection to the leader was lost or could not be established",
+    "cannot apply TRUNC from the leader: its zxid is outside the local transaction log",
+    "zxid counter exhausted; forcing a new election",
+    "LEADERINFO proposes an epoch that is older than this server's acceptedEpoch or out of range",
+    "timed out waiting for the leader",
+    "leader sent DIFF or TRUNC, but this server needs a SNAP; reconnecting to request one",
+    "no ACKEPOCH quorum: too many followers had already accepted this epoch; forcing a new \
+     election",
 ];
 
-/// A member: its number in the list of all.
+/// A member's index in `World::hosts`.
 type MemberIndex = usize;
 
-/// Something that will happen.
+/// A scheduled event. The `u64` is the member's incarnation, which keeps stale events from reaching
+/// a restarted member.
 #[derive(Debug)]
 enum Event {
-    /// To a member, if it still runs as it did.
+    /// An event for a member's engine.
     Peer(MemberIndex, u64, PeerEvent),
-    /// An image comes on this connection.
+    /// A snapshot chunk arrives on a quorum connection.
     SnapshotChunk(MemberIndex, u64, QuorumConnId, Bytes),
-    /// Somebody dials.
+    /// The first member connects to the quorum port of the second.
     Connect(MemberIndex, u64, QuorumConnId, MemberIndex),
-    /// A disk is done.
+    /// A member's disk I/O completes.
     DiskIoDone(MemberIndex, u64),
-    /// An engine wants to hear the time, or has more to do.
+    /// An engine's deadline expires.
     Wakeup(MemberIndex, u64),
-    /// A member goes on with its snapshot.
+    /// A member writes the next chunk of its snapshot.
     WriteSnapshot(MemberIndex, u64),
-    /// A client's frame arrives.
+    /// A frame from a client arrives.
     Frame(ClientConnId, Bytes),
-    /// A member that stood still goes on.
+    /// A paused member resumes.
     Resume(MemberIndex),
 }
 
@@ -80,29 +86,29 @@ struct Host {
     id: ServerId,
     is_voter: bool,
     disk: MemoryDisk,
-    /// How long each write takes at most.
+    /// The maximum latency of a write.
     disk_latency: Duration,
-    /// The disk does a few more steps, and the member ends like this.
+    /// The crash mode to apply when the disk's scheduled power failure occurs.
     pending_crash: Option<CrashMode>,
-    /// Until then the process stands still.
+    /// The process is paused until this time.
     paused_until: Time,
-    /// What has come to it meanwhile, in order.
+    /// Events that arrived during a pause, in order.
     deferred: VecDeque<Event>,
     running: Option<RunningMember>,
-    /// Counts the starts.
+    /// Incremented on every start.
     incarnation: u64,
 }
 
-/// Members, their disks, their clients, and the networks between them.
+/// A simulated ensemble: its members, their disks, the network and the client connections.
 #[derive(Debug)]
 pub struct World {
-    /// A fault that is put back.
+    /// The injected bug, if any.
     pub bug: Option<Bug>,
-    /// How often that one has made a difference.
+    /// The number of times that the injected bug was triggered.
     pub bug_triggers: u64,
-    /// A member that is not sent what the leader says.
+    /// A member whose incoming transactions are corrupted, and the kind of corruption.
     pub tampered: Option<(usize, Tamper)>,
-    /// Hears of whatever happens.
+    /// The recorder that receives every event.
     pub recorder: Recorder,
     now: Time,
     /// The total length of all pauses.
@@ -119,12 +125,13 @@ pub struct World {
 }
 
 impl World {
-    /// Members that are started for the first time. The last ones only observe.
+    /// Starts a new ensemble with empty disks. The voters have the lowest indices, followed by the
+    /// observers.
     #[must_use]
     pub fn new(seed: u64, voters: usize, observers: usize) -> Self {
         let members = voters + observers;
         let hosts = (1..=members).map(|id| Host {
-            id: ServerId(i64::try_from(id).expect("few members")),
+            id: ServerId(i64::try_from(id).expect("the member count fits in an i64")),
             is_voter: id <= voters,
             disk: MemoryDisk::new(),
             disk_latency: DEFAULT_DISK_LATENCY,
@@ -157,32 +164,32 @@ impl World {
         world
     }
 
-    /// Now.
+    /// Returns the current simulated time.
     #[must_use]
     pub fn now(&self) -> Time {
         self.now
     }
 
-    /// Returns the elapsed time without pauses, during which a member's timeouts cannot fire.
+    /// Returns the elapsed time excluding pauses, during which a member's timeouts cannot fire.
     #[must_use]
     pub fn unpaused_time(&self) -> Duration {
         // The offset keeps a pause that has only just started from making this negative.
         self.now.since(Time::default()) + Duration::from_secs(3600) - self.paused
     }
 
-    /// How many things have been planned to happen: a number that grows with each step.
+    /// Returns the number of events scheduled so far, as a measure of progress through the run.
     #[must_use]
     pub fn steps(&self) -> u64 {
         self.sequence
     }
 
-    /// How many members there are, running or not.
+    /// Returns the number of members, including stopped ones.
     #[must_use]
     pub fn members(&self) -> usize {
         self.hosts.len()
     }
 
-    /// The engine of a member that runs.
+    /// Returns the engine of `member`, or `None` if it is stopped.
     #[must_use]
     pub fn engine(&self, member: usize) -> Option<&Engine> {
         self.hosts[member]
@@ -191,13 +198,13 @@ impl World {
             .map(|running| &running.engine)
     }
 
-    /// What a member does.
+    /// Returns the role of `member`, or `None` if it is stopped.
     #[must_use]
     pub fn role(&self, member: usize) -> Option<Role> {
         self.engine(member)?.role()
     }
 
-    /// Who leads and serves.
+    /// Returns the first member that is in the leading role, if any.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
         let is_leading = |member: &usize| matches!(self.role(*member), Some(Role::Leading(_)));
@@ -218,14 +225,17 @@ impl World {
         self.pending.insert(self.sequence, event);
     }
 
-    /// Starts a member with what its disk has. It may end at once, if its disk does: see [`crash_after_disk_steps`](Self::crash_after_disk_steps).
+    /// Starts `member` from the contents of its disk.
+    ///
+    /// The member may crash during startup if
+    /// [`crash_after_disk_steps`](Self::crash_after_disk_steps) is in effect.
     pub fn start(&mut self, member: usize) {
         let voters = self.hosts.iter().filter(|host| host.is_voter);
         let voters: Vec<_> = voters.map(|host| host.id).collect();
         let session_id_seed = self.rng.u64(..);
         let (disk, fsync_enabled) = self.startup_disk(member);
         let host = &mut self.hosts[member];
-        assert!(host.running.is_none(), "it runs already");
+        assert!(host.running.is_none(), "member {member} is already running");
         host.incarnation += 1;
         self.interruptions.on_start(member);
         host.paused_until = Time::default();
@@ -235,10 +245,10 @@ impl World {
             Err(error) => {
                 let crash = host.pending_crash.take();
                 let crash =
-                    crash.unwrap_or_else(|| panic!("member {member} does not start: {error}"));
+                    crash.unwrap_or_else(|| panic!("member {member} failed to start: {error}"));
                 host.disk = host.disk.crash(crash);
                 self.recorder.trace(self.now, || {
-                    format!("member {member} ends as it starts ({crash:?})")
+                    format!("member {member} crashes during startup ({crash:?})")
                 });
                 return;
             }
@@ -249,7 +259,8 @@ impl World {
         if let Some(fsync_enabled) = fsync_enabled {
             fsync_enabled.store(true, Ordering::Relaxed);
         }
-        // It was for the process that ended, but who dials finds the new one.
+        // Deferred events were meant for the previous process, but connection attempts among them
+        // reach the new one.
         for event in std::mem::take(&mut self.hosts[member].deferred) {
             self.schedule_at(self.now, event);
         }
@@ -259,7 +270,7 @@ impl World {
         self.drain(member);
     }
 
-    /// A member ends, and its disk keeps what such a crash leaves.
+    /// Crashes `member`. The crash mode determines which unsynced writes survive.
     pub fn crash(&mut self, member: usize, crash: CrashMode) {
         if self.hosts[member].running.is_none() {
             return;
@@ -268,12 +279,13 @@ impl World {
             self.on_crash_with_bug(member);
         }
         self.recorder
-            .trace(self.now, || format!("member {member} ends ({crash:?})"));
+            .trace(self.now, || format!("member {member} crashes ({crash:?})"));
         let host = &mut self.hosts[member];
         host.running = None;
         let was_killed = crash == CrashMode::KeepAll && host.pending_crash.is_none();
         if was_killed {
-            // The process was killed. What it has written can be read, and the power can still take it.
+            // Only the process died. Its unsynced writes remain readable, but a later power failure
+            // can still lose them.
             host.disk.fail_sync_after(u64::MAX);
         } else {
             host.disk = host.disk.crash(crash);
@@ -283,7 +295,7 @@ impl World {
         self.client_conns.close_all_to(member);
     }
 
-    /// A member's process stands still for a while. Whatever is sent to it waits.
+    /// Pauses the process of `member` for `duration`. Its events are queued until it resumes.
     pub fn pause(&mut self, member: usize, duration: Duration) {
         self.paused += duration;
         let until = &mut self.hosts[member].paused_until;
@@ -291,17 +303,20 @@ impl World {
         let until = *until;
         self.schedule_at(until, Event::Resume(member));
         self.recorder.trace(self.now, || {
-            format!("member {member} stands still for {duration:?}")
+            format!("member {member} pauses for {duration:?}")
         });
     }
 
-    /// Does what happens next. False if nothing ever will.
+    /// Processes the next event. Returns `false` if the event queue is empty.
     pub fn step(&mut self) -> bool {
         let Some(Reverse((time, event_id))) = self.events.pop() else {
             return false;
         };
         self.now = self.now.max(time);
-        let event = self.pending.remove(&event_id).expect("it is pending");
+        let event = self
+            .pending
+            .remove(&event_id)
+            .expect("every scheduled event is in `pending`");
         match self.paused_target(&event) {
             Some(member) => self.hosts[member].deferred.push_back(event),
             None => self.dispatch(event),
@@ -334,7 +349,7 @@ impl World {
             }
             Event::DiskIoDone(member, incarnation) => self.on_disk_io_done(member, incarnation),
             Event::Wakeup(member, incarnation) => self.on_wakeup(member, incarnation),
-            Event::Frame(conn, frame) => self.frame(conn, frame),
+            Event::Frame(conn, frame) => self.on_client_frame(conn, frame),
             Event::Resume(member) => {
                 while self.hosts[member].paused_until <= self.now
                     && let Some(event) = self.hosts[member].deferred.pop_front()
@@ -345,7 +360,8 @@ impl World {
         }
     }
 
-    /// The member to which this would happen, if its process stands still, or has not yet heard of all that came before.
+    /// Returns the target of `event` if delivery must wait, because the member is paused or still
+    /// has earlier deferred events.
     fn paused_target(&self, event: &Event) -> Option<MemberIndex> {
         let member = match event {
             Event::Peer(member, ..)
@@ -361,7 +377,7 @@ impl World {
         (host.paused_until > self.now || !host.deferred.is_empty()).then_some(member)
     }
 
-    /// Lets time pass until then.
+    /// Processes all events due by `time` and advances the clock to it.
     pub fn run_until(&mut self, time: Time) {
         while let Some(Reverse((next, _))) = self.events.peek()
             && *next <= time
@@ -402,7 +418,7 @@ impl World {
         }
     }
 
-    /// Does what an engine has decided.
+    /// Runs a member's engine until it is idle, executing its commands and collecting its output.
     fn drain(&mut self, member: MemberIndex) {
         let (now, wall_ms) = (self.now, self.wall_ms());
         let incarnation = self.hosts[member].incarnation;
@@ -449,15 +465,14 @@ impl World {
             && running.next_wakeup.is_none_or(|scheduled| time < scheduled)
         {
             running.next_wakeup = Some(time);
-            // A time of nothing would never pass.
+            // Always advance the clock, or a deadline that is already due would loop forever.
             let time = time.max(now + Duration::from_micros(1));
             self.schedule_at(time, Event::Wakeup(member, incarnation));
         }
     }
 
-    /// Tells the record what comes to a member.
     fn record_event(&mut self, member: MemberIndex, event: &PeerEvent) {
-        // What came on a connection that the member has ended is nothing to it.
+        // The member ignores messages on a connection that it has closed.
         let is_conn_open = match event {
             PeerEvent::Message(conn_id, QuorumMessage::Pong(..) | QuorumMessage::Revalidate(_)) => {
                 self.other_end(member, *conn_id).is_some()
@@ -468,7 +483,6 @@ impl World {
             .on_event(self.now, member, is_conn_open, event);
     }
 
-    /// Tells the record what a member wants.
     fn record_command(&mut self, member: MemberIndex, command: &Command) {
         let to = match command {
             Command::Send(conn_id, _)
@@ -513,7 +527,7 @@ impl World {
                     self.abandon_deferred(member);
                 }
                 if !EXPECTED_STEP_DOWN_REASONS.contains(&reason) {
-                    let message = format!("member {member} gives up: {reason}");
+                    let message = format!("member {member} stepped down unexpectedly: {reason}");
                     self.unexpected_step_down.get_or_insert(message);
                 }
             }
@@ -521,7 +535,8 @@ impl World {
         }
     }
 
-    /// Something that members have said to each other, and none should.
+    /// Returns the first step-down that injected faults cannot explain, such as a protocol
+    /// violation.
     #[must_use]
     pub fn unexpected_step_down(&self) -> Option<&str> {
         self.unexpected_step_down.as_deref()

@@ -1,4 +1,4 @@
-//! What the members say to each other, and how it arrives: late, in order, or not at all.
+//! The simulated network between members, which delays or drops messages but preserves their order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +14,8 @@ use crate::sim::bugs::Bug;
 use crate::sim::member::SyncPhase;
 use crate::sim::tamper::Tamper;
 
-/// A connection between two quorum ports: each end with its member and its number there.
+/// A quorum connection. Each end consists of a member, its incarnation and its id for the
+/// connection.
 #[derive(Debug, Clone, Copy)]
 struct QuorumConn {
     ends: [(MemberIndex, u64, QuorumConnId); 2],
@@ -27,19 +28,18 @@ impl QuorumConn {
     }
 }
 
-/// What is between the members.
 #[derive(Debug, Default)]
 pub(super) struct Network {
     conns: Vec<QuorumConn>,
-    /// When the last message on each way between members arrives: none overtakes another.
+    /// The arrival time of the last message for each `(from, to)` pair, used to keep delivery FIFO.
     arrivals: BTreeMap<(MemberIndex, MemberIndex), Time>,
-    /// Pairs that hear nothing of each other.
+    /// The `(from, to)` pairs whose messages are dropped.
     partitioned: BTreeSet<(MemberIndex, MemberIndex)>,
-    /// Images that are on their way.
+    /// Decoders for the snapshot transfers in progress.
     snapshot_readers: BTreeMap<(MemberIndex, QuorumConnId), SnapshotDecoder>,
-    /// Where a leader gives its history, and has not said NEWLEADER yet.
+    /// Connections on which a leader has started a sync but not yet sent NEWLEADER.
     pub(super) syncing: BTreeSet<(MemberIndex, QuorumConnId)>,
-    /// Where UPTODATE waits for the commits behind it.
+    /// Connections on which UPTODATE is held back so that later COMMITs overtake it.
     delayed_up_to_date: Vec<QuorumConnId>,
 }
 
@@ -48,7 +48,8 @@ impl World {
         self.network.partitioned.contains(&(from, to))
     }
 
-    /// Something is sent from one member to another: it arrives a little later, behind what was sent before.
+    /// Delivers `event` after a random delay, and after everything sent earlier from `from` to
+    /// `to`.
     fn send(&mut self, from: MemberIndex, to: MemberIndex, event: Event) {
         let delay = Duration::from_micros(self.rng.u64(50..2000));
         let last = self.network.arrivals.entry((from, to)).or_default();
@@ -62,7 +63,7 @@ impl World {
         self.send(from, to, Event::Peer(to, incarnation, event));
     }
 
-    /// Two members that run and hear each other connect their election ports.
+    /// Opens the election connection between two members if both are running and not partitioned.
     pub(super) fn connect_election(&mut self, one: MemberIndex, other: MemberIndex) {
         let is_running = |member: MemberIndex| self.hosts[member].running.is_some();
         if one == other || !is_running(one) || !is_running(other) || self.is_partitioned(one, other)
@@ -75,7 +76,8 @@ impl World {
         }
     }
 
-    /// A member is gone, and the others hear of it. What it has said last may be lost with its machine.
+    /// Closes a crashed member's connections and notifies its peers. If the host failed, its last
+    /// messages may be lost.
     pub(super) fn disconnect(&mut self, member: MemberIndex, host_failed: bool) {
         let ends = self.network.conns.iter().map(|conn| conn.ends);
         let ends = ends.filter(|ends| host_failed && ends.iter().any(|end| end.0 == member));
@@ -97,12 +99,10 @@ impl World {
         }
     }
 
-    /// Ends all connections of a member's quorum port.
     pub(super) fn close_quorum_conns(&mut self, member: MemberIndex) {
         self.close_where(|conn| conn.ends.iter().any(|(end, ..)| *end == member));
     }
 
-    /// Ends a connection between quorum ports.
     pub(super) fn close(&mut self, member: MemberIndex, conn_id: QuorumConnId) {
         self.close_where(|conn| {
             conn.ends
@@ -128,10 +128,10 @@ impl World {
         }
     }
 
-    /// These members hear nothing of the others any more, and the others nothing of them.
+    /// Partitions `group` from all other members, in both directions.
     pub fn isolate(&mut self, group: &[usize]) {
         self.recorder
-            .trace(self.now, || format!("members {group:?} are cut off"));
+            .trace(self.now, || format!("members {group:?} are isolated"));
         for one in 0..self.members() {
             for other in 0..self.members() {
                 if group.contains(&one) != group.contains(&other) {
@@ -141,22 +141,22 @@ impl World {
         }
     }
 
-    /// Nothing gets from the first to the second any more.
+    /// Drops all messages from `from` to `to`. The reverse direction is unaffected.
     pub fn partition(&mut self, from: usize, to: usize) {
         if from != to {
             self.network.partitioned.insert((from, to));
-            self.recorder
-                .trace(self.now, || format!("{to} hears nothing of {from}"));
+            self.recorder.trace(self.now, || {
+                format!("one-way partition drops messages from {from} to {to}")
+            });
         }
     }
 
-    /// Everybody hears everybody again. Connections that were silent are found to be broken.
+    /// Heals all partitions and resets the connections that crossed them.
     pub fn heal(&mut self) {
         let partitioned = std::mem::take(&mut self.network.partitioned);
         if !partitioned.is_empty() {
-            self.recorder.trace(self.now, || {
-                format!("{partitioned:?} hear each other again")
-            });
+            self.recorder
+                .trace(self.now, || format!("partitions healed: {partitioned:?}"));
         }
         for (one, other) in partitioned {
             let id = self.hosts[one].id;
@@ -166,7 +166,6 @@ impl World {
         }
     }
 
-    /// Somebody connects to a quorum port.
     pub(super) fn connect_quorum(
         &mut self,
         from: MemberIndex,
@@ -200,7 +199,6 @@ impl World {
         self.on_peer_event(from, incarnation, PeerEvent::QuorumConnected(conn_id));
     }
 
-    /// A member says something on the election port.
     pub(super) fn send_vote(
         &mut self,
         member: MemberIndex,
@@ -214,7 +212,6 @@ impl World {
         }
     }
 
-    /// A member says something on a quorum port.
     pub(super) fn send_message(
         &mut self,
         member: MemberIndex,
@@ -222,7 +219,8 @@ impl World {
         mut message: QuorumMessage,
     ) {
         match &mut message {
-            // Who is taken for a member of Apache ZooKeeper hears of each commit. Otherwise the next one would make up for it (B9).
+            // Make the learner look like an Apache one, so that it is sent a COMMIT per
+            // transaction. Otherwise the next cumulative COMMIT would mask the skipped one (B9).
             QuorumMessage::FollowerInfo(_, info) | QuorumMessage::ObserverInfo(_, info)
                 if self.bug == Some(Bug::CommitSkipped) && self.rng.u8(0..4) == 0 =>
             {
@@ -234,7 +232,7 @@ impl World {
             QuorumMessage::NewLeader(..) => {
                 self.network.syncing.remove(&(member, conn_id));
             }
-            // Leaders of Apache ZooKeeper tell a learner what is committed before they say that it is up to date (H3).
+            // Mimic Apache leaders, which may send COMMITs before UPTODATE (H3).
             QuorumMessage::UpToDate if self.rng.bool() => {
                 self.network.delayed_up_to_date.push(conn_id);
                 return;
@@ -251,7 +249,7 @@ impl World {
         }
     }
 
-    /// Says UPTODATE where it has waited.
+    /// Sends the delayed UPTODATE on each connection that `is_due` selects.
     pub(super) fn flush_up_to_date(
         &mut self,
         member: MemberIndex,
@@ -288,7 +286,6 @@ impl World {
         }
     }
 
-    /// A piece of an image has come.
     pub(super) fn on_snapshot_chunk(
         &mut self,
         member: MemberIndex,
@@ -300,11 +297,11 @@ impl World {
         if self.is_broken(member, conn_id) || self.running(member, incarnation).is_none() {
             return;
         }
-        let mut reader = reader.expect("it was announced");
+        let mut reader = reader.expect("SNAP precedes the snapshot chunks");
         let is_last = reader.decode_chunk(bytes.clone());
-        let is_last = is_last.expect("a leader's image is whole");
+        let is_last = is_last.expect("the leader sends a valid snapshot");
         if let Some((to, incarnation, theirs)) = self.other_end(member, conn_id) {
-            // The leader makes the next piece.
+            // Prompt the leader to send the next chunk.
             let event = PeerEvent::SnapshotProgress(theirs);
             self.send(member, to, Event::Peer(to, incarnation, event));
         }
@@ -325,7 +322,6 @@ impl World {
         );
     }
 
-    /// A member hears something from its leader, or from a learner.
     pub(super) fn on_message(
         &mut self,
         member: MemberIndex,
@@ -367,10 +363,13 @@ impl World {
 
     fn index_of(&self, id: ServerId) -> MemberIndex {
         let mut hosts = self.hosts.iter();
-        hosts.position(|host| host.id == id).expect("a member")
+        hosts
+            .position(|host| host.id == id)
+            .expect("every server id belongs to a member")
     }
 
-    /// Who hears what is said on this connection.
+    /// Returns the peer's end of a connection, or `None` if the connection is closed or
+    /// partitioned.
     pub(super) fn other_end(
         &self,
         member: MemberIndex,

@@ -1,4 +1,6 @@
-//! Until when a holder may work. In simulated time, where a test can check a moment to the millisecond.
+//! Tests for how long a lock holder may keep working after it loses contact with the server.
+//!
+//! Simulated time lets these tests check deadlines to the millisecond.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,10 +17,10 @@ use zk_recipes::{Error, ErrorKind, Guard, GuardWatcher, InterProcessMutex, StopW
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
 const TICK: Duration = Duration::from_millis(100);
-/// Timers and the client count whole milliseconds.
+/// Timing tolerance: timers and the client have millisecond resolution.
 const TOLERANCE: Duration = Duration::from_millis(2);
 
-/// A holder and its wire.
+/// Connects a client through a new proxy and acquires the mutex.
 async fn connect_holder(server: &SimulatedServer) -> (Proxy, Client, Guard) {
     let proxy = server.proxy();
     let client = proxy
@@ -30,7 +32,7 @@ async fn connect_holder(server: &SimulatedServer) -> (Proxy, Client, Guard) {
     (proxy, client, guard)
 }
 
-/// Runs endless work; says how long it went on, and why it ended.
+/// Runs work that never completes, and returns how long it ran and the error that stopped it.
 async fn run_until_stopped(guard: &Guard, when: StopWhen) -> (Duration, Error) {
     let started = Instant::now();
     let work = guard.run_until(when, std::future::pending::<()>());
@@ -41,7 +43,10 @@ async fn run_until_stopped(guard: &Guard, when: StopWhen) -> (Duration, Error) {
 #[track_caller]
 fn assert_about(actual: Duration, expected: Duration) {
     let range = expected..=expected + TOLERANCE;
-    assert!(range.contains(&actual), "{actual:?}, not {expected:?}");
+    assert!(
+        range.contains(&actual),
+        "expected about {expected:?}, got {actual:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -73,7 +78,8 @@ async fn run_until_stops_at_deadline_selected_by_stop_when() {
     assert!(lost.is_lost());
 }
 
-/// Work that blocks its thread cannot be stopped, so it asks. The next session of the same client says nothing of this lock.
+/// Blocking work cannot be canceled, so it polls `safe_for`. A new session on the same client must
+/// not make the old lock look safe again.
 #[tokio::test(start_paused = true)]
 async fn blocking_work_can_poll_safe_for_through_guard_watcher() {
     let server = SimulatedServer::start(TICK);
@@ -86,7 +92,7 @@ async fn blocking_work_can_poll_safe_for_through_guard_watcher() {
     assert_eq!(query_safe_for(guard.watcher()).await, SESSION_TIMEOUT);
     proxy.blackhole(true);
     wait_state(&client, |state| !state.is_connected()).await;
-    // Suspended, and still safe: nobody else can hold yet.
+    // Suspended but still safe: no other client can hold the lock yet.
     assert!(!guard.is_held());
     let remaining = guard.safe_for();
     assert_about(remaining, SESSION_TIMEOUT / 3);
@@ -98,7 +104,7 @@ async fn blocking_work_can_poll_safe_for_through_guard_watcher() {
     assert!(!client.safe_for().is_zero());
     assert!(guard.safe_for().is_zero() && guard.watcher().safe_for().is_zero());
 
-    // Released, and the session goes on.
+    // A released lock is no longer safe, even though the session is alive.
     let guard = super::mutex(&client).acquire().await.unwrap();
     let watcher = guard.watcher();
     assert!(!watcher.safe_for().is_zero());
@@ -106,7 +112,7 @@ async fn blocking_work_can_poll_safe_for_through_guard_watcher() {
     assert!(watcher.safe_for().is_zero() && !client.safe_for().is_zero());
 }
 
-/// The moment moves on with each answer, the one to a reconnection included, and the work knows nothing of it all.
+/// Each reconnect extends the deadline before it is reached.
 #[tokio::test(start_paused = true)]
 async fn brief_suspensions_do_not_interrupt_work() {
     let server = SimulatedServer::start(TICK);
@@ -133,9 +139,11 @@ async fn shorter_session_timeout_after_reconnect_stops_work_earlier() {
     let faults = async {
         proxy.override_session_timeout(shorter);
         proxy.disconnect_all();
-        eventually("the shorter timeout counts", SESSION_TIMEOUT, async || {
-            (client.safe_for() <= shorter).then_some(())
-        })
+        eventually(
+            "the shorter session timeout takes effect",
+            SESSION_TIMEOUT,
+            async || (client.safe_for() <= shorter).then_some(()),
+        )
         .await;
         proxy.blackhole(true);
         Instant::now() + client.safe_for()
@@ -146,7 +154,8 @@ async fn shorter_session_timeout_after_reconnect_stops_work_earlier() {
     assert!(matches!(error.kind(), ErrorKind::MayHaveExpired), "{error}");
 }
 
-/// Answers that take longer and longer: in doubt, with a connection that stands. Nothing but an answer ends that.
+/// Rising latency suspends the lock while the connection stays up. Only a timely reply can resolve
+/// that.
 #[tokio::test(start_paused = true)]
 async fn slow_connection_suspends_lock_until_timely_reply() {
     let server = SimulatedServer::start(TICK);
@@ -160,7 +169,7 @@ async fn slow_connection_suspends_lock_until_timely_reply() {
     assert!(client.state().is_connected() && !guard.is_held());
     let mut changes = client.state_changes();
     changes.next().await.unwrap();
-    // Nor is anybody told that it is his turn by an answer so old.
+    // A reply this stale must not grant a new lock either.
     let free = InterProcessMutex::new(&client, "/locks/free").unwrap();
     let acquiring = tokio::spawn(async move {
         let acquired = free.acquire().await.unwrap();
@@ -172,15 +181,20 @@ async fn slow_connection_suspends_lock_until_timely_reply() {
     let recovered_at = Instant::now();
     with_timeout(guard.wait_resolved()).await.unwrap();
     assert!(guard.is_held());
-    // Requests in flight keep their latency, and new evidence takes a ping interval to mature.
+    // In-flight requests keep their latency, and a fresh reply takes one ping interval to count as
+    // proof that the session is alive.
     let elapsed = recovered_at.elapsed();
     assert!(elapsed <= latency * 2 + SESSION_TIMEOUT / 3, "{elapsed:?}");
     assert!(with_timeout(acquiring).await.unwrap());
     let mut changed = std::pin::pin!(changes.next());
-    assert!(is_pending(changed.as_mut()).await, "nothing but the answer");
+    assert!(
+        is_pending(changed.as_mut()).await,
+        "the session state must not change"
+    );
 }
 
-/// A server that is cut off from its ensemble answers, and the others end the session all the same.
+/// A server partitioned from the quorum still replies, but the quorum expires the session
+/// regardless.
 #[tokio::test(start_paused = true)]
 async fn read_only_server_replies_do_not_extend_deadline() {
     let server = SimulatedServer::start(TICK);
@@ -192,7 +206,7 @@ async fn read_only_server_replies_do_not_extend_deadline() {
         proxy.disconnect_all();
         loop {
             tokio::time::sleep(SESSION_TIMEOUT / 10).await;
-            // The connection is lost at first.
+            // The first requests fail with connection loss.
             let _ = client.exists("/").await;
         }
     };
@@ -204,14 +218,15 @@ async fn read_only_server_replies_do_not_extend_deadline() {
     }
     assert_about(last_reply.elapsed(), SESSION_TIMEOUT);
     assert!(client.state().is_connected());
-    // Still held, as it turns out: the work may be taken up again.
+    // The session survived, so the lock is still held and work can resume.
     proxy.emulate_read_only(false);
     proxy.disconnect_all();
     guard.wait_resolved().await.unwrap();
     assert_eq!(guard.run(async { 7 }).await.unwrap(), 7);
 }
 
-/// To be cut off with a server is to be cut off: whoever waits for a connection waits for one that is of use, and is not refused.
+/// Recipes treat a read-only connection as a disconnection: writes wait for a writable server
+/// instead of failing.
 #[tokio::test(start_paused = true)]
 async fn acquire_and_release_wait_for_writable_server() {
     let server = SimulatedServer::start(TICK);
@@ -242,10 +257,13 @@ async fn acquire_and_release_wait_for_writable_server() {
         recover,
     );
     timed_acquire.unwrap().unwrap().release().await.unwrap();
-    assert!(current_holder.is_some(), "reads are answered");
+    assert!(
+        current_holder.is_some(),
+        "reads must succeed on a read-only server"
+    );
 }
 
-/// Whoever closes the client ends the work before the server can give the lock away.
+/// Closing the client must stop the work before the server can grant the lock to another client.
 #[tokio::test(start_paused = true)]
 async fn client_close_stops_work_before_server_replies() {
     let server = SimulatedServer::start(TICK);
@@ -262,7 +280,7 @@ async fn client_close_stops_work_before_server_replies() {
     assert!(error.is_lost() && close_started.elapsed() >= Duration::from_millis(600));
 }
 
-/// When somebody was at work.
+/// The start and end times of each period of work.
 type WorkIntervals = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
 struct IntervalRecorder(Instant, WorkIntervals);
@@ -274,7 +292,8 @@ impl Drop for IntervalRecorder {
     }
 }
 
-/// Three take turns for an hour while their networks come and go; returns for how long two were at work.
+/// Runs three contenders under intermittent network outages and returns the total time that their
+/// work overlapped.
 async fn measure_overlap(when: StopWhen, seed: u64) -> Duration {
     let server = SimulatedServer::start(TICK);
     let intervals = WorkIntervals::default();
@@ -300,7 +319,7 @@ async fn measure_overlap(when: StopWhen, seed: u64) -> Duration {
                     let _recorder = IntervalRecorder(Instant::now(), Arc::clone(&intervals));
                     tokio::time::sleep(Duration::from_secs(10)).await;
                 };
-                // Done, or stopped: somebody else's turn.
+                // Whether the work completed or was stopped, the next contender takes over.
                 let _ = guard.run_until(when, work).await;
             }
         });
@@ -310,7 +329,7 @@ async fn measure_overlap(when: StopWhen, seed: u64) -> Duration {
     let mut intervals = std::mem::take(&mut *intervals.lock().unwrap());
     assert!(
         intervals.len() > testkit::scaled(10, 100),
-        "{} shifts; seed {seed}",
+        "only {} work intervals; seed {seed}",
         intervals.len()
     );
     intervals.sort();
@@ -336,7 +355,8 @@ async fn work_never_overlaps_unless_stop_when_is_lost() {
         Duration::ZERO,
         "seed {seed}"
     );
-    // What the last moment is for; and the proof that this test can fail. A short run may have no overlap.
+    // `StopWhen::Lost` permits overlap, which also proves that this test can detect it. A short run
+    // may have none.
     assert!(
         measure_overlap(StopWhen::Lost, seed).await
             >= testkit::scaled(Duration::ZERO, SESSION_TIMEOUT / 3),

@@ -1,5 +1,7 @@
-//! Nothing waits for ever for a server that does not answer: requests of a session end with the session, and everything
-//! ends with the client. In simulated time.
+//! Tests that no mutex operation hangs on an unresponsive server, in simulated time.
+//!
+//! Session-scoped operations fail when the session expires, and all operations fail when the client
+//! is closed.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -15,10 +17,10 @@ use zk_client::{Client, SessionState};
 use zk_recipes::{Error, ErrorKind, FencingToken, Guard, InterProcessMutex, Owner, StopWhen};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
-/// Timers and the client count whole milliseconds.
+/// Timing tolerance: timers and the client have millisecond resolution.
 const TOLERANCE: Duration = Duration::from_millis(2);
 
-/// Something that waits, by name.
+/// A named pending operation.
 type PendingOp = (
     &'static str,
     Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>,
@@ -27,7 +29,7 @@ type PendingOp = (
 struct Scenario {
     proxy: Proxy,
     client: Client,
-    /// Holds what the others wait for.
+    /// Holds the lock that the operations under test wait for.
     _holder: Guard,
 }
 
@@ -43,13 +45,13 @@ impl Scenario {
         }
     }
 
-    /// A hold of its own for each wait.
+    /// Acquires a separate lock for the named operation.
     async fn acquire_lock(&self, name: &str) -> Guard {
         let mutex = InterProcessMutex::new(&self.client, format!("/held/{name}")).unwrap();
         mutex.acquire().await.unwrap()
     }
 
-    /// What belongs to one session.
+    /// Returns the operations that are tied to the current session.
     async fn session_scoped_ops(&self) -> Vec<PendingOp> {
         let mut ops: Vec<PendingOp> = Vec::new();
         let guard = self.acquire_lock("release").await;
@@ -99,7 +101,7 @@ impl Scenario {
             let mutex = mutex.clone();
             async move { mutex.acquire().await.map(drop) }
         });
-        eventually("a place in the queue", SESSION_TIMEOUT, async || {
+        eventually("the waiter is queued", SESSION_TIMEOUT, async || {
             (participant_paths(&mutex).await.len() == 2).then_some(())
         })
         .await;
@@ -110,7 +112,7 @@ impl Scenario {
         ops
     }
 
-    /// What goes on with the next session.
+    /// Returns the operations that outlive a session and continue on the next one.
     fn client_scoped_ops(&self) -> Vec<PendingOp> {
         let mutex = || super::mutex(&self.client);
         let (one, two, three, four, five, six) =
@@ -144,13 +146,13 @@ impl Scenario {
     }
 }
 
-/// Waits for all of them at once; each must end within `limit`, and in an error.
+/// Runs all operations concurrently and returns their errors. Each must fail within `timeout`.
 async fn expect_all_fail(ops: Vec<PendingOp>, timeout: Duration) -> BTreeMap<&'static str, Error> {
     let mut waiting = tokio::task::JoinSet::new();
     for (name, op) in ops {
         waiting.spawn(async move {
             let result = tokio::time::timeout(timeout + TOLERANCE, op).await;
-            let result = result.unwrap_or_else(|_| panic!("{name} does not end"));
+            let result = result.unwrap_or_else(|_| panic!("{name} did not finish in time"));
             (name, result.expect_err(name))
         });
     }
@@ -170,7 +172,8 @@ async fn session_expiry_fails_pending_ops_when_server_is_unresponsive() {
         };
         assert!(expected, "{name}: {error}");
     }
-    // The nodes are the worker's now: they are gone with the next connection, though the server kept the session.
+    // The background worker now owns the lock nodes. It deletes them after reconnecting, even
+    // though the server kept the session alive.
     scenario.proxy.blackhole(false);
     let mutex = InterProcessMutex::new(&scenario.client, "/held/release").unwrap();
     let next = with_timeout(mutex.acquire()).await.unwrap();
@@ -183,16 +186,19 @@ async fn client_close_fails_pending_ops_when_server_is_unresponsive() {
         let scenario = Scenario::new().await;
         let mut ops = scenario.session_scoped_ops().await;
         ops.extend(scenario.client_scoped_ops());
-        // So that nothing is answered before.
+        // Delay replies so that no operation completes before the close.
         scenario.proxy.latency(SESSION_TIMEOUT / 10);
         scenario.proxy.blackhole(blackhole_first);
         let client = scenario.client.clone();
         let proxy = scenario.proxy.clone();
         tokio::spawn(async move {
-            // All are on their way.
+            // Wait until all requests are in flight.
             tokio::time::sleep(TOLERANCE).await;
             proxy.blackhole(true);
-            assert!(client.close().await.is_err(), "nobody confirms it");
+            assert!(
+                client.close().await.is_err(),
+                "close must fail without a reply from the server"
+            );
         });
         let errors = expect_all_fail(ops, SESSION_TIMEOUT / 3 + TOLERANCE).await;
         for (name, error) in errors {
@@ -202,7 +208,7 @@ async fn client_close_fails_pending_ops_when_server_is_unresponsive() {
     }
 }
 
-/// The service of the crate's page, but one that waits for what comes of its last release.
+/// The example service from the crate documentation, modified to await its final release.
 async fn serve(client: &Client, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
     async fn one_round(_token: FencingToken) -> Result<(), std::io::Error> {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -219,7 +225,7 @@ async fn serve(client: &Client, shutdown: impl Future<Output = ()>) -> Result<()
             loop {
                 guard.wait_resolved().await?;
                 if let Err(error) = one_round(guard.fencing_token()).await {
-                    eprintln!("a round failed: {error}");
+                    eprintln!("round failed: {error}");
                     return Ok::<_, Error>(());
                 }
             }
@@ -235,7 +241,7 @@ async fn serve(client: &Client, shutdown: impl Future<Output = ()>) -> Result<()
     }
 }
 
-/// Shut down at any moment of an outage: while it works, in doubt, after the loss.
+/// Covers shutdown in each phase of an outage: while the lock is held, suspended and lost.
 #[tokio::test(start_paused = true)]
 async fn service_shuts_down_in_bounded_time_during_outage() {
     for tenths in (0..=20).step_by(2) {
@@ -256,9 +262,9 @@ async fn service_shuts_down_in_bounded_time_during_outage() {
         let max_elapsed = (SESSION_TIMEOUT * tenths / 10).max(SESSION_TIMEOUT * 4 / 3);
         assert!(
             elapsed <= max_elapsed + TOLERANCE,
-            "{elapsed:?} after {tenths} tenths"
+            "took {elapsed:?} with shutdown at {tenths}/10 of the session timeout"
         );
-        // Somebody else may have held it before it was let go.
+        // The lock may have been lost before it was released.
         assert!(result.is_ok() || result.unwrap_err().is_lost());
         wait_state(&scenario.client, |state| {
             !matches!(state, SessionState::Connected { .. })
@@ -267,7 +273,8 @@ async fn service_shuts_down_in_bounded_time_during_outage() {
     }
 }
 
-/// Guards, waiters and the client are dropped in an outage: what is left of them in this process ends with the session.
+/// Dropping a guard, a waiter and the client during an outage must not leak background tasks beyond
+/// session expiry.
 #[tokio::test(start_paused = true)]
 async fn drop_during_outage_leaks_no_tasks_after_session_expiry() {
     let tasks = || {
@@ -285,11 +292,13 @@ async fn drop_during_outage_leaks_no_tasks_after_session_expiry() {
     proxy.blackhole(true);
     waiting.abort();
     drop((guard, client));
-    // The server's end of the connection hears of it when the network is back.
+    // The server side of the connection only sees the close once the network recovers.
     tokio::time::sleep(SESSION_TIMEOUT * 4 / 3 + Duration::from_secs(1) + TOLERANCE).await;
     proxy.blackhole(false);
-    eventually("no task is left", SESSION_TIMEOUT, async || {
-        (tasks() == before).then_some(())
-    })
+    eventually(
+        "all background tasks have exited",
+        SESSION_TIMEOUT,
+        async || (tasks() == before).then_some(()),
+    )
     .await;
 }

@@ -1,5 +1,6 @@
-//! How long `acquire_timeout` takes, and what is logged of a wait that may never end. In simulated time: waiting counts, requests do
-//! not.
+//! Tests for `acquire_timeout` timing and the self-deadlock warning, in simulated time.
+//!
+//! Time spent waiting counts against the timeout; request round trips do not.
 
 use std::time::Duration;
 
@@ -13,11 +14,11 @@ use zk_recipes::{Error, InterProcessMutex};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const LATENCY: Duration = Duration::from_millis(150);
-/// What requests may take beyond the limit.
+/// How long in-flight requests may run past the timeout.
 const REPLY_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const TOLERANCE: Duration = Duration::from_millis(2);
 
-/// Tries with a limit; says whether it was granted, and how long that took.
+/// Calls `acquire_timeout` and returns whether the lock was acquired and how long the call took.
 async fn timed_acquire(mutex: &InterProcessMutex, timeout: Duration) -> (bool, Duration) {
     let started = Instant::now();
     let guard = mutex.acquire_timeout(timeout).await.unwrap();
@@ -31,7 +32,8 @@ async fn acquire_timeout_counts_waiting_but_not_round_trips() {
     let client = proxy.client(SESSION_TIMEOUT).await;
     let (mutex, other) = (super::mutex(&client), super::mutex(&other));
     proxy.latency(LATENCY);
-    // Free, with parents to be made, and with the node of the last guard on its way out.
+    // A zero timeout acquires a free lock, even if parent nodes must be created or the previous
+    // guard's node is still being deleted.
     for _ in 0..3 {
         assert!(timed_acquire(&mutex, Duration::ZERO).await.0);
     }
@@ -44,10 +46,10 @@ async fn acquire_timeout_counts_waiting_but_not_round_trips() {
             request_time >= LATENCY * 2 && request_time <= LATENCY * 6 + TOLERANCE,
             "{elapsed:?}"
         );
-        // It says so when it is in nobody's way any more.
+        // The call returns only after its contender node has been deleted.
         assert_eq!(participant_paths(&other).await.len(), 1);
     }
-    // Let go in time.
+    // The holder releases before the timeout.
     let release = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
         holder.release().await.unwrap();
@@ -64,7 +66,7 @@ async fn acquire_timeout_is_bounded_when_disconnected_or_unresponsive() {
     let mutex = super::mutex(&client);
     drop(mutex.acquire().await.unwrap());
     for timeout in [Duration::ZERO, Duration::from_secs(3)] {
-        // On a connection that stands: nobody knows yet that nothing will come.
+        // The client still considers itself connected, but no reply will arrive.
         proxy.blackhole(true);
         let (acquired, elapsed) = timed_acquire(&mutex, timeout).await;
         assert!(
@@ -72,12 +74,12 @@ async fn acquire_timeout_is_bounded_when_disconnected_or_unresponsive() {
             "{elapsed:?}"
         );
         assert!(client.state().is_connected());
-        // Without one.
+        // The client is disconnected.
         proxy.disconnect_all();
         wait_state(&client, |state| !state.is_connected()).await;
         let (acquired, elapsed) = timed_acquire(&mutex, timeout).await;
         assert!(!acquired && elapsed <= timeout + TOLERANCE, "{elapsed:?}");
-        // Back in time.
+        // The connection recovers before the timeout.
         let recover = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             proxy.blackhole(false);
@@ -88,7 +90,7 @@ async fn acquire_timeout_is_bounded_when_disconnected_or_unresponsive() {
     }
 }
 
-/// Who asks and does not queue has no use for a lock that is free some day.
+/// These calls do not queue for the lock, so they must not wait indefinitely for a connection.
 #[tokio::test(start_paused = true)]
 async fn try_acquire_and_participants_fail_when_no_server_is_reachable() {
     let server = SimulatedServer::start(Duration::from_millis(100));
@@ -99,14 +101,17 @@ async fn try_acquire_and_participants_fail_when_no_server_is_reachable() {
     proxy.disconnect_all();
     wait_state(&client, |state| !state.is_connected()).await;
     let is_unreachable = |error: Error| {
-        let source = error.client_error().expect("the client's error");
+        let source = error
+            .client_error()
+            .expect("the error wraps a client error");
         matches!(source.kind(), ErrorKind::Unreachable(_))
     };
     assert!(is_unreachable(mutex.try_acquire().await.unwrap_err()));
     assert!(is_unreachable(mutex.participants().await.unwrap_err()));
 }
 
-/// Curator's lock is re-entrant by thread. A task cannot be told from another one, so taking the lock again is waiting for oneself.
+/// Curator's lock is reentrant per thread. This mutex cannot tell tasks apart, so a task that
+/// acquires it twice deadlocks.
 #[tokio::test(start_paused = true)]
 async fn waiting_for_lock_held_by_same_client_warns_once() {
     let (log, _guard) = LogCapture::start(Level::WARN);
@@ -115,13 +120,13 @@ async fn waiting_for_lock_held_by_same_client_warns_once() {
         server.proxy().client(SESSION_TIMEOUT).await,
         server.proxy().client(SESSION_TIMEOUT).await,
     );
-    let warnings = || log.lines_with("the same client holds");
+    let warnings = || log.lines_with("waiting for a lock held by the same client");
     let held = super::mutex(&client).acquire().await.unwrap();
     let spawn_acquire = |client| {
         let mutex = super::mutex(client);
         tokio::spawn(async move { mutex.acquire().await })
     };
-    // Waits for another client, and that is no mistake.
+    // Waiting for another client's lock is normal and must not warn.
     let _waiter = spawn_acquire(&other);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(warnings(), [] as [&str; 0]);
@@ -132,7 +137,11 @@ async fn waiting_for_lock_held_by_same_client_warns_once() {
     let held = mutex.acquire().await.unwrap();
     let reacquire = tokio::spawn(async move { mutex.acquire().await });
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(warnings(), [] as [&str; 0], "a short wait is usual");
+    assert_eq!(
+        warnings(),
+        [] as [&str; 0],
+        "a short wait must not log a warning"
+    );
     tokio::time::sleep(Duration::from_secs(600)).await;
     let lines = warnings();
     assert_eq!(lines.len(), 1, "{lines:?}");
