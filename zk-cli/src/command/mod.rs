@@ -93,7 +93,8 @@ pub(crate) enum Command {
     Du(du::Du),
     Diff(diff::Diff),
     Edit(edit::Edit),
-    Word(four_letter_word::FourLetterWord),
+    #[command(name = "4lw", alias = "word")]
+    FourLetterWord(four_letter_word::FourLetterWord),
     Top(top::Top),
     Lock(lock::Lock),
     Semaphore(lock::Semaphore),
@@ -207,7 +208,7 @@ impl Command {
             Self::Du(du) => return du.run(session, output).await,
             Self::Diff(diff) => return diff.run(session, output).await,
             Self::Edit(edit) => edit.run(session, output).await,
-            Self::Word(word) => word.run(session, output).await,
+            Self::FourLetterWord(word) => word.run(session, output).await,
             Self::Top(top) => top.run(session, output).await,
             Self::Lock(lock) => return lock.run(session, output).await,
             Self::Semaphore(semaphore) => return semaphore.run(session, output).await,

@@ -34,8 +34,14 @@ const MAX_CONNECTIONS_SHOWN: usize = 10;
 #[command(verbatim_doc_comment, after_help = "Example: zk top --interval 5s")]
 pub(crate) struct Top {
     /// Time between updates
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "2s")]
-    every: Duration,
+    #[arg(
+        long,
+        alias = "every",
+        value_name = "DURATION",
+        value_parser = parse_duration,
+        default_value = "2s"
+    )]
+    interval: Duration,
     /// Exit after this many intervals
     #[arg(long, value_name = "NUMBER")]
     count: Option<usize>,
@@ -43,7 +49,7 @@ pub(crate) struct Top {
 
 impl Top {
     pub(super) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
-        if self.every.is_zero() {
+        if self.interval.is_zero() {
             return Err(Failure::usage(
                 "--interval must be greater than zero; try --interval 1s",
             ));
@@ -58,7 +64,7 @@ impl Top {
 
     async fn refresh_loop(&self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let hosts = session.hosts()?;
-        let mut ticker = interval(self.every);
+        let mut ticker = interval(self.interval);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut previous = Vec::new();
         let mut remaining = self.count;
@@ -66,7 +72,7 @@ impl Top {
         while remaining != Some(0) {
             ticker.tick().await;
             // An unresponsive server must not hold up the display of the others.
-            let reply_timeout = self.every.clamp(Duration::from_secs(1), REPLY_TIMEOUT);
+            let reply_timeout = self.interval.clamp(Duration::from_secs(1), REPLY_TIMEOUT);
             let current = join_all(
                 hosts
                     .iter()
