@@ -167,7 +167,7 @@ impl ZkEnsemble {
     /// // The OS accepts the connection, and the member then closes it.
     /// tokio::net::TcpStream::connect(member.connect_string()).await?;
     /// fault.wait().await;
-    /// fault.end();
+    /// fault.clear();
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// # })?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
