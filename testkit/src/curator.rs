@@ -10,13 +10,14 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use zk_proto::SessionId;
 
 use crate::java;
+use crate::sync::Mutex;
 use crate::wait::{WAIT_TIMEOUT, with_timeout};
 
 mod queue;
@@ -54,8 +55,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(180);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // The data stays consistent even if another test panicked while holding the lock.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl Curator {
@@ -85,7 +85,7 @@ impl Curator {
     /// # Panics
     /// If the process cannot be killed or reaped.
     pub fn kill(&self) {
-        let mut child = lock(&self.child);
+        let mut child = self.child.lock();
         child.kill().expect("failed to kill the JVM");
         child.wait().expect("failed to reap the JVM");
     }
@@ -159,10 +159,12 @@ impl Curator {
         let name = format!("curator-{}", self.next_id.fetch_add(1, Ordering::Relaxed));
         let (sender, revocations) = mpsc::unbounded_channel();
         let (wakeups_tx, wakeups) = watch::channel(0);
-        lock(&self.listeners)
+        self.listeners
+            .lock()
             .revocations
             .insert(name.clone(), sender);
-        lock(&self.listeners)
+        self.listeners
+            .lock()
             .wakeups
             .insert(name.clone(), wakeups_tx);
         let client = CuratorClient {
@@ -181,11 +183,11 @@ impl Curator {
     fn send(&self, client: &str, command: &str) -> oneshot::Receiver<String> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, reply) = oneshot::channel();
-        lock(&self.listeners).replies.insert(id, sender);
+        self.listeners.lock().replies.insert(id, sender);
         let line = format!("{id} {client} {command}\n");
-        if lock(&self.commands).write_all(line.as_bytes()).is_err() {
+        if self.commands.lock().write_all(line.as_bytes()).is_err() {
             // The JVM is gone. Dropping the senders fails all pending commands.
-            lock(&self.listeners).replies.clear();
+            self.listeners.lock().replies.clear();
         }
         reply
     }
@@ -201,7 +203,7 @@ fn read_output(output: ChildStdout, started: watch::Sender<bool>, listeners: &Mu
             }
             continue;
         };
-        let mut listeners = lock(listeners);
+        let mut listeners = listeners.lock();
         // Send errors are ignored: the test may have dropped its future or its client.
         if first == "revocation" {
             if let Some(client) = listeners.revocations.get(rest) {
@@ -224,7 +226,7 @@ fn read_output(output: ChildStdout, started: watch::Sender<bool>, listeners: &Mu
             let _ = reply.send(rest.to_owned());
         }
     }
-    *lock(listeners) = Listeners::default();
+    *listeners.lock() = Listeners::default();
 }
 
 /// A Curator recipe that can be acquired and released.
@@ -652,7 +654,7 @@ impl CuratorClient {
 
 impl Drop for CuratorClient {
     fn drop(&mut self) {
-        let mut listeners = lock(&self.curator.listeners);
+        let mut listeners = self.curator.listeners.lock();
         listeners.revocations.remove(&self.name);
         listeners.items.remove(&self.name);
         listeners.wakeups.remove(&self.name);

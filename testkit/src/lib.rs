@@ -43,6 +43,7 @@ pub mod raw;
 mod scale;
 mod seed;
 pub mod server_launcher;
+pub mod sync;
 #[cfg(feature = "tls")]
 pub mod tls;
 pub mod wait;

@@ -2,7 +2,8 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
+
+use crate::sync::Mutex;
 
 /// The start of the search range, which ends below the kernel's ephemeral ports (32768 and up).
 const FIRST_PORT: u16 = 12_000;
@@ -27,7 +28,7 @@ pub fn reserve_loopback_port() -> std::io::Result<SocketAddr> {
             continue;
         };
         if let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-            let mut all = RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = RESERVATIONS.lock();
             all.push(reservation);
             return listener.local_addr();
         }

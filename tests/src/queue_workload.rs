@@ -4,9 +4,10 @@
 //! and none may be lost.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use testkit::sync::Mutex;
 use zk_client::SessionId;
 use zk_recipes::{Delivery, QueueConsumer};
 
@@ -44,8 +45,7 @@ pub struct SharedLedger(Arc<Mutex<Ledger>>);
 impl SharedLedger {
     /// Locks the ledger.
     pub fn lock(&self) -> MutexGuard<'_, Ledger> {
-        // Ignore poisoning: the panic that caused it fails the test anyway.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records that `session` is about to be killed.

@@ -5,9 +5,10 @@
 //! recipes that return guards implement [`TimedRecipe`].
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use testkit::sync::Mutex;
 use testkit::wait::{WAIT_TIMEOUT, eventually};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -270,7 +271,7 @@ impl LatchRecipe {
     }
 
     fn terms(&self) -> MutexGuard<'_, Vec<GuardWatcher>> {
-        self.terms.lock().unwrap_or_else(PoisonError::into_inner)
+        self.terms.lock()
     }
 
     /// Waits until the nodes of finished terms are deleted.
@@ -382,7 +383,7 @@ impl Held for SelectorTerm {
         let Self { done, run, .. } = self;
         // The run may already have stopped.
         let _ = done.send(());
-        let run = run.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let run = run.into_inner();
         run.await.map(|work| work.expect("the work never fails"))
     }
 }

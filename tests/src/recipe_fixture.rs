@@ -2,11 +2,12 @@
 //! for leaked nodes and watches.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use testkit::options::Options;
 use testkit::proxy::Proxy;
+use testkit::sync::Mutex;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, wait_stable};
 use zk_client::{Client, IntoPath, OpCode, SessionState, Stat};
 use zk_proto::ZPathBuf;
@@ -43,7 +44,7 @@ impl RecipeFixture {
         // The first test that needs the server starts it, and the last one stops it.
         static SHARED: Mutex<Weak<Target>> = Mutex::new(Weak::new());
         let target = blocking(|| {
-            let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut shared = SHARED.lock();
             shared.upgrade().unwrap_or_else(|| {
                 let target =
                     Arc::new(Target::start(Options::default()).expect("the server should start"));

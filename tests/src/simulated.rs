@@ -5,12 +5,13 @@
 //! that need sockets, disks or Apache ZooKeeper use a [`Target`](crate::target::Target).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use testkit::proxy::{DUPLEX_BYTES, Proxy};
 use testkit::raw;
+use testkit::sync::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
@@ -131,7 +132,7 @@ impl SimulatedServer {
 
 impl Server {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Calls the engine, commits its transactions and sends its output.

@@ -10,11 +10,12 @@ use std::error::Error;
 use std::fmt;
 use std::io::{BufRead as _, Write as _};
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
+use testkit::sync::Mutex;
 use zk_client::Client;
 use zk_recipes::{Guard, InterProcessMutex, InterProcessSemaphoreV2};
 
@@ -295,7 +296,7 @@ impl GrantTracker {
     }
 
     fn stats(&self) -> MutexGuard<'_, GrantStats> {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stats.lock()
     }
 
     /// Records a grant.

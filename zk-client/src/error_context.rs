@@ -4,9 +4,10 @@
 //! Only identity names are stored, never passwords or other secrets.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use zk_proto::session::Secret;
+
+use crate::sync::Mutex;
 
 #[derive(Debug, Default)]
 pub(crate) struct ErrorContext {
@@ -17,18 +18,14 @@ pub(crate) struct ErrorContext {
 impl ErrorContext {
     pub(crate) fn add_identity(&self, scheme: &str, auth: &Secret) {
         let name = identity_name(scheme, auth.as_bytes());
-        let mut identities = self
-            .identities
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut identities = self.identities.lock();
         if !identities.contains(&name) {
             identities.push(name);
         }
     }
 
     pub(crate) fn identities(&self) -> Vec<String> {
-        let identities = self.identities.lock();
-        identities.unwrap_or_else(PoisonError::into_inner).clone()
+        self.identities.lock().clone()
     }
 
     /// Records that the chroot exists, so later `NoNode` errors are not attributed to it.

@@ -86,6 +86,7 @@ mod safety;
 mod schema;
 mod servers;
 mod session;
+mod sync;
 mod view;
 pub mod watch;
 

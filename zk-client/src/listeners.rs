@@ -3,12 +3,14 @@
 use std::error::Error as StdError;
 use std::fmt;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
+
+use crate::sync::Mutex;
 
 /// The number of errors buffered per subscriber. Any more are only logged.
 const CHANNEL_CAPACITY: usize = 256;
@@ -46,14 +48,14 @@ impl Default for ErrorListeners {
 impl ErrorListeners {
     pub(crate) fn subscribe(&self) -> BackgroundErrors {
         let (listener, errors) = mpsc::channel(CHANNEL_CAPACITY);
-        if let Some(listeners) = &mut *self.lock() {
+        if let Some(listeners) = &mut *self.0.lock() {
             listeners.push(listener);
         }
         BackgroundErrors(errors)
     }
 
     pub(crate) fn notify(&self, error: &BackgroundError) {
-        if let Some(listeners) = &mut *self.lock() {
+        if let Some(listeners) = &mut *self.0.lock() {
             listeners.retain(|listener| {
                 let result = listener.try_send(error.clone());
                 !matches!(result, Err(TrySendError::Closed(_)))
@@ -63,11 +65,7 @@ impl ErrorListeners {
 
     /// Ends all streams. Errors that are already buffered are still delivered.
     pub(crate) fn close(&self) {
-        *self.lock() = None;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Vec<mpsc::Sender<BackgroundError>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock() = None;
     }
 }
 

@@ -1,8 +1,9 @@
 //! The current server list, shared between client handles.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use crate::hosts::Host;
+use crate::sync::Mutex;
 
 /// The handles' copy of the server list. The session task keeps a separate one.
 #[derive(Debug)]
@@ -14,7 +15,7 @@ impl ServerList {
     }
 
     pub(crate) fn current(&self) -> Arc<[Host]> {
-        Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.lock())
     }
 
     /// Replaces the list and calls `on_change` if it changed.
@@ -22,7 +23,7 @@ impl ServerList {
     /// The callback runs under the lock, so concurrent updates are reported in the order they were
     /// applied.
     pub(crate) fn replace(&self, hosts: Vec<Host>, on_change: impl FnOnce(Arc<[Host]>)) {
-        let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.0.lock();
         // Compare as sets; the order is irrelevant.
         let is_same =
             hosts.len() == current.len() && hosts.iter().all(|host| current.contains(host));

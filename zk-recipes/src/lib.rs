@@ -200,6 +200,7 @@ mod participant;
 mod pending_acquire;
 mod queues;
 mod revocation;
+mod sync;
 mod transactions;
 #[cfg(feature = "serde")]
 mod typed;

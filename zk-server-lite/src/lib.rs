@@ -110,6 +110,7 @@ mod restore;
 mod secret;
 mod server;
 mod summary;
+mod sync;
 
 pub use config::{
     EnsembleConfig, MemberConfig, ServerConfig, SnapshotCompression, Whitelist, zoo_cfg,

@@ -8,11 +8,12 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
 use testkit::raw::{self, RawConnection, Received, create, four_letter};
+use testkit::sync::Mutex;
 use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use zk_proto::jute::Reader;
 use zk_proto::session::{ConnectRequest, MultiOp, MultiRequest, PathRequest, PathWatchRequest};
@@ -21,7 +22,7 @@ use zk_server_lite::{ServerConfig, Whitelist, ZkServer};
 
 fn serialize_tests() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
-    LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+    LOCK.lock()
 }
 
 fn start(configure: impl FnOnce(&mut ServerConfig)) -> ZkServer {

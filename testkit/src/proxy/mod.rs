@@ -34,7 +34,7 @@ mod relay;
 use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::io::DuplexStream;
@@ -45,6 +45,8 @@ use tokio::time::{Instant, sleep};
 use zk_proto::OpCode;
 
 use self::relay::{Connection, Stream};
+
+use crate::sync::Mutex;
 
 /// The opcode that identifies the client's quorum heartbeat in faults and in [`Proxy::requests`].
 ///
@@ -415,7 +417,7 @@ impl Shared {
     }
 
     fn faults(&self) -> MutexGuard<'_, Faults> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+        self.faults.lock()
     }
 
     async fn wait_for(&self, condition: impl FnMut(&Control) -> bool) {

@@ -1,6 +1,6 @@
 //! Per-connection forwarding and fault injection.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
@@ -16,6 +16,7 @@ use zk_proto::{ErrorCode, OpCode, Xid};
 
 use super::{Control, Direction, HEARTBEAT, RequestFate, Shared};
 use crate::raw::{self, Body};
+use crate::sync::Mutex;
 
 /// Larger than any frame in a test, and smaller than any four-letter word read as a length.
 const MAX_FRAME_BYTES: usize = 64 << 20;
@@ -316,7 +317,6 @@ impl<'a> Connection<'a> {
     }
 
     fn reply_faults(&self) -> MutexGuard<'_, Vec<(Xid, ReplyFault)>> {
-        let faults = self.reply_faults.lock();
-        faults.unwrap_or_else(PoisonError::into_inner)
+        self.reply_faults.lock()
     }
 }

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
+use testkit::sync::Mutex;
 use tests::sim::bugs::Bug;
 use tests::sim::crash_points::{CRASH_CASES, CrashCase, run_all_crash_points};
 use tests::sim::run::{REGRESSION_SEEDS, Summary, run, run_traced};
@@ -174,10 +174,10 @@ fn run_crash_points(cases: &[&CrashCase], seed: u64, transcript: Option<&Path>) 
         Err(error) => {
             let last = error.lines().last().unwrap_or_default();
             println!("FAILED: {}: {last}", case.name);
-            *failed.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            *failed.lock() = Some(error);
         }
     });
-    let Some(error) = failed.into_inner().unwrap_or_else(PoisonError::into_inner) else {
+    let Some(error) = failed.into_inner() else {
         return ExitCode::SUCCESS;
     };
     let lines: Vec<_> = error.lines().map(str::to_owned).collect();
@@ -292,7 +292,7 @@ impl SeedSearch<'_> {
     fn run(&self) -> Result<Summary, FailedRun> {
         let next = AtomicU64::new(0);
         let state = Mutex::new((Summary::default(), None::<(u64, u64, String)>));
-        let lock = || state.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || state.lock();
         let work = || {
             while self
                 .deadline
@@ -317,7 +317,7 @@ impl SeedSearch<'_> {
                 scope.spawn(work);
             }
         });
-        let (summary, failed) = state.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let (summary, failed) = state.into_inner();
         match failed {
             Some((index, seed, error)) => Err(FailedRun {
                 index,

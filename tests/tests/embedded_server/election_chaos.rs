@@ -4,11 +4,12 @@
 //! operator picks successors, and latches are closed and restarted. Leaders must never overlap,
 //! fencing tokens must increase, no candidate may starve, and no nodes or watches may leak.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
 use testkit::scaled;
+use testkit::sync::Mutex;
 use testkit::wait::eventually;
 use tests::backend::Connect as _;
 use tests::simulated::SimulatedServer;
@@ -107,8 +108,8 @@ impl Candidate {
         let (result, ()) = tokio::join!(work, hand_over);
         match result.map_err(|error| error.kind().clone()) {
             Ok(()) => {}
-            Err(ErrorKind::MayHaveExpired) => self.history.lock().unwrap().interrupted += 1,
-            Err(ErrorKind::Lost(LossReason::HandedOver)) => *self.handovers.lock().unwrap() += 1,
+            Err(ErrorKind::MayHaveExpired) => self.history.lock().interrupted += 1,
+            Err(ErrorKind::Lost(LossReason::HandedOver)) => *self.handovers.lock() += 1,
             Err(ErrorKind::Lost(_)) => {}
             Err(other) => panic!("{other:?}; seed {}", self.seed),
         }
@@ -157,8 +158,8 @@ async fn leader_latch_terms_never_overlap_under_chaos() {
         proxy.heal();
         proxy.disconnect_all();
     }
-    let handovers = *handovers.lock().unwrap();
-    println!("{:?}, {handovers} handed over", history.lock().unwrap());
+    let handovers = *handovers.lock();
+    println!("{:?}, {handovers} handed over", history.lock());
     // A short run may have no successful handover.
     assert!(handovers >= scaled(0, 11), "{handovers}; seed {seed}");
     let remaining = || async {

@@ -5,12 +5,13 @@
 //! hold, fencing tokens must increase, no step may hang, and no nodes, watches or tasks may leak.
 
 use std::any::Any;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
 use testkit::proxy::Proxy;
 use testkit::scaled;
+use testkit::sync::Mutex;
 use testkit::wait::eventually;
 use tests::backend::Connect as _;
 use tests::recipe::{TimedRecipe, node_count};
@@ -62,7 +63,7 @@ pub(super) struct CriticalSection(u32, Arc<Mutex<History>>);
 
 impl CriticalSection {
     pub(super) fn enter(token: u64, share: u32, history: &Arc<Mutex<History>>, seed: u64) -> Self {
-        let mut state = history.lock().unwrap();
+        let mut state = history.lock();
         assert!(
             state.in_use + share <= state.capacity,
             "token {token} took {share} permits, exceeding the capacity of {state:?}; seed {seed}"
@@ -84,8 +85,7 @@ impl CriticalSection {
 
 impl Drop for CriticalSection {
     fn drop(&mut self) {
-        let history = self.1.lock();
-        history.unwrap_or_else(PoisonError::into_inner).in_use -= self.0;
+        self.1.lock().in_use -= self.0;
     }
 }
 
@@ -228,7 +228,7 @@ impl<R: TimedRecipe> Contender<R> {
                     }
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::MayHaveExpired) => {
-                    self.history.lock().unwrap().interrupted += 1;
+                    self.history.lock().interrupted += 1;
                     // Either drop the guard, or resume work if it turns out to be still held.
                     if self.rng.bool() {
                         return Ok(());
@@ -313,7 +313,7 @@ async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
         proxy.disconnect_all();
     }
     {
-        let history = history.lock().unwrap();
+        let history = history.lock();
         println!("{history:?}");
         assert!(
             history.sections > scaled(10, 100) && history.interrupted >= scaled(0, 1),

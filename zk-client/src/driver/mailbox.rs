@@ -6,8 +6,8 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
@@ -16,6 +16,7 @@ use zk_proto::{ErrorCode, SessionId, Xid, Zxid};
 
 use crate::core::{SessionEvent, WatchKind, Watcher, WatcherId};
 use crate::hosts::Host;
+use crate::sync::Mutex;
 
 /// A message to the session task that bypasses the request queue.
 #[derive(Debug)]
@@ -130,18 +131,13 @@ impl EventSink {
 pub(crate) struct EventSinks(Mutex<HashMap<WatcherId, (Arc<str>, EventSink)>>);
 
 impl EventSinks {
-    fn lock(&self) -> MutexGuard<'_, HashMap<WatcherId, (Arc<str>, EventSink)>> {
-        // Poisoning is harmless, because every update is a single map operation.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn add(&self, watcher: &Watcher, sink: EventSink) {
         let entry = (Arc::clone(&watcher.path), sink);
-        self.lock().insert(watcher.id, entry);
+        self.0.lock().insert(watcher.id, entry);
     }
 
     pub(crate) fn remove(&self, watcher: WatcherId) {
-        let removed = self.lock().remove(&watcher);
+        let removed = self.0.lock().remove(&watcher);
         drop(removed);
     }
 
@@ -150,9 +146,9 @@ impl EventSinks {
     /// If the receiver was dropped, its pending `Unwatch` message cleans up the entry.
     pub(crate) fn notify(&self, watcher: WatcherId, event: SessionEvent, last: bool) {
         let sink = if last {
-            self.lock().remove(&watcher)
+            self.0.lock().remove(&watcher)
         } else {
-            let sinks = self.lock();
+            let sinks = self.0.lock();
             match sinks.get(&watcher) {
                 Some((path, EventSink::Stream(sink, backlog))) => {
                     let sink = EventSink::Stream(sink.clone(), Arc::clone(backlog));
@@ -169,7 +165,7 @@ impl EventSinks {
 
     /// Delivers a session expiry event to every watcher and removes them all.
     pub(crate) fn expire_all(&self) {
-        let mut all = Vec::from_iter(std::mem::take(&mut *self.lock()));
+        let mut all = Vec::from_iter(std::mem::take(&mut *self.0.lock()));
         // In registration order, so that simulations are reproducible.
         all.sort_unstable_by_key(|(id, _)| *id);
         for (_, (path, sink)) in all {

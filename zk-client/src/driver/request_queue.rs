@@ -15,7 +15,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::task::{Context, Poll, Waker};
 
 use bytes::BytesMut;
@@ -26,6 +26,7 @@ use zk_proto::{OpCode, SessionId};
 
 use crate::core::{ReplyTo, WatchKind};
 use crate::error::{Error, ErrorKind, Outcome};
+use crate::sync::Mutex;
 
 use super::mailbox::RawReply;
 
@@ -123,8 +124,7 @@ struct RequestQueue {
 
 impl RequestQueue {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Poisoning is harmless. A command is enqueued last, so a panic leaves no partial entry.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Records that the task is being woken, so that the watchdog can detect a stall.

@@ -16,7 +16,7 @@ use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -24,6 +24,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::AsyncWrite;
 
 use super::transport::{Stream, Transport};
+use crate::sync::Mutex;
 
 /// Total time that connections are kept open at runtime shutdown, shared across the process.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
@@ -116,9 +117,8 @@ impl GuardRegistry {
         final_write.send();
     }
 
-    /// Locks the state, ignoring poisoning: a panic cannot leave the count inconsistent.
     fn lock(&self) -> MutexGuard<'_, RegistryState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -195,7 +195,7 @@ fn write_tcp(
 /// Returns the end of the current grace period, starting a new one if the last is too old.
 fn shared_grace_deadline(now: Instant) -> Instant {
     static STARTED_AT: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut started_at = STARTED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut started_at = STARTED_AT.lock();
     let shared = started_at.filter(|started_at| {
         now.saturating_duration_since(*started_at) < GRACE_PERIOD_REUSE_WINDOW
     });

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -16,6 +16,7 @@ use crate::kit::tree_cache::diff::TreeDiff;
 use crate::kit::tree_cache::node::CachedNode;
 use crate::kit::tree_cache::tree::Tree;
 use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
+use crate::sync::Mutex;
 
 /// An in-memory cache of a service's instances.
 ///
@@ -155,7 +156,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
 
     /// Refreshes the view and calls `f` on it.
     fn with_view<R>(&self, f: impl FnOnce(&View<T>) -> R) -> R {
-        let mut view = self.view.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut view = self.view.lock();
         view.refresh();
         f(&view)
     }

@@ -1,7 +1,7 @@
 //! `ServiceProvider`: client-side load balancing across a service's instances.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -11,6 +11,7 @@ use super::down::{DownInstancePolicy, DownInstances};
 use super::strategy::{ProviderStrategy, RoundRobinStrategy};
 use super::{Instances, ServiceCache, ServiceDiscovery, ServiceInstance};
 use crate::error::Error;
+use crate::sync::Mutex;
 
 type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 
@@ -132,7 +133,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
 
     fn lock_down_instances(&self) -> MutexGuard<'_, DownInstances> {
         let down = &self.selector.down;
-        down.lock().unwrap_or_else(PoisonError::into_inner)
+        down.lock()
     }
 
     /// Returns the underlying cache, which also contains disabled, down and filtered instances.

@@ -1,9 +1,10 @@
 //! Strategies for picking one of a service's instances.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use super::instance::ServiceInstance;
+use crate::sync::Mutex;
 
 /// A strategy for picking one of a service's instances.
 ///
@@ -82,7 +83,7 @@ impl<S> StickyStrategy<S> {
 
 impl<T, S: ProviderStrategy<T>> ProviderStrategy<T> for StickyStrategy<S> {
     fn choose<'i>(&self, instances: &'i [Arc<ServiceInstance<T>>]) -> &'i Arc<ServiceInstance<T>> {
-        let mut chosen = self.chosen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut chosen = self.chosen.lock();
         let mut candidates = instances.iter();
         if let Some(current) = candidates.find(|instance| chosen.as_ref() == Some(&instance.id)) {
             return current;

@@ -7,7 +7,7 @@
 
 use std::fmt;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use zk_client::CreateMode;
@@ -20,6 +20,7 @@ use super::hold_state::{HoldState, LossReason};
 use super::node::OwnedNode;
 use super::queue::Queue;
 use super::wait_timeout::WaitTimeout;
+use crate::sync::Mutex;
 
 /// An in-progress acquisition, which may requeue several times.
 #[derive(Debug)]
@@ -51,7 +52,7 @@ impl PendingContender {
     ///
     /// Cancel safe. The next call resumes the same create.
     async fn wait(&mut self) -> Result<Contender, AttemptError> {
-        let future = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let future = self.0.get_mut();
         future.await
     }
 }

@@ -5,8 +5,6 @@
 //! ephemeral node, the *commit marker*. The outcome stays unknown only if the session ends, which
 //! the error reports.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use bytes::Bytes;
 use uuid::Uuid;
 use zk_client::protected::random_id;
@@ -17,6 +15,7 @@ use super::attempt_error::AttemptError;
 use super::children::child_path;
 use super::connection::{ConnectionMonitor, ConnectionState};
 use super::node::OwnedNode;
+use crate::sync::Mutex;
 
 /// The name prefix of commit marker nodes.
 const MARKER_PREFIX: &str = "receipt-";
@@ -139,14 +138,9 @@ impl CommitMarkers {
         }
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<CommitMarker>> {
-        // Poisoning is harmless because every update is a single call.
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes an idle marker that belongs to `session`, or plans a new one.
     fn take_marker(&self, session: SessionId) -> CommitMarker {
-        let mut idle = self.idle();
+        let mut idle = self.idle.lock();
         while let Some(marker) = idle.pop() {
             if marker.node.session() == session {
                 return marker;
@@ -269,7 +263,7 @@ impl CommitMarkers {
     }
 
     fn recycle(&self, marker: CommitMarker) {
-        let mut idle = self.idle();
+        let mut idle = self.idle.lock();
         if marker.version.is_some() && idle.len() < MAX_IDLE_MARKERS {
             idle.push(marker);
         }

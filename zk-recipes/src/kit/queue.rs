@@ -4,7 +4,7 @@
 //! [`contender`](super::contender) implements waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use super::sequence;
 use super::wait_timeout::REPLY_TIMEOUT;
 use crate::error::{Error, ErrorKind};
 use crate::participant::{Explanation, Participant};
+use crate::sync::Mutex;
 
 /// The maximum number of pipelined node reads.
 const MAX_CONCURRENT_READS: usize = 256;
@@ -327,14 +328,9 @@ impl Queue {
 pub(crate) struct PendingReleases(Mutex<Vec<watch::Receiver<HoldState>>>);
 
 impl PendingReleases {
-    fn states(&self) -> std::sync::MutexGuard<'_, Vec<watch::Receiver<HoldState>>> {
-        // Poisoning is harmless because every update is a single call.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Tracks a hold through its state channel, which closes once the node is gone.
     pub(crate) fn track(&self, state: watch::Receiver<HoldState>) {
-        let mut states = self.states();
+        let mut states = self.0.lock();
         states.retain(|state| state.has_changed().is_ok());
         states.push(state);
     }
@@ -346,7 +342,8 @@ impl PendingReleases {
     /// Cancel safe.
     pub(crate) async fn wait_deleted(&self, client: &Client) {
         let released: Vec<_> = self
-            .states()
+            .0
+            .lock()
             .iter()
             .filter(|state| *state.borrow() == HoldState::Released)
             .cloned()

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 
 use crate::guard::{Guard, GuardInner};
+use crate::sync::Mutex;
 
 static NEXT_OWNER_ID: AtomicU64 = AtomicU64::new(1);
 
@@ -78,7 +79,7 @@ impl OwnerHold {
     }
 
     fn lock(&self) -> MutexGuard<'_, Weak<GuardInner>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -90,7 +91,7 @@ impl Owners {
     /// Returns the state of `owner`, and evicts owners that have no hold and no acquire in
     /// progress.
     pub(crate) fn state_of(&self, owner: &Owner) -> Arc<OwnerState> {
-        let mut owners = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut owners = self.0.lock();
         owners.retain(|_, state| {
             let sides = [&state.exclusive, &state.shared];
             Arc::strong_count(state) > 1 || sides.iter().any(|hold| hold.lock().strong_count() > 0)
@@ -112,10 +113,10 @@ mod tests {
             drop(owners.state_of(&Owner::new()));
         }
         // The last idle owner is not evicted until the next call.
-        assert_eq!(owners.0.lock().unwrap().len(), 2);
+        assert_eq!(owners.0.lock().len(), 2);
         assert!(Arc::ptr_eq(&acquiring, &owners.state_of(&busy)));
         drop(acquiring);
         drop(owners.state_of(&Owner::new()));
-        assert_eq!(owners.0.lock().unwrap().len(), 1);
+        assert_eq!(owners.0.lock().len(), 1);
     }
 }

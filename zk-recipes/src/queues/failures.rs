@@ -4,9 +4,10 @@
 //! it once. A handle that is created later reports it only if no other handle has done so yet.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use crate::error::Error;
+use crate::sync::Mutex;
 
 /// The record of background failures, shared by all handles of a queue.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +23,7 @@ struct State {
 
 impl Failures {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn record(&self, error: Error) {

@@ -1,7 +1,7 @@
 //! The buffer that holds claimed items until the application requests them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use super::names::ItemKey;
 use super::prefetch::PrefetchEstimator;
 use crate::error::Error;
 use crate::kit::attempt_error::AttemptError;
+use crate::sync::Mutex;
 
 /// How long prefetched items may go unrequested before they are released.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -97,8 +98,7 @@ impl PrefetchBuffer {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        // Updates to the state cannot panic midway, so poisoning is safe to ignore.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn now(&self) -> Duration {

@@ -4,7 +4,7 @@
 //! canceled, or back into the queue if the queue's last handle is dropped.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
@@ -13,6 +13,7 @@ use super::claim::{TakeResult, take_item};
 use super::names::Kind;
 use super::store::{ItemStore, NewItem};
 use crate::error::{Error, ErrorKind};
+use crate::sync::Mutex;
 
 /// The removed item, or `None` if another client removed it first.
 type RemovalResult = Result<Option<Bytes>, Error>;
@@ -55,7 +56,7 @@ impl Removals {
             };
             sender.send_replace(Mutex::new(Some(result)));
             sender.closed().await;
-            let unclaimed = lock(&sender.borrow()).take();
+            let unclaimed = sender.borrow().lock().take();
             if let Some(result) = unclaimed
                 && let Err(error) = put_back(&store, result).await
             {
@@ -71,7 +72,7 @@ impl Removals {
 
     /// Takes over the oldest abandoned removal.
     pub(super) fn resume(&self) -> Option<Removal<'_>> {
-        let receiver = lock(&self.abandoned).pop_front()?;
+        let receiver = self.abandoned.lock().pop_front()?;
         Some(Removal {
             removals: self,
             receiver: Some(receiver),
@@ -88,7 +89,7 @@ impl Removal<'_> {
             .expect("the receiver is present until `finish` or `drop` takes it");
         // An error means that the task's runtime has shut down, and there is no outcome.
         let _ = receiver.changed().await;
-        let result = lock(&receiver.borrow()).take();
+        let result = receiver.borrow().lock().take();
         self.receiver = None;
         result.unwrap_or_else(|| Err(Error::new(path, ErrorKind::Closed)))
     }
@@ -97,7 +98,7 @@ impl Removal<'_> {
 impl Drop for Removal<'_> {
     fn drop(&mut self) {
         if let Some(receiver) = self.receiver.take() {
-            lock(&self.removals.abandoned).push_back(receiver);
+            self.removals.abandoned.lock().push_back(receiver);
             self.removals.added.notify_waiters();
         }
     }
@@ -109,8 +110,4 @@ async fn put_back(store: &ItemStore, result: RemovalResult) -> Result<(), Error>
     };
     let name = Kind::Simple.item_prefix().into();
     store.put_ignoring_capacity(&[NewItem { name, data }]).await
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

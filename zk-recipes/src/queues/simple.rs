@@ -2,13 +2,14 @@
 //! processed.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use zk_client::{Client, ErrorCode, IntoData, IntoPath, ZPath};
 
 use super::builder::{Queue, QueueBuilder};
+use crate::sync::Mutex;
 
 use super::consumer::QueueConsumer;
 use super::failures::FailureCursor;
@@ -265,10 +266,7 @@ impl SimpleDistributedQueue {
     }
 
     fn lock_cached_keys(&self) -> MutexGuard<'_, BTreeSet<ItemKey>> {
-        // Poisoning is harmless: each update is a single call, so the set is always consistent.
-        self.cached_keys
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.cached_keys.lock()
     }
 
     async fn take_with(&self, deadline: &WaitTimeout) -> Result<Option<Bytes>, Error> {

@@ -11,8 +11,8 @@
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
 use bytes::{Buf, BytesMut};
@@ -21,6 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use super::poll_waker::{PollWaker, PollerIndex};
 use crate::pipeline::ConnId;
+use crate::sync::Mutex;
 
 /// The byte stream between the server and a client.
 #[derive(Debug)]
@@ -77,7 +78,7 @@ impl Transport {
             Self::Pipe(pipe) => {
                 let mut buf = ReadBuf::new(buf);
                 let mut cx = Context::from_waker(&pipe.waker);
-                match Pin::new(&mut *lock(&pipe.stream)).poll_read(&mut cx, &mut buf) {
+                match Pin::new(&mut *pipe.stream.lock()).poll_read(&mut cx, &mut buf) {
                     Poll::Ready(result) => result.map(|()| buf.filled().len()),
                     Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
                 }
@@ -91,7 +92,7 @@ impl Transport {
             Self::Tcp(stream) => (&*stream).write(bytes),
             Self::Pipe(pipe) => {
                 let mut cx = Context::from_waker(&pipe.waker);
-                match Pin::new(&mut *lock(&pipe.stream)).poll_write(&mut cx, bytes) {
+                match Pin::new(&mut *pipe.stream.lock()).poll_write(&mut cx, bytes) {
                     Poll::Ready(result) => result,
                     Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
                 }
@@ -217,7 +218,7 @@ impl ConnHandle {
         if self.muted.load(Ordering::Acquire) {
             return;
         }
-        let mut out = lock(&self.out);
+        let mut out = self.out.lock();
         let out = &mut *out;
         let queue = match &mut out.held {
             Some(held) => &mut held.bytes,
@@ -253,7 +254,7 @@ impl ConnHandle {
     }
 
     fn write_queued(&self) -> FlushOutcome {
-        let mut out = lock(&self.out);
+        let mut out = self.out.lock();
         if out.is_writing {
             return FlushOutcome::InProgress;
         }
@@ -263,7 +264,7 @@ impl ConnHandle {
             out.is_writing = true;
             drop(out);
             let result = self.write_all(&mut bytes);
-            out = lock(&self.out);
+            out = self.out.lock();
             out.is_writing = false;
             match result {
                 Ok(true) => spare_buffer = Some(bytes),
@@ -297,7 +298,7 @@ impl ConnHandle {
 
     /// Returns whether all output has been written, including any held output.
     pub(crate) fn is_flushed(&self) -> bool {
-        let out = lock(&self.out);
+        let out = self.out.lock();
         let has_held = out.held.as_ref().is_some_and(|held| !held.bytes.is_empty());
         out.queued.is_empty() && !out.is_writing && !has_held
     }
@@ -360,7 +361,7 @@ impl ConnHandle {
 
     /// Holds back all subsequent output. Returns `true` if it was already held for `reason`.
     pub(crate) fn hold_output(&self, reason: HoldReason) -> bool {
-        let mut out = lock(&self.out);
+        let mut out = self.out.lock();
         let held = out.held.get_or_insert_default();
         let previous = held.reasons;
         held.reasons |= reason as u8;
@@ -369,7 +370,7 @@ impl ConnHandle {
 
     /// Clears `reason`, and queues the held output if no other reason remains.
     pub(crate) fn release_output(&self, reason: HoldReason) {
-        let mut out = lock(&self.out);
+        let mut out = self.out.lock();
         if let Some(held) = &mut out.held {
             held.reasons &= !(reason as u8);
             if held.reasons == 0
@@ -436,9 +437,4 @@ impl ConnHandle {
         bytes.clear();
         Ok(true)
     }
-}
-
-/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -13,7 +13,7 @@
 //! acknowledged.
 
 use std::mem;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use zk_proto::Zxid;
@@ -27,6 +27,7 @@ use super::snapshotter::Snapshotter;
 use crate::config::ServerConfig;
 use crate::pipeline::{Append, Database};
 use crate::storage::{DataDir, StorageError, TxnLog};
+use crate::sync::{Condvar, Mutex};
 
 /// The on-disk storage of a running standalone server.
 ///
@@ -94,7 +95,7 @@ impl StandaloneStore {
     ) -> std::io::Result<()> {
         self.snapshots.attach(shared);
         if let (Some(queue), Some(log)) = (self.queue.clone(), log) {
-            let snapshot_policy = lock(&queue.snapshot_policy).take();
+            let snapshot_policy = queue.snapshot_policy.lock().take();
             let shared = Arc::clone(shared);
             let run = move || {
                 let _guard = shared.shutdown.panic_guard("log thread");
@@ -116,7 +117,7 @@ impl StandaloneStore {
     /// Submitted transactions are fsynced and acknowledged first, unless the server has crashed.
     pub(crate) fn stop(&mut self, shared: &Shared) {
         if let Some(queue) = &self.queue {
-            lock(&queue.state).is_closing = true;
+            queue.state.lock().is_closing = true;
             queue.not_empty.notify_one();
         } else if let Ok(mut locked) = shared.lock() {
             locked.close_journal(shared.faults.is_crashed());
@@ -145,7 +146,7 @@ struct LogQueue {
 
 impl LogQueue {
     fn has_pending(&self) -> bool {
-        !lock(&self.state).appends.is_empty()
+        !self.state.lock().appends.is_empty()
     }
 }
 
@@ -161,7 +162,7 @@ struct ThreadJournal(Arc<LogQueue>);
 
 impl Journal for ThreadJournal {
     fn submit(&mut self, batch: &mut Vec<Append>) -> Result<Option<Zxid>, Failure> {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         let was_empty = state.appends.is_empty();
         state.appends.append(batch);
         drop(state);
@@ -229,12 +230,9 @@ fn run_log_thread(
     log.record_fsyncs(Arc::clone(&shared.metrics.fsync));
     let mut batch = Vec::new();
     loop {
-        let mut state = lock(&queue.state);
+        let mut state = queue.state.lock();
         while state.appends.is_empty() && !state.is_closing {
-            state = queue
-                .not_empty
-                .wait(state)
-                .unwrap_or_else(PoisonError::into_inner);
+            state = queue.not_empty.wait(state);
         }
         mem::swap(&mut batch, &mut state.appends);
         drop(state);
@@ -289,9 +287,4 @@ pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
         cause = error.source();
     }
     text
-}
-
-/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

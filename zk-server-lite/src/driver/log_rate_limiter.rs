@@ -4,9 +4,9 @@
 //! logged.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use crate::sync::Mutex;
 use crate::time::Time;
 
 /// The maximum number of messages of one kind to log per [`WINDOW_DURATION`].
@@ -31,7 +31,7 @@ struct Window {
 impl LogRateLimiter {
     /// Returns whether a message of this kind should be logged. If not, counts it as suppressed.
     pub(crate) fn should_log(&self, kind: &'static str, now: Time) -> bool {
-        let mut windows = self.lock();
+        let mut windows = self.windows.lock();
         let window = windows.entry(kind).or_insert(Window {
             started_at: now,
             logged: 0,
@@ -50,7 +50,7 @@ impl LogRateLimiter {
     /// suppressed.
     pub(crate) fn expire_windows(&self, now: Time) -> Vec<(&'static str, u64)> {
         let mut suppressed = Vec::new();
-        self.lock().retain(|kind, window| {
+        self.windows.lock().retain(|kind, window| {
             let is_expired = now.since(window.started_at) >= WINDOW_DURATION;
             if is_expired && window.suppressed > 0 {
                 suppressed.push((*kind, window.suppressed));
@@ -58,11 +58,6 @@ impl LogRateLimiter {
             !is_expired
         });
         suppressed
-    }
-
-    /// Locks the windows, ignoring poisoning because a panic cannot leave the counts inconsistent.
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, Window>> {
-        self.windows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

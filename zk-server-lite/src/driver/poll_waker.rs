@@ -3,10 +3,11 @@
 //! Waking the poller costs a system call, so it is done only if the poller is asleep. An awake
 //! poller checks for notifications before it goes to sleep.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::io::DuplexStream;
+
+use crate::sync::{Condvar, Mutex};
 
 /// A connection's index in the poller's table, which is also its socket's mio token.
 ///
@@ -65,7 +66,7 @@ impl PollWaker {
     }
 
     fn notify(&self, update: impl FnOnce(&mut WakeState)) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         update(&mut state);
         state.is_notified = true;
         let is_asleep = std::mem::take(&mut state.is_asleep);
@@ -77,7 +78,7 @@ impl PollWaker {
 
     /// Marks the poller as asleep, or returns `false` if a notification is pending.
     pub(crate) fn try_sleep(&self) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_asleep = !state.is_notified;
         if state.is_asleep && state.sleep_waiters > 0 {
             self.sleep_started.notify_all();
@@ -89,11 +90,10 @@ impl PollWaker {
     ///
     /// If two calls return the same count, the poller did not run between them.
     pub(crate) fn wait_for_sleep(&self, timeout: Duration) -> Option<u64> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if !state.is_asleep {
             state.sleep_waiters += 1;
-            let waited = self.sleep_started.wait_timeout(state, timeout);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            state = self.sleep_started.wait_timeout(state, timeout);
             state.sleep_waiters -= 1;
         }
         state.is_asleep.then_some(state.wakeups)
@@ -105,18 +105,13 @@ impl PollWaker {
         indices: &mut Vec<PollerIndex>,
         pipes: &mut Vec<DuplexStream>,
     ) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_asleep = false;
         state.wakeups += 1;
         state.is_notified = false;
         indices.append(&mut state.indices);
         pipes.append(&mut state.pipes);
     }
-}
-
-/// Locks `state`, ignoring poisoning because a panic cannot leave the data inconsistent.
-fn lock(state: &Mutex<WakeState>) -> MutexGuard<'_, WakeState> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
@@ -22,6 +22,7 @@ use crate::config::ServerConfig;
 use crate::ensemble::QuorumIo;
 use crate::faults::FaultInjector;
 use crate::pipeline::{Append, Budget, CloseReason, Command, ConnId, Engine};
+use crate::sync::Mutex;
 use crate::time::Time;
 
 /// Limits on the number and size of the buffers kept for reuse.
@@ -156,8 +157,8 @@ impl Shared {
     /// Returns an error and shuts the server down if another thread panicked while holding the
     /// lock, since the engine's state may be inconsistent.
     pub(crate) fn lock(&self) -> Result<MutexGuard<'_, LockedState>, ShuttingDown> {
-        let turnstile = lock(&self.turnstile);
-        let locked = self.locked.lock().map_err(|_| {
+        let turnstile = self.turnstile.lock();
+        let locked = self.locked.lock_unpoisoned().ok_or_else(|| {
             self.shutdown.fail(Failure::Panic("engine"));
             ShuttingDown
         });
@@ -184,8 +185,8 @@ impl Shared {
     /// The application may hold on to a failed server indefinitely, and clients must not be left
     /// waiting until it is dropped.
     pub(crate) fn drop_all_connections(&self) {
-        // Ignoring poisoning is safe here, because the engine is not touched.
-        let mut locked = lock(&self.locked);
+        // Safe even after a panic under the lock, because the engine is not touched.
+        let mut locked = self.locked.lock();
         locked.conns.clear();
         locked.conns_per_ip.clear();
         drop(locked);
@@ -195,15 +196,15 @@ impl Shared {
     }
 
     pub(crate) fn into_locked(self) -> Option<LockedState> {
-        self.locked.into_inner().ok()
+        self.locked.into_unpoisoned()
     }
 
     pub(crate) fn take_scratch(&self) -> Scratch {
-        lock(&self.scratch_pool).pop().unwrap_or_default()
+        self.scratch_pool.lock().pop().unwrap_or_default()
     }
 
     pub(crate) fn recycle_scratch(&self, scratch: Scratch) {
-        let mut scratch_pool = lock(&self.scratch_pool);
+        let mut scratch_pool = self.scratch_pool.lock();
         if scratch_pool.len() < MAX_POOLED_BUFFERS
             && scratch.bytes.capacity() <= MAX_POOLED_BUFFER_BYTES
         {
@@ -212,13 +213,13 @@ impl Shared {
     }
 
     fn take_buffer(&self) -> BytesMut {
-        lock(&self.buffer_pool).pop().unwrap_or_default()
+        self.buffer_pool.lock().pop().unwrap_or_default()
     }
 
     fn recycle_buffer(&self, mut buffer: BytesMut) {
         if (1..=MAX_POOLED_BUFFER_BYTES).contains(&buffer.capacity()) {
             buffer.clear();
-            let mut buffer_pool = lock(&self.buffer_pool);
+            let mut buffer_pool = self.buffer_pool.lock();
             if buffer_pool.len() < MAX_POOLED_BUFFERS {
                 buffer_pool.push(buffer);
             }
@@ -311,7 +312,6 @@ impl Shared {
             .filter(|out| out.is_empty())
             .map(std::mem::take);
         conn.set_read_enabled(locked.engine.can_read(conn.id));
-        let _ = locked;
         if let Some(spare) = spare {
             self.recycle_buffer(spare);
         }
@@ -497,10 +497,6 @@ impl Shared {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -562,7 +558,7 @@ mod tests {
                     acquired.store(true, Ordering::Relaxed);
                 });
                 let start = Instant::now();
-                while shared.turnstile.try_lock().is_ok() {
+                while !shared.turnstile.is_locked() {
                     assert!(
                         start.elapsed() < Duration::from_secs(20),
                         "timed out waiting for the second thread to block on the lock"

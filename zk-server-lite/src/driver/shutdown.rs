@@ -3,9 +3,9 @@
 //! A panic in any thread shuts down the whole server. Otherwise the server would keep running
 //! without that thread and reply to only some requests.
 
-use std::sync::{Mutex, PoisonError};
-
 use tokio_util::sync::CancellationToken;
+
+use crate::sync::Mutex;
 
 /// A fatal error that caused a server to shut down.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,10 +38,7 @@ impl Shutdown {
     /// Shuts the server down after a fatal error. Only the first failure is recorded.
     pub(crate) fn fail(&self, failure: Failure) {
         tracing::error!(error = %failure, "fatal error; shutting down the server");
-        self.failure
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get_or_insert(failure);
+        self.failure.lock().get_or_insert(failure);
         self.token.cancel();
     }
 
@@ -55,10 +52,7 @@ impl Shutdown {
     }
 
     pub(crate) fn failure(&self) -> Option<Failure> {
-        self.failure
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.failure.lock().clone()
     }
 
     /// Returns a guard that shuts the server down if it is dropped during a panic.

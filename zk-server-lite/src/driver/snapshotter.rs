@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
@@ -19,6 +19,7 @@ use super::shared::Shared;
 use super::shutdown::ShuttingDown;
 use crate::pipeline::{Engine, Work};
 use crate::storage::{Compression, Disk, SnapshotWriter, StorageError, purge};
+use crate::sync::Mutex;
 
 /// The amount of the tree to copy per acquisition of the engine lock.
 ///
@@ -85,14 +86,14 @@ impl Snapshotter {
 
     /// Waits for the snapshot thread, which exits early on shutdown.
     pub(crate) fn join(&self) {
-        if let Some(thread) = lock(&self.thread).take() {
+        if let Some(thread) = self.thread.lock().take() {
             let _ = thread.join();
         }
     }
 
     /// Waits for any snapshot in progress, and blocks new ones until the guard is dropped.
     pub(crate) fn lock_files(&self) -> MutexGuard<'_, ()> {
-        lock(&self.files_lock)
+        self.files_lock.lock()
     }
 
     /// Returns the closure that `autopurge` runs at each interval.
@@ -161,7 +162,7 @@ impl Snapshotter {
         {
             Ok(thread) => {
                 // The previous thread has finished its work, since `running` was false.
-                *lock(&self.thread) = Some(thread);
+                *self.thread.lock() = Some(thread);
                 StartOutcome::Started
             }
             Err(error) => {
@@ -281,9 +282,4 @@ fn read_engine<T>(
         return Err(AbortReason::StateReplaced);
     }
     Ok(f(engine))
-}
-
-/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +11,7 @@ use zk_zab::QuorumConnId;
 
 use super::transport::AcceptId;
 use crate::pipeline::PeerEvent;
+use crate::sync::{Condvar, Mutex};
 use crate::time::Time;
 
 /// The queue length at which the transport stops reading from peer connections.
@@ -61,7 +61,7 @@ struct InboxState {
 
 impl Inbox {
     pub(super) fn push(&self, incoming: Incoming) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.incoming.push_back(incoming);
         // Notifying a condvar costs a system call even if no thread is waiting.
         let was_sleeping = state.sleeps_until.take().is_some();
@@ -79,7 +79,7 @@ impl Inbox {
     pub(super) async fn wait_for_capacity(&self) {
         loop {
             let capacity_freed = self.capacity_freed.notified();
-            if lock(&self.state).incoming.len() < MAX_QUEUED_EVENTS {
+            if self.state.lock().incoming.len() < MAX_QUEUED_EVENTS {
                 return;
             }
             capacity_freed.await;
@@ -116,7 +116,7 @@ impl Inbox {
 
     /// Ensures that the peer thread wakes up by `deadline` to tick the engine.
     pub(crate) fn wake_at(&self, deadline: Time) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         // Record the deadline even if the thread is awake, since it may already have read an older
         // one.
         state.earliest_deadline = Some(
@@ -140,14 +140,13 @@ impl Inbox {
         until: Time,
         out: &mut VecDeque<Incoming>,
     ) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let has_earlier_deadline = state
             .earliest_deadline
             .is_some_and(|deadline| deadline < until);
         if state.incoming.is_empty() && !state.is_closed && !has_earlier_deadline {
             state.sleeps_until = Some(until);
-            let waited = self.wakeup.wait_timeout(state, timeout);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            state = self.wakeup.wait_timeout(state, timeout);
         }
         state.sleeps_until = None;
         state.earliest_deadline = None;
@@ -160,16 +159,11 @@ impl Inbox {
 
     /// Returns whether the peer thread has handled all events and is asleep.
     pub(crate) fn is_idle(&self) -> bool {
-        lock(&self.state).sleeps_until.is_some()
+        self.state.lock().sleeps_until.is_some()
     }
 
     pub(crate) fn close(&self) {
-        lock(&self.state).is_closed = true;
+        self.state.lock().is_closed = true;
         self.wakeup.notify_one();
     }
-}
-
-/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::Notify;
 use zk_proto::quorum::ServerId;
@@ -14,6 +14,7 @@ use zk_zab::{QuorumConnId, Role};
 use super::inbox::{Inbox, Incoming};
 use super::transport::{AcceptId, PeerTransport};
 use crate::pipeline::{Command, PeerEvent};
+use crate::sync::Mutex;
 
 /// One end of a quorum connection, identified by the member's index and incarnation and by its
 /// local connection id.
@@ -75,7 +76,7 @@ impl MemoryTransport {
 
     /// Returns the current role of each member.
     pub(crate) fn roles(&self) -> Vec<Role> {
-        let network = lock(&self.state);
+        let network = self.state.lock();
         network.members.iter().map(|slot| slot.role).collect()
     }
 
@@ -93,7 +94,7 @@ impl MemoryTransport {
     /// Connects a starting member to the network and returns its inbox.
     fn join(&self, index: usize) -> Arc<Inbox> {
         let inbox = Arc::new(Inbox::default());
-        let mut network = lock(&self.state);
+        let mut network = self.state.lock();
         network.members[index].incarnation += 1;
         network.members[index].inbox = Some(Arc::clone(&inbox));
         for other in 0..network.members.len() {
@@ -104,7 +105,7 @@ impl MemoryTransport {
 
     /// Removes a member from the network and closes all of its connections.
     fn leave(&self, index: usize) {
-        let mut network = lock(&self.state);
+        let mut network = self.state.lock();
         network.close_conns(|endpoints| endpoints.iter().any(|endpoint| endpoint.index == index));
         network.members[index].inbox = None;
         network.members[index].role = Role::Looking;
@@ -116,7 +117,7 @@ impl MemoryTransport {
 
     /// Blocks all traffic between different groups. A member that is in no group is isolated.
     pub(crate) fn partition(&self, groups: &[&[usize]]) {
-        let mut network = lock(&self.state);
+        let mut network = self.state.lock();
         let group = |index: usize| groups.iter().position(|group| group.contains(&index));
         let indices = 0..network.members.len();
         let pairs = indices.flat_map(|a| (0..network.members.len()).map(move |b| (a, b)));
@@ -128,7 +129,7 @@ impl MemoryTransport {
     /// Removes the partition and closes the connections that crossed it, which may have lost
     /// messages.
     pub(crate) fn heal(&self) {
-        let mut network = lock(&self.state);
+        let mut network = self.state.lock();
         let blocked_pairs = std::mem::take(&mut network.blocked_pairs);
         network.close_conns(|[a, b]| blocked_pairs.contains(&(a.index, b.index)));
         for (a, b) in blocked_pairs.into_iter().filter(|(a, b)| a < b) {
@@ -142,7 +143,7 @@ impl MemoryTransport {
 
     /// Executes a member's commands in order.
     fn execute(&self, index: usize, commands: impl IntoIterator<Item = Command>) {
-        let mut network = lock(&self.state);
+        let mut network = self.state.lock();
         let mut any_role_change = false;
         for command in commands {
             any_role_change |= matches!(command, Command::RoleChanged(_));
@@ -156,7 +157,7 @@ impl MemoryTransport {
 
     /// Acknowledges a snapshot chunk so that the leader can send the next one.
     fn ack_snapshot_chunk(&self, index: usize, conn_id: QuorumConnId) {
-        let network = lock(&self.state);
+        let network = self.state.lock();
         if let Some(from) = network.remote_endpoint(index, conn_id) {
             network.notify(from.index, PeerEvent::SnapshotProgress(from.conn_id));
         }
@@ -164,7 +165,7 @@ impl MemoryTransport {
 
     /// Accepts a pending connection, which the accepting member identifies as `conn_id`.
     fn accept(&self, index: usize, conn_id: QuorumConnId, accept_id: AcceptId) {
-        let mut network = lock(&self.state);
+        let mut network = self.state.lock();
         let Some(remote) = network.pending_accepts.remove(&accept_id) else {
             return;
         };
@@ -319,9 +320,4 @@ impl NetworkState {
             );
         }
     }
-}
-
-/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,7 @@ use crate::driver::snapshotter::Snapshotter;
 use crate::pipeline::{Command, Database, PeerEvent, SnapshotDecoder};
 use crate::server::StartError;
 use crate::storage::{Disk, StorageError};
+use crate::sync::{Condvar, Mutex};
 use crate::time::Time;
 
 /// The maximum number of events to deliver per acquisition of the engine lock.
@@ -303,7 +304,7 @@ impl QuorumIo {
 
     /// Returns whether both the peer thread and the log thread are asleep with no pending work.
     pub(crate) fn is_idle(&self) -> bool {
-        self.inbox.is_idle() && lock(&self.disk_queue.state).is_sleeping
+        self.inbox.is_idle() && self.disk_queue.state.lock().is_sleeping
     }
 
     /// Spawns the log thread and the peer thread.
@@ -342,7 +343,7 @@ impl QuorumIo {
     pub(crate) fn leave(&self) {
         self.peer.transport.leave();
         self.inbox.close();
-        lock(&self.disk_queue.state).is_closed = true;
+        self.disk_queue.state.lock().is_closed = true;
         self.disk_queue.not_empty.notify_one();
     }
 }
@@ -363,7 +364,7 @@ impl MemberThreads {
 
 impl DiskQueue {
     fn push(&self, jobs: impl IntoIterator<Item = DiskJob>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.jobs.extend(jobs);
         // Notifying a condvar costs a system call even if no thread is waiting.
         let should_wake = !state.jobs.is_empty() && std::mem::take(&mut state.is_sleeping);
@@ -376,10 +377,10 @@ impl DiskQueue {
     /// Waits for jobs and moves them all to `out`. Returns `false` once the queue is closed and
     /// empty.
     fn recv_all(&self, out: &mut Vec<DiskJob>) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         while state.jobs.is_empty() && !state.is_closed {
             state.is_sleeping = true;
-            state = (self.not_empty.wait(state)).unwrap_or_else(PoisonError::into_inner);
+            state = self.not_empty.wait(state);
         }
         state.is_sleeping = false;
         out.append(&mut state.jobs);
@@ -648,11 +649,6 @@ fn run_disk_jobs(
         }
     }
     Ok(Ok(()))
-}
-
-/// Locks `mutex`, ignoring poisoning because a panic cannot leave the data inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ mod filter;
 mod rules;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -23,6 +23,7 @@ use crate::driver::conn_handle::{ConnHandle, HoldReason};
 use crate::driver::shared::Shared;
 use crate::driver::shutdown::Shutdown;
 use crate::pipeline::{ConnId, Engine};
+use crate::sync::Mutex;
 use rules::{Admission, Effect, Rules};
 
 /// The fate of a connection after one of its replies has been dropped.
@@ -186,7 +187,7 @@ impl Shared {
         // A server that has shut down has no connections to resume.
         let Ok(locked) = self.lock() else { return };
         let resumed: Vec<_> = {
-            let rules = lock(&self.faults.rules);
+            let rules = self.faults.rules.lock();
             let is_paused = |conn: &ConnHandle| {
                 rules
                     .session_pause(locked.engine.session_of(conn.id))
@@ -218,7 +219,7 @@ impl FaultInjector {
     }
 
     fn update_rules<T>(&self, update: impl FnOnce(&mut Rules<Fault>) -> T) -> T {
-        let mut rules = lock(&self.rules);
+        let mut rules = self.rules.lock();
         let result = update(&mut rules);
         self.armed.store(!rules.is_empty(), Ordering::Release);
         let paused = rules.server_pause().is_some();
@@ -235,7 +236,7 @@ impl FaultInjector {
     pub(crate) fn should_refuse_connection(&self) -> bool {
         let refusal = self
             .is_armed()
-            .then(|| lock(&self.rules).connection_refusal())
+            .then(|| self.rules.lock().connection_refusal())
             .flatten();
         if let Some(fault) = &refusal {
             fault.mark_triggered();
@@ -249,7 +250,7 @@ impl FaultInjector {
 
     /// Marks the server pause as triggered. Called by the poller once it has stopped reading.
     pub(crate) fn on_poller_paused(&self) {
-        if let Some(fault) = lock(&self.rules).server_pause() {
+        if let Some(fault) = self.rules.lock().server_pause() {
             fault.mark_triggered();
         }
     }
@@ -292,7 +293,7 @@ impl FaultInjector {
             return true;
         }
         let session = Some(engine.session_of(conn.id)).filter(|session| *session != SessionId(0));
-        match lock(&self.rules).admit(session, frame) {
+        match self.rules.lock().admit(session, frame) {
             Admission::Accept => return true,
             Admission::Blackhole(fault) => {
                 conn.start_blackhole();
@@ -309,13 +310,15 @@ impl FaultInjector {
     /// Records a request that the engine has accepted, so that rules can match its reply.
     pub(crate) fn on_request(&self, engine: &Engine, conn_id: ConnId, frame: &Bytes) {
         if self.is_armed() {
-            lock(&self.rules).on_request(conn_id, engine.session_of(conn_id), frame);
+            self.rules
+                .lock()
+                .on_request(conn_id, engine.session_of(conn_id), frame);
         }
     }
 
     pub(crate) fn on_disconnect(&self, conn_id: ConnId) {
         if self.is_armed() {
-            lock(&self.rules).on_disconnect(conn_id);
+            self.rules.lock().on_disconnect(conn_id);
         }
     }
 
@@ -358,9 +361,4 @@ impl FaultInjector {
             });
         }
     }
-}
-
-/// Locks `mutex`, ignoring poisoning. A panic cannot leave the guarded lists inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

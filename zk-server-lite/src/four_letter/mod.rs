@@ -8,7 +8,7 @@ mod stats;
 mod watches;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Instant;
 
 use bytes::BytesMut;
@@ -18,6 +18,7 @@ use crate::driver::conn_handle::ConnHandle;
 use crate::driver::rows::ROWS_PER_BATCH;
 use crate::driver::shared::Shared;
 use crate::driver::shutdown::ShuttingDown;
+use crate::sync::Mutex;
 
 /// Defines [`Word`] and its string conversions from a single list.
 macro_rules! words {
@@ -75,9 +76,8 @@ pub(crate) struct SlowCommandQueue {
 }
 
 impl SlowCommandQueue {
-    /// Locks the queue, ignoring poisoning. A panic cannot leave it inconsistent.
     fn lock(&self) -> MutexGuard<'_, VecDeque<SlowCommand>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 }
 

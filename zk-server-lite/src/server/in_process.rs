@@ -2,12 +2,13 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use crate::driver::shared::Shared;
+use crate::sync::Mutex;
 
 /// The buffer size for each direction of a connection.
 const DUPLEX_BUFFER_BYTES: usize = 64 << 10;
@@ -97,7 +98,7 @@ pub(crate) struct CurrentServer(Arc<Mutex<Weak<Shared>>>);
 impl CurrentServer {
     /// Directs new connections to `server`.
     pub(super) fn set(&self, server: &Arc<Shared>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(server);
+        *self.0.lock() = Arc::downgrade(server);
     }
 
     /// Connects to the currently running server.
@@ -106,7 +107,7 @@ impl CurrentServer {
     ///
     /// Returns `ConnectionRefused` if no server is running.
     pub(crate) fn connect(&self) -> io::Result<InProcessStream> {
-        let server = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let server = self.0.lock();
         if server.strong_count() == 0 {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }

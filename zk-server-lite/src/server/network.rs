@@ -2,12 +2,13 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::in_process::{CurrentServer, InProcessStream};
+use crate::sync::Mutex;
 
 /// A simulated network between one or more clients and the server, which a test can partition and
 /// heal.
@@ -71,14 +72,14 @@ impl Network {
     /// are not closed, so neither side is notified. The server expires a client's session once its
     /// timeout elapses.
     pub fn disconnect(&self) {
-        self.lock().is_disconnected = true;
+        self.state.lock().is_disconnected = true;
     }
 
     /// Heals the partition.
     ///
     /// Data sent in the meantime is delivered on the connections that both sides have kept open.
     pub fn reconnect(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.is_disconnected = false;
         let wakers = std::mem::take(&mut state.wakers);
         drop(state);
@@ -88,7 +89,7 @@ impl Network {
     /// Returns `Ready` if the network is connected, and otherwise registers the task to be woken
     /// when it heals.
     fn poll_connected(&self, cx: &Context<'_>) -> Poll<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.is_disconnected {
             return Poll::Ready(());
         }
@@ -97,11 +98,6 @@ impl Network {
             state.wakers.push(cx.waker().clone());
         }
         Poll::Pending
-    }
-
-    /// Locks the state, ignoring poisoning because a panic cannot leave it inconsistent.
-    fn lock(&self) -> MutexGuard<'_, NetworkState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

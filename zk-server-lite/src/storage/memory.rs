@@ -8,9 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use super::disk::{Disk, DiskFile};
+use crate::sync::Mutex;
 
 /// The unit of atomic writes.
 const SECTOR_BYTES: usize = 512;
@@ -194,10 +195,8 @@ impl MemoryDisk {
         state.durable_names.insert(path.to_owned(), id);
     }
 
-    /// Locks the state, ignoring poisoning: a panicking test leaves no partial update that another
-    /// test could observe.
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -10,13 +10,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use super::disk::{Disk, DiskFile};
 use super::names;
+use crate::sync::Mutex;
 
 const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
 /// The minimum size of segments after the first, since each new segment costs several fsyncs.
@@ -99,12 +100,12 @@ impl Preallocator {
     ///
     /// The caller must rename the file and then call [`request_next`](Self::request_next).
     pub(crate) fn take(&self) -> Option<SpareSegment> {
-        lock(&self.ready).take()
+        self.ready.lock().take()
     }
 
     /// Returns `true` if a spare segment is ready.
     pub(crate) fn is_ready(&self) -> bool {
-        lock(&self.ready).is_some()
+        self.ready.lock().is_some()
     }
 
     /// Records the number of bytes logged between the last two snapshots, for sizing new segments.
@@ -168,7 +169,7 @@ impl FillWorker {
         while let Ok(size) = request_rx.recv() {
             match self.fill(size) {
                 Ok(file) => {
-                    *lock(&self.ready) = file.map(|file| SpareSegment {
+                    *self.ready.lock() = file.map(|file| SpareSegment {
                         path: self.path.clone(),
                         file,
                         size,
@@ -216,9 +217,4 @@ impl FillWorker {
         }
         Ok(Some(file))
     }
-}
-
-/// Locks `ready`, ignoring poisoning because a panic cannot leave the `Option` inconsistent.
-fn lock(ready: &Mutex<Option<SpareSegment>>) -> MutexGuard<'_, Option<SpareSegment>> {
-    ready.lock().unwrap_or_else(PoisonError::into_inner)
 }

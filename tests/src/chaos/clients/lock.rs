@@ -1,8 +1,9 @@
 //! A workload that checks a lock for mutual exclusion and increasing fencing tokens.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use testkit::sync::Mutex;
 use tokio::task::JoinSet;
 use zk_client::Client;
 use zk_recipes::{Error, FencingToken, InterProcessMutex};
@@ -28,7 +29,7 @@ struct CriticalSection<'a>(&'a Mutex<LockLedger>);
 
 impl<'a> CriticalSection<'a> {
     fn enter(ledger: &'a Mutex<LockLedger>, token: FencingToken) -> Self {
-        let mut state = ledger.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = ledger.lock();
         if let Some(other) = state.holder {
             state.violation = Some(format!(
                 "token {token} acquired the lock while the holder of token {other} was still \
@@ -48,7 +49,7 @@ impl<'a> CriticalSection<'a> {
 
 impl Drop for CriticalSection<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         state.holder = None;
     }
 }
@@ -68,10 +69,7 @@ pub async fn run(scenario: Scenario) -> Result<String, String> {
     while let Some(result) = clients.join_next().await {
         result.map_err(|error| error.to_string())??;
     }
-    let acquisitions = ledger
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .acquisitions;
+    let acquisitions = ledger.lock().acquisitions;
     match acquisitions {
         0 => Err("the lock was never acquired".to_owned()),
         acquisitions => Ok(format!("{acquisitions} lock acquisitions")),
@@ -92,7 +90,7 @@ async fn work(
             // Tolerate only errors that an injected fault can explain.
             outcome(error.client_error().ok_or_else(|| error.to_string())?)?;
         }
-        let ledger = ledger.lock().unwrap_or_else(PoisonError::into_inner);
+        let ledger = ledger.lock();
         if let Some(violation) = &ledger.violation {
             return Err(violation.clone());
         }
@@ -129,7 +127,7 @@ mod tests {
             tokens.push(guard.fencing_token());
             guard.release().await.unwrap();
         }
-        let has_violation = |ledger: &Mutex<LockLedger>| ledger.lock().unwrap().violation.is_some();
+        let has_violation = |ledger: &Mutex<LockLedger>| ledger.lock().violation.is_some();
         let ledger = Mutex::default();
         drop(CriticalSection::enter(&ledger, tokens[0]));
         let second = CriticalSection::enter(&ledger, tokens[1]);

@@ -16,7 +16,7 @@
 //! unchanged data with the current tree, and computes a [`diff`] at its own pace. No per-subscriber
 //! queue is needed, and a subscriber never misses the latest state of a node.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use zk_client::{Client, ZPathBuf};
@@ -26,6 +26,7 @@ use self::tree::Tree;
 use super::client_views::with_unlimited_retry;
 use super::connection::{ConnectionMonitor, ConnectionState};
 use crate::error::{Error, ErrorKind};
+use crate::sync::RwLock;
 
 pub(crate) mod diff;
 #[cfg(test)]
@@ -184,11 +185,7 @@ impl TreeCacheWatcher {
 
     /// Calls `f` on the current tree under the read lock, without taking a snapshot.
     pub(crate) fn with_tree<T>(&self, f: impl FnOnce(&Tree) -> T) -> T {
-        f(&self
-            .shared
-            .tree
-            .read()
-            .unwrap_or_else(PoisonError::into_inner))
+        f(&self.shared.tree.read())
     }
 
     /// Returns the cache state.

@@ -3,11 +3,13 @@
 //! Only watches that have been woken are polled, so idle watches add no polling cost.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::{future::Future as _, pin::Pin};
 
 use zk_client::{OneshotWatch, WatchedEvent};
+
+use crate::sync::Mutex;
 
 /// A set of pending one-shot watches. Dropping the set removes them.
 #[derive(Default)]
@@ -30,7 +32,7 @@ struct SlotWaker(usize, Arc<Mutex<WakeQueue>>);
 impl Wake for SlotWaker {
     fn wake(self: Arc<Self>) {
         let waker = {
-            let mut woken = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut woken = self.1.lock();
             woken.slots.push(self.0);
             woken.waker.take()
         };
@@ -55,7 +57,7 @@ impl OneshotWatches {
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<WatchedEvent> {
         loop {
             let slot = {
-                let mut woken = self.woken.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut woken = self.woken.lock();
                 match woken.slots.pop() {
                     Some(slot) => slot,
                     None => {

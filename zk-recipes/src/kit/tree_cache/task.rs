@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -184,7 +184,7 @@ impl CacheTask {
     fn rescan(&mut self, mode: WatchMode) {
         self.in_flight.clear();
         let shared = Arc::clone(&self.shared);
-        let tree = shared.tree.read().unwrap_or_else(PoisonError::into_inner);
+        let tree = shared.tree.read();
         self.planner.rescan(&tree, mode);
         drop(tree);
         self.status.send_modify(CacheStatus::mark_stale);
@@ -247,8 +247,7 @@ impl CacheTask {
                 EventKind::Closed => return Err(AttemptError::SessionEnded),
                 _ => {
                     let shared = Arc::clone(&self.shared);
-                    let tree = shared.tree.write();
-                    let mut tree = tree.unwrap_or_else(PoisonError::into_inner);
+                    let mut tree = shared.tree.write();
                     self.has_changed |= self.planner.on_event(&mut tree, &event);
                 }
             }
@@ -287,8 +286,7 @@ impl CacheTask {
             watches.into_iter().for_each(|watch| active.push(watch));
         }
         let shared = Arc::clone(&self.shared);
-        let tree = shared.tree.write();
-        let mut tree = tree.unwrap_or_else(PoisonError::into_inner);
+        let mut tree = shared.tree.write();
         self.has_changed |= self.planner.on_reply(&mut tree, reply);
     }
 

@@ -22,7 +22,7 @@ mod streams;
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -38,6 +38,7 @@ use super::transport::{AcceptId, PeerTransport};
 use crate::driver::log_rate_limiter::LogRateLimiter;
 use crate::net::descriptors::FdLimit;
 use crate::pipeline::{Command, PeerEvent};
+use crate::sync::Mutex;
 use crate::time::Time;
 use election_conn::ElectionConn;
 use pending_handshakes::{HandshakeSlot, PendingHandshakes};
@@ -131,10 +132,7 @@ impl TcpTransport {
     }
 
     fn submit(&self, requests: impl IntoIterator<Item = TransportRequest>) {
-        let io_thread = self
-            .io_thread
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let io_thread = self.io_thread.lock();
         if let Some(io_thread) = &*io_thread {
             for request in requests {
                 // If the thread has exited, there are no connections left to act on.
@@ -159,10 +157,7 @@ impl PeerTransport for TcpTransport {
                 // Do not wait for DNS lookups in flight. They can be slow and are no longer needed.
                 runtime.shutdown_background();
             })?;
-        let mut io_thread = self
-            .io_thread
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut io_thread = self.io_thread.lock();
         *io_thread = Some(IoThread { request_tx, thread });
         Ok(inbox)
     }
@@ -180,8 +175,7 @@ impl PeerTransport for TcpTransport {
     }
 
     fn leave(&self) {
-        let io_thread = self.io_thread.lock();
-        let io_thread = io_thread.unwrap_or_else(PoisonError::into_inner).take();
+        let io_thread = self.io_thread.lock().take();
         if let Some(IoThread { request_tx, thread }) = io_thread {
             drop(request_tx);
             // If the thread panicked, the panic has already been reported.

@@ -1,0 +1,67 @@
+//! Locks that ignore poisoning.
+//!
+//! A panic on a server thread is reported as a server failure. The other threads must still be able
+//! to take their locks in order to shut down.
+
+use std::sync::{self, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// A [`std::sync::Mutex`] that ignores poisoning.
+#[derive(Debug, Default)]
+pub(crate) struct Mutex<T>(sync::Mutex<T>);
+
+impl<T> Mutex<T> {
+    pub(crate) const fn new(value: T) -> Self {
+        Self(sync::Mutex::new(value))
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Like [`lock`](Self::lock), but returns `None` if a previous holder panicked.
+    pub(crate) fn lock_unpoisoned(&self) -> Option<MutexGuard<'_, T>> {
+        self.0.lock().ok()
+    }
+
+    /// Returns the protected value, or `None` if a previous holder panicked.
+    pub(crate) fn into_unpoisoned(self) -> Option<T> {
+        self.0.into_inner().ok()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_locked(&self) -> bool {
+        matches!(self.0.try_lock(), Err(sync::TryLockError::WouldBlock))
+    }
+}
+
+/// A [`std::sync::Condvar`] that ignores poisoning.
+#[derive(Debug, Default)]
+pub(crate) struct Condvar(sync::Condvar);
+
+impl Condvar {
+    pub(crate) const fn new() -> Self {
+        Self(sync::Condvar::new())
+    }
+
+    pub(crate) fn wait<'a, T>(&self, guard: MutexGuard<'a, T>) -> MutexGuard<'a, T> {
+        self.0.wait(guard).unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn wait_timeout<'a, T>(
+        &self,
+        guard: MutexGuard<'a, T>,
+        timeout: Duration,
+    ) -> MutexGuard<'a, T> {
+        let result = self.0.wait_timeout(guard, timeout);
+        result.unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    pub(crate) fn notify_one(&self) {
+        self.0.notify_one();
+    }
+
+    pub(crate) fn notify_all(&self) {
+        self.0.notify_all();
+    }
+}
