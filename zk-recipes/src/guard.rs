@@ -688,7 +688,7 @@ impl GuardWatcher {
     pub fn state_changes(&self) -> HoldStateChanges {
         let source = (self.hold_set.clone(), None);
         HoldStateChanges {
-            items: Unfold::new(source, |source| Box::pin(next_state(source))),
+            items: Unfold::new(source, next_state),
         }
     }
 
@@ -757,7 +757,7 @@ impl GuardWatcher {
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct HoldStateChanges {
-    items: Unfold<(HoldSet, Option<HoldState>), HoldState>,
+    items: Unfold<HoldState>,
 }
 
 stream! {

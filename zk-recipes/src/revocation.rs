@@ -84,7 +84,7 @@ impl Revoker {
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct Revocations {
-    items: Unfold<Source, ()>,
+    items: Unfold<()>,
 }
 
 stream! {
@@ -102,7 +102,7 @@ impl Revocations {
     ) -> Self {
         data.mark_changed();
         Self {
-            items: Unfold::new((data, states), |source| Box::pin(next_request(source))),
+            items: Unfold::new((data, states), next_request),
         }
     }
 }

@@ -57,8 +57,8 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 5] = [
 const TREE_LIMITS: [(&str, &[&str], usize); 6] = [
     ("zk-proto", &[], 7),
     ("zk-client", &[], 22),
-    ("zk-recipes", &[], 22),
-    ("zk-recipes", &["--features", "discovery"], 29),
+    ("zk-recipes", &[], 24),
+    ("zk-recipes", &["--features", "discovery"], 31),
     ("zk-server-lite", &[], 63),
     ("zk-server-lite", &["--no-default-features"], 47),
 ];

@@ -175,7 +175,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
             is_first: true,
         };
         ServiceChanges {
-            items: Unfold::new(Some(state), |state| Box::pin(next_change(state))),
+            items: Unfold::new(Some(state), next_change),
         }
     }
 }
@@ -217,7 +217,7 @@ impl<T> ServiceChange<T> {
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct ServiceChanges<T = Value> {
-    items: Unfold<Option<ChangesState<T>>, Result<ServiceChange<T>, Error>>,
+    items: Unfold<Result<ServiceChange<T>, Error>>,
 }
 
 stream! {

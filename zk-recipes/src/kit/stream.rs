@@ -1,48 +1,30 @@
 //! Streams whose items are produced by calling an async function repeatedly.
 
 use std::fmt;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
-type StepFuture<S, T> = Pin<Box<dyn Future<Output = Option<(T, S)>> + Send>>;
+use futures_util::stream::{BoxStream, StreamExt as _, unfold};
 
-/// A stream that threads a source `S` through an async step function.
-///
-/// Each step consumes the source and returns it with the next item, or returns `None` to end the
-/// stream.
-pub(crate) struct Unfold<S, T> {
-    step: fn(S) -> StepFuture<S, T>,
-    /// The step in progress, or `None` once the stream has ended.
-    next: Option<StepFuture<S, T>>,
-}
+/// A boxed [`unfold`] stream that can be polled again after it has ended.
+pub(crate) struct Unfold<T>(BoxStream<'static, T>);
 
-impl<S, T> Unfold<S, T> {
-    pub(crate) fn new(source: S, step: fn(S) -> StepFuture<S, T>) -> Self {
-        Self {
-            next: Some(step(source)),
-            step,
-        }
+impl<T> Unfold<T> {
+    pub(crate) fn new<S, F>(source: S, step: impl FnMut(S) -> F + Send + 'static) -> Self
+    where
+        S: Send + 'static,
+        F: Future<Output = Option<(T, S)>> + Send + 'static,
+    {
+        Self(unfold(source, step).fuse().boxed())
     }
 
-    /// Polls for the next item. An item is consumed only when this call returns it.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
-        let Some(next) = &mut self.next else {
-            return Poll::Ready(None);
-        };
-        let Some((item, source)) = ready!(next.as_mut().poll(cx)) else {
-            self.next = None;
-            return Poll::Ready(None);
-        };
-        self.next = Some((self.step)(source));
-        Poll::Ready(Some(item))
+        self.0.poll_next_unpin(cx)
     }
 }
 
-impl<S, T> fmt::Debug for Unfold<S, T> {
+impl<T> fmt::Debug for Unfold<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Unfold")
-            .field("ended", &self.next.is_none())
-            .finish_non_exhaustive()
+        f.debug_struct("Unfold").finish_non_exhaustive()
     }
 }
 

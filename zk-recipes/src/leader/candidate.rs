@@ -113,7 +113,7 @@ impl Candidate {
     pub(super) fn state_changes(&self) -> LeaderStateChanges {
         let source = (self.state.subscribe(), ReportedState::new());
         LeaderStateChanges {
-            items: Unfold::new(source, |source| Box::pin(next_state(source))),
+            items: Unfold::new(source, next_state),
         }
     }
 
@@ -164,7 +164,7 @@ impl Candidate {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct LeaderStateChanges {
-    items: Unfold<Source, LeaderState>,
+    items: Unfold<LeaderState>,
 }
 
 stream! {

@@ -133,7 +133,7 @@ impl LeaderObserver {
             watch: None,
         };
         LeaderChanges {
-            items: Unfold::new(source, |source| Box::pin(next_leader(source))),
+            items: Unfold::new(source, next_leader),
         }
     }
 }
@@ -144,7 +144,7 @@ impl LeaderObserver {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct LeaderChanges {
-    items: Unfold<Source, Result<Option<Participant>, Error>>,
+    items: Unfold<Result<Option<Participant>, Error>>,
 }
 
 stream! {

@@ -224,7 +224,7 @@ impl CuratorCache {
         CacheChanges {
             items: ChangeBuffer {
                 ready: VecDeque::new(),
-                next: Unfold::new(Some(subscriber), |source| Box::pin(next_changes(source))),
+                next: Unfold::new(Some(subscriber), next_changes),
             },
         }
     }
@@ -386,7 +386,7 @@ stream! {
 #[derive(Debug)]
 struct ChangeBuffer {
     ready: VecDeque<CacheChange>,
-    next: Unfold<Option<Subscriber>, Result<VecDeque<CacheChange>, Error>>,
+    next: Unfold<Result<VecDeque<CacheChange>, Error>>,
 }
 
 impl ChangeBuffer {

@@ -112,7 +112,7 @@ impl Group {
     pub fn changes(&self) -> GroupChanges {
         let cache = ChildrenCache::new(with_unlimited_retry(&self.client), self.path.clone());
         GroupChanges {
-            items: Unfold::new(Some(cache), |source| Box::pin(next_change(source))),
+            items: Unfold::new(Some(cache), next_change),
         }
     }
 }
@@ -162,7 +162,7 @@ impl GroupChange {
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct GroupChanges {
-    items: Unfold<Option<ChildrenCache>, Result<GroupChange, Error>>,
+    items: Unfold<Result<GroupChange, Error>>,
 }
 
 stream! {

@@ -227,7 +227,7 @@ pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPath
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct NodeStateChanges {
-    items: Unfold<(ManagedNodeWatcher, Option<NodeState>), NodeState>,
+    items: Unfold<NodeState>,
 }
 
 stream! {
@@ -239,7 +239,7 @@ impl NodeStateChanges {
     pub(crate) fn new(watcher: &ManagedNodeWatcher) -> Self {
         let source = (watcher.clone(), None);
         Self {
-            items: Unfold::new(source, |source| Box::pin(next_state(source))),
+            items: Unfold::new(source, next_state),
         }
     }
 }

@@ -79,7 +79,7 @@ use crate::kit::stream::{Unfold, stream};
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct TransactionParticipant {
-    items: Unfold<Option<TaskSource>, Result<TransactionTask, Error>>,
+    items: Unfold<Result<TransactionTask, Error>>,
 }
 
 stream! {
@@ -148,7 +148,7 @@ impl TransactionParticipant {
             ready: VecDeque::new(),
         };
         Ok(Self {
-            items: Unfold::new(Some(source), |source| Box::pin(next_task(source))),
+            items: Unfold::new(Some(source), next_task),
         })
     }
 }

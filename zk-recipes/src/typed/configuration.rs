@@ -222,7 +222,7 @@ impl<T> Configuration<T> {
             published.mark_changed();
         }
         ConfigurationChanges {
-            items: Unfold::new(published, |published| Box::pin(next_value(published))),
+            items: Unfold::new(published, next_value),
         }
     }
 }
@@ -566,7 +566,7 @@ fn publish<T>(publisher: &watch::Sender<Published<T>>, latest: Result<T, Error>)
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct ConfigurationChanges<T> {
-    items: Unfold<watch::Receiver<Published<T>>, Result<Arc<T>, Error>>,
+    items: Unfold<Result<Arc<T>, Error>>,
 }
 
 stream! {

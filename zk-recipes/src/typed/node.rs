@@ -230,7 +230,7 @@ impl<T, F: Format<T>> Node<T, F> {
         );
         NodeChanges {
             items: Items {
-                data: Unfold::new(source, |source| Box::pin(next_data(source))),
+                data: Unfold::new(source, next_data),
                 path: self.path().to_owned(),
                 format: self.format.clone(),
                 value_type: PhantomData,
@@ -275,7 +275,7 @@ stream! {
 }
 
 struct Items<T, F> {
-    data: Unfold<Source, Result<Option<Bytes>, Error>>,
+    data: Unfold<Result<Option<Bytes>, Error>>,
     path: ZPathBuf,
     format: F,
     value_type: PhantomData<fn() -> T>,

@@ -161,9 +161,7 @@ impl SharedCount {
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> CountChanges {
         CountChanges {
-            items: Unfold::new((self.clone(), LastYielded::Nothing), |source| {
-                Box::pin(next_change(source))
-            }),
+            items: Unfold::new((self.clone(), LastYielded::Nothing), next_change),
         }
     }
 
@@ -191,7 +189,7 @@ fn encode(value: i32) -> Vec<u8> {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct CountChanges {
-    items: Unfold<(SharedCount, LastYielded), Result<i32, Error>>,
+    items: Unfold<Result<i32, Error>>,
 }
 
 stream! {

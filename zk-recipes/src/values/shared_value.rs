@@ -247,9 +247,7 @@ impl SharedValue {
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> ValueChanges {
         ValueChanges {
-            items: Unfold::new((self.clone(), LastYielded::Nothing), |source| {
-                Box::pin(next_change(source))
-            }),
+            items: Unfold::new((self.clone(), LastYielded::Nothing), next_change),
         }
     }
 
@@ -288,7 +286,7 @@ impl SharedValue {
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct ValueChanges {
-    items: Unfold<(SharedValue, LastYielded), Result<Bytes, Error>>,
+    items: Unfold<Result<Bytes, Error>>,
 }
 
 stream! {
