@@ -11,12 +11,13 @@ use crate::client::{Client, WeakClient};
 use crate::error::{Error, ErrorKind};
 use crate::ops::delete::NodeIdentity;
 use crate::ops::{ANY_VERSION, join, protected};
+use crate::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 use crate::view::View;
 
 const MAX_CONCURRENT_JOBS: usize = 32;
 /// Base of the exponential backoff for errors that can clear without a change in connection state,
 /// such as a moved session or throttling.
-const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const BASE_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Timeout after which an attempt is dropped and restarted.
 ///
@@ -96,6 +97,7 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: W
 
 /// Retries a job until it succeeds, fails permanently or the client shuts down.
 async fn run_job(pending: PendingJob, client: WeakClient) {
+    let backoff = BoundedExponentialBackoff::new(BASE_BACKOFF, MAX_BACKOFF, u32::MAX);
     let mut failures = 0u32;
     while let Some(job) = &pending.0 {
         let mut states = match client.upgrade() {
@@ -144,10 +146,8 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
         // The first retry is sent as soon as the client is connected. Later ones back off to avoid
         // hammering the server.
         if failures > 0 {
-            let backoff = MIN_BACKOFF
-                .saturating_mul(1 << failures.min(10))
-                .min(MAX_BACKOFF);
-            tokio::time::sleep(backoff).await;
+            let delay = backoff.delay(failures, Duration::ZERO);
+            tokio::time::sleep(delay.unwrap_or(MAX_BACKOFF)).await;
         }
         failures = failures.saturating_add(1);
     }

@@ -31,14 +31,12 @@ use zk_client::{Client, CreateMode, ErrorCode, OneshotWatch, SessionId, Stat, ZP
 
 use super::attempt_error::AttemptError;
 use super::background_result::BackgroundResult;
+use super::backoff::Backoff;
 use super::client_views::{with_bounded_retry, with_unlimited_retry};
 use super::connection::{ConnectionMonitor, ConnectionState};
 use super::node::MAX_DATA_BYTES;
 use crate::error::{Error, ErrorKind};
 
-/// The first delay after a rejected request. Doubles up to `MAX_BACKOFF`.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// The name of the child that keeps a TTL node alive.
 const TOUCH_CHILD_NAME: &str = "touch";
 
@@ -225,7 +223,7 @@ impl ManagedNode {
             last_data: None,
             refused_generation: 0,
             last_touch: None,
-            backoff: INITIAL_BACKOFF,
+            backoff: Backoff::new(),
         };
         tokio::spawn(task.run(delete_result_tx));
         Self {
@@ -385,7 +383,7 @@ struct NodeTask {
     refused_generation: u64,
     /// When the TTL node's touch child was last written.
     last_touch: Option<Instant>,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 impl NodeTask {
@@ -410,9 +408,8 @@ impl NodeTask {
                     tokio::select! {
                         biased;
                         () = &mut dropped => break,
-                        () = tokio::time::sleep(self.backoff) => {}
+                        () = tokio::time::sleep(self.backoff.next_delay()) => {}
                     }
-                    self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
                 }
             }
         }
@@ -484,7 +481,7 @@ impl NodeTask {
             (Action::Keep, Some(stat)) => {
                 self.ownership.confirm(session);
                 self.czxid = Some(stat.czxid);
-                self.backoff = INITIAL_BACKOFF;
+                self.backoff.reset();
                 self.publish(TaskStatus::Present(session, stat.czxid));
                 self.maintain(&client, &stat, changed).await
             }
@@ -797,9 +794,13 @@ mod tests {
             (NodeKind::Ephemeral, no_owner, Action::Conflict),
             (NodeKind::Persistent, no_owner, Action::Keep),
             (NodeKind::Persistent, OTHER_SESSION, Action::Conflict),
-            (NodeKind::Ttl(INITIAL_BACKOFF), no_owner, Action::Keep),
             (
-                NodeKind::Ttl(INITIAL_BACKOFF),
+                NodeKind::Ttl(Duration::from_secs(1)),
+                no_owner,
+                Action::Keep,
+            ),
+            (
+                NodeKind::Ttl(Duration::from_secs(1)),
                 CURRENT_SESSION,
                 Action::Conflict,
             ),

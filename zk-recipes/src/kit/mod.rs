@@ -12,6 +12,7 @@
 //! | [`stop`] | When work under a hold must stop | yes |
 //! | [`connection`] | Connection state: connected, suspended or without a session | |
 //! | [`client_views`] | Retry policies | |
+//! | [`backoff`] | Delays after a rejected request | yes |
 //! | [`wait_timeout`] | Timeouts for waiting on other clients | |
 //! | [`node`] | Exactly-once creation and cleanup of our own nodes | |
 //! | [`commit_marker`] | Resolving a transaction's outcome after a lost reply | |
@@ -37,6 +38,7 @@
 pub(crate) mod acquisition;
 pub(crate) mod attempt_error;
 pub(crate) mod background_result;
+pub(crate) mod backoff;
 pub(crate) mod children;
 pub(crate) mod client_views;
 pub(crate) mod commit_marker;

@@ -11,7 +11,6 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
@@ -22,6 +21,7 @@ use super::planner::{ReadPlanner, ReadReply, ReadRequest, WatchMode};
 use super::{CacheScope, CacheStatus, Shared, SyncWaiter};
 use crate::error::Error;
 use crate::kit::attempt_error::AttemptError;
+use crate::kit::backoff::Backoff;
 use crate::kit::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::persistent_watch::{self, ManagedWatch};
 
@@ -32,9 +32,6 @@ use crate::kit::persistent_watch::{self, ManagedWatch};
 const MAX_BATCH_NODES: usize = 32;
 /// The number of replies to process before yielding to other tasks.
 const MAX_REPLIES_PER_POLL: usize = 32;
-/// The delay before the first retry after an error. It doubles up to `MAX_BACKOFF`.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 pub(super) struct CacheTask {
     /// A client view whose requests wait indefinitely for a connection.
@@ -53,7 +50,7 @@ pub(super) struct CacheTask {
     sync_waiters: Vec<(u64, SyncWaiter)>,
     /// Whether the tree has changed since the last `publish`.
     has_changed: bool,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 enum Watches {
@@ -87,7 +84,7 @@ impl CacheTask {
             in_flight: VecDeque::new(),
             sync_waiters: Vec::new(),
             has_changed: false,
-            backoff: INITIAL_BACKOFF,
+            backoff: Backoff::new(),
         }
     }
 
@@ -146,9 +143,8 @@ impl CacheTask {
                     tokio::select! {
                         biased;
                         () = wait_handles_dropped(&mut sync_requests, &mut self.sync_waiters) => return,
-                        () = tokio::time::sleep(self.backoff) => {}
+                        () = tokio::time::sleep(self.backoff.next_delay()) => {}
                     }
-                    self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
                 }
             }
             self.in_flight.clear();
@@ -303,7 +299,7 @@ impl CacheTask {
             should_notify
         });
         if is_live {
-            self.backoff = INITIAL_BACKOFF;
+            self.backoff.reset();
         }
         let reached = |(mark, _): &mut (u64, SyncWaiter)| self.planner.has_reached(*mark);
         for (_, waiter) in self.sync_waiters.extract_if(.., reached) {
