@@ -59,8 +59,8 @@ const TREE_LIMITS: [(&str, &[&str], usize); 6] = [
     ("zk-client", &[], 22),
     ("zk-recipes", &[], 24),
     ("zk-recipes", &["--features", "discovery"], 31),
-    ("zk-server-lite", &[], 63),
-    ("zk-server-lite", &["--no-default-features"], 47),
+    ("zk-server-lite", &[], 64),
+    ("zk-server-lite", &["--no-default-features"], 48),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

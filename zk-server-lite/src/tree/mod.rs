@@ -31,7 +31,6 @@ pub use snapshot::SnapshotCursor;
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use std::hash::BuildHasher;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -40,7 +39,7 @@ use zk_proto::{Acl, EphemeralOwner, SessionId, Stat, Zxid};
 use acl::{AclId, AclTable};
 use digest::replace_in_sum;
 use node::Slab;
-use path_hash::PathHashBuilder;
+use path_hash::PathHasher;
 use sharded_map::ShardedMap;
 
 /// A server's tree of znodes.
@@ -49,7 +48,7 @@ pub struct DataTree {
     slab: Slab,
     /// An index from path hash to node. It is never iterated.
     index: ShardedMap<IndexEntry>,
-    hasher: PathHashBuilder,
+    hasher: PathHasher,
     acls: AclTable,
     /// A map from the ACL ids in the snapshot being loaded to ids in `acls`.
     restored_acls: BTreeMap<i64, AclId>,
@@ -113,7 +112,7 @@ impl DataTree {
         let mut tree = Self {
             slab: Slab::new(),
             index: ShardedMap::default(),
-            hasher: PathHashBuilder::default(),
+            hasher: PathHasher::default(),
             acls: AclTable::default(),
             restored_acls: BTreeMap::new(),
             ephemerals: BTreeMap::new(),
@@ -191,7 +190,7 @@ impl DataTree {
 
     /// Hashes a path so that the result can be reused across lookups.
     pub(crate) fn hash(&self, path: &str) -> u64 {
-        self.hasher.hash_one(path)
+        self.hasher.hash(path)
     }
 
     /// Returns the node for an id obtained from [`find`](Self::find).

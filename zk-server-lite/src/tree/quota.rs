@@ -4,16 +4,15 @@
 //! [`zk_proto::quota`] for the format of the quota nodes.
 
 use std::collections::BTreeSet;
-use std::hash::BuildHasher as _;
 
 use hashbrown::HashTable;
 
-use super::path_hash::PathHashBuilder;
+use super::path_hash::PathHasher;
 
 /// The set of paths that have a quota.
 #[derive(Debug, Default)]
 pub struct Quotas {
-    hasher: PathHashBuilder,
+    hasher: PathHasher,
     paths: HashTable<Box<str>>,
 }
 
@@ -30,7 +29,7 @@ impl Quotas {
         if self.paths.is_empty() {
             return None;
         }
-        let own = (path, self.hasher.hash_one(path));
+        let own = (path, self.hasher.hash(path));
         let find_quota = |(candidate, hash): &(&str, u64)| {
             self.paths.find(*hash, |entry| **entry == **candidate)
         };
@@ -55,15 +54,15 @@ impl Quotas {
         let hasher = &self.hasher;
         self.paths
             .entry(
-                hasher.hash_one(path),
+                hasher.hash(path),
                 |entry| **entry == *path,
-                |entry| hasher.hash_one(&**entry),
+                |entry| hasher.hash(entry),
             )
             .or_insert_with(|| path.into());
     }
 
     pub(super) fn remove(&mut self, path: &str) {
-        let hash = self.hasher.hash_one(path);
+        let hash = self.hasher.hash(path);
         if let Ok(entry) = self.paths.find_entry(hash, |entry| **entry == *path) {
             entry.remove();
         }

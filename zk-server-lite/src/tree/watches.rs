@@ -8,12 +8,11 @@
 //! [`WatchManager::remove_next_stale`] removes one watch of a closed connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::hash::BuildHasher as _;
 use std::ops::Bound;
 
 use zk_proto::session::WatcherType;
 
-use super::path_hash::PathHashBuilder;
+use super::path_hash::PathHasher;
 use super::sharded_map::ShardedMap;
 use crate::pipeline::ConnId;
 
@@ -72,7 +71,7 @@ type Watchers = Vec<(ConnId, WatchModes)>;
 /// A map from path to watchers. It is never iterated.
 #[derive(Debug, Default)]
 struct WatchTable {
-    hasher: PathHashBuilder,
+    hasher: PathHasher,
     shards: ShardedMap<WatchEntry>,
     len: usize,
 }
@@ -88,7 +87,7 @@ struct WatchEntry {
 
 impl WatchTable {
     fn get(&self, path: &str) -> Option<&Watchers> {
-        self.get_hashed(path, self.hasher.hash_one(path))
+        self.get_hashed(path, self.hasher.hash(path))
     }
 
     fn get_hashed(&self, path: &str, hash: u64) -> Option<&Watchers> {
@@ -100,14 +99,14 @@ impl WatchTable {
     }
 
     fn get_mut(&mut self, path: &str) -> Option<&mut Watchers> {
-        let hash = self.hasher.hash_one(path);
+        let hash = self.hasher.hash(path);
         let shard = self.shards.shard_mut(hash);
         let found = shard.find_mut(hash, |watch| *watch.path == *path);
         found.map(|watch| &mut watch.watchers)
     }
 
     fn get_or_insert(&mut self, path: &str) -> &mut Watchers {
-        let hash = self.hasher.hash_one(path);
+        let hash = self.hasher.hash(path);
         let shard = self.shards.shard_mut(hash);
         let entry = shard.entry(hash, |watch| *watch.path == *path, |watch| watch.hash);
         let entry = entry.or_insert_with(|| {
@@ -122,7 +121,7 @@ impl WatchTable {
     }
 
     fn remove(&mut self, path: &str) {
-        let hash = self.hasher.hash_one(path);
+        let hash = self.hasher.hash(path);
         let shard = self.shards.shard_mut(hash);
         if let Ok(entry) = shard.find_entry(hash, |watch| *watch.path == *path) {
             entry.remove();
