@@ -313,25 +313,15 @@ fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
     }
 }
 
-/// Parses a duration such as `500ms`, `5s`, `2m`, `1h` or `30d`.
+/// Parses a duration such as `500ms`, `5s`, `1m30s` or `30d`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let unit = text.find(|c: char| !c.is_ascii_digit());
-    let (number, unit) = text.split_at(unit.unwrap_or(text.len()));
-    let ms_per_unit = match unit {
-        "ms" => Some(1),
-        "s" => Some(1_000),
-        "m" => Some(60_000),
-        "h" => Some(3_600_000),
-        "d" => Some(86_400_000),
-        _ => None,
-    };
-    let ms = number
-        .parse::<u64>()
-        .ok()
-        .zip(ms_per_unit)
-        .and_then(|(number, factor)| number.checked_mul(factor));
-    ms.map(Duration::from_millis)
-        .ok_or_else(|| "expected a duration such as 500ms, 5s or 2m".to_owned())
+    let duration = humantime::parse_duration(text)
+        .map_err(|_| "expected a duration such as 500ms, 5s or 2m".to_owned())?;
+    // Anything longer could overflow when added to an `Instant`.
+    match u64::try_from(duration.as_millis()) {
+        Ok(_) => Ok(duration),
+        Err(_) => Err("the duration is too long".to_owned()),
+    }
 }
 
 #[cfg(test)]
@@ -343,6 +333,8 @@ mod tests {
         for (text, ms) in [
             ("500ms", 500),
             ("5s", 5_000),
+            ("1.5s", 1_500),
+            ("1m30s", 90_000),
             ("2m", 120_000),
             ("1h", 3_600_000),
             ("30d", 2_592_000_000),
@@ -358,10 +350,9 @@ mod tests {
             "5",
             "s",
             "-5s",
-            "5 s",
-            "1.5s",
             "5x",
             "99999999999999999999s",
+            "9999999999999999999s",
             "9999999999999999999h",
         ] {
             assert!(parse_duration(text).is_err(), "{text}");
