@@ -16,6 +16,7 @@ use crate::output::{Format, Output};
 use crate::redact::{HIDDEN, suggests_credentials};
 use crate::session::{Session, Settings};
 
+pub(crate) mod help;
 mod suggestions;
 mod zkcli;
 
@@ -245,7 +246,7 @@ pub(crate) fn session_from_partial_args(args: &[OsString]) -> Result<Session, Fa
 
 /// Returns the clap definition of the full command line.
 pub(crate) fn cli_definition() -> clap::Command {
-    Arguments::command().mut_subcommands(add_servers_arg)
+    help::group_commands(Arguments::command().mut_subcommands(add_servers_arg))
 }
 
 /// Adds `--servers` to `command` and its subcommands, with the short form `-s` where it is unused.
@@ -294,16 +295,27 @@ fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
             let reason = reason.join(" ");
             let reason = reason.strip_prefix("error: ").unwrap_or(&reason);
             let context = |kind| error.get(kind).map(ToString::to_string);
+            // The third word of "Usage: zk lock …" is the subcommand.
+            let usage = context(ContextKind::Usage).unwrap_or_default();
+            let command = usage.split_whitespace().nth(2);
+            let command = command.and_then(|name| definition.find_subcommand(name));
             let suggestion = match error.kind() {
                 ErrorKind::InvalidSubcommand => context(ContextKind::InvalidSubcommand)
-                    .map(|arg| suggestions::for_command(&arg, definition)),
-                ErrorKind::UnknownArgument => {
-                    // The third word of "Usage: zk lock …" is the subcommand.
-                    let usage = context(ContextKind::Usage).unwrap_or_default();
-                    let command = usage.split_whitespace().nth(2);
-                    let command = command.and_then(|name| definition.find_subcommand(name));
-                    context(ContextKind::InvalidArg)
-                        .and_then(|arg| suggestions::for_argument(&arg, command))
+                    .map(|arg| suggestions::for_command(&arg, command.unwrap_or(definition))),
+                ErrorKind::UnknownArgument => context(ContextKind::InvalidArg).and_then(|arg| {
+                    suggestions::for_flag(&arg, command, definition)
+                        .or_else(|| suggestions::for_argument(&arg, command))
+                }),
+                ErrorKind::InvalidValue => {
+                    match (
+                        context(ContextKind::InvalidValue),
+                        error.get(ContextKind::ValidValue),
+                    ) {
+                        (Some(arg), Some(ContextValue::Strings(valid))) => {
+                            suggestions::for_value(&arg, valid)
+                        }
+                        _ => None,
+                    }
                 }
                 _ => None,
             };

@@ -22,8 +22,8 @@ const OPTION_HINTS: [(&str, &str); 4] = [
     ("--endpoints", "use --servers to specify the servers"),
 ];
 
-/// Upper bound on the length of a command name, in bytes.
-const MAX_COMMAND_LEN: usize = 40;
+/// The most edits that count as a typo.
+const MAX_EDITS: usize = 2;
 
 /// Returns a hint for the unknown command `arg`.
 pub(super) fn for_command(arg: &str, definition: &Command) -> String {
@@ -41,22 +41,48 @@ pub(super) fn for_command(arg: &str, definition: &Command) -> String {
 
 /// Returns the command that `arg` is a misspelling of, if any.
 pub(super) fn nearest_command<'a>(arg: &str, definition: &'a Command) -> Option<&'a str> {
-    // Very long input is not a typo, so avoid computing its edit distance.
-    let arg = if arg.len() > MAX_COMMAND_LEN { "" } else { arg };
-    let names = definition.get_subcommands().map(Command::get_name);
-    names
-        .map(|name| (edit_distance(arg, name), name))
+    nearest(arg, definition.get_subcommands().map(Command::get_name))
+}
+
+/// Suggests the long option that `arg` is a misspelling of, if any.
+pub(super) fn for_flag(arg: &str, command: Option<&Command>, root: &Command) -> Option<String> {
+    if let Some((_, hint)) = OPTION_HINTS.iter().find(|(foreign, _)| *foreign == arg) {
+        return Some((*hint).to_owned());
+    }
+    let commands = command.into_iter().chain([root]);
+    let flags = commands
+        .flat_map(Command::get_arguments)
+        .filter_map(clap::Arg::get_long);
+    let flag = nearest(arg.strip_prefix("--")?, flags.chain(["help"]))?;
+    Some(format!("did you mean `--{flag}`?"))
+}
+
+/// Suggests the valid value that `arg` is a misspelling of, if any.
+pub(super) fn for_value(arg: &str, valid: &[String]) -> Option<String> {
+    let value = nearest(arg, valid.iter().map(String::as_str))?;
+    Some(format!("did you mean `{value}`?"))
+}
+
+/// Returns the candidate closest to `arg`, if it differs in less than half of its characters.
+///
+/// This is stricter than clap's suggestions, because a match also decides that `arg` is not a
+/// password and can be shown in the error.
+fn nearest<'a>(arg: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    candidates
+        .filter(|name| name.len().abs_diff(arg.len()) <= MAX_EDITS)
+        .map(|name| {
+            (
+                strsim::osa_distance(&arg.to_lowercase(), &name.to_lowercase()),
+                name,
+            )
+        })
         .min()
-        // Allow at most two edits, affecting less than half of the name.
-        .filter(|(distance, name)| *distance <= 2 && distance * 2 < name.len())
+        .filter(|(edits, name)| *edits <= MAX_EDITS && edits * 2 < name.len() && *name != arg)
         .map(|(_, name)| name)
 }
 
 /// Returns a hint for an argument that `command` does not accept, if one applies.
 pub(super) fn for_argument(arg: &str, command: Option<&Command>) -> Option<String> {
-    if let Some((_, hint)) = OPTION_HINTS.iter().find(|(foreign, _)| *foreign == arg) {
-        return Some((*hint).to_owned());
-    }
     let command = command?;
     let suggestion = match (command.get_name(), arg) {
         (name @ ("find" | "grep" | "du" | "diff"), "-r" | "-R") => {
@@ -76,6 +102,9 @@ pub(super) fn for_argument(arg: &str, command: Option<&Command>) -> Option<Strin
     if suggestion.is_some() {
         return suggestion;
     }
+    if let Some(name) = nearest_command(arg, command) {
+        return Some(format!("did you mean `{name}`?"));
+    }
     if command.has_subcommands() && arg.starts_with('/') {
         let name = command.get_name();
         let actions = command.get_subcommands().map(Command::get_name);
@@ -90,41 +119,4 @@ pub(super) fn for_argument(arg: &str, command: Option<&Command>) -> Option<Strin
         let name = command.get_name();
         format!("put -- before the command to run, as in `zk {name} … -- {arg}`")
     })
-}
-
-/// Returns the Levenshtein distance between two strings.
-fn edit_distance(left: &str, right: &str) -> usize {
-    let right: Vec<_> = right.chars().collect();
-    // `row[j]` is the distance between the processed prefix of `left` and `right[..j]`.
-    let mut row: Vec<_> = (0..=right.len()).collect();
-    for (i, ch) in left.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for j in 0..right.len() {
-            let substitution = diagonal + usize::from(right[j] != ch);
-            diagonal = row[j + 1];
-            row[j + 1] = substitution.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[right.len()]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn edit_distance_counts_insertions_deletions_and_substitutions() {
-        for (left, right, expected) in [
-            ("", "", 0),
-            ("", "ls", 2),
-            ("crate", "create", 1),
-            ("creaet", "create", 2),
-            ("get", "set", 1),
-            ("lock", "word", 3),
-        ] {
-            assert_eq!(edit_distance(left, right), expected, "{left} {right}");
-            assert_eq!(edit_distance(right, left), expected, "{right} {left}");
-        }
-    }
 }

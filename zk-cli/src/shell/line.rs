@@ -74,7 +74,7 @@ pub(super) enum Switch {
 
 /// Returns the clap definition of a shell line.
 pub(crate) fn definition() -> clap::Command {
-    Arguments::command()
+    arguments::help::group_commands(Arguments::command())
 }
 
 pub(super) fn is_blank_or_comment(text: &str) -> bool {

@@ -9,7 +9,7 @@
 //! the shell.
 
 mod editor;
-mod line;
+pub(crate) mod line;
 mod terminal;
 mod tokenizer;
 

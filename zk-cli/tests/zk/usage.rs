@@ -11,6 +11,14 @@ fn usage_errors_suggest_correct_command() {
     let fixture = Fixture::start();
     for (args, hint) in [
         (&["crate", "/a"][..], "did you mean `create`?"),
+        (&["lokc", "/a"], "did you mean `lock`?"),
+        (
+            &["lock", "--timout", "1s", "/a"],
+            "did you mean `--timeout`?",
+        ),
+        (&["ls", "/", "--sevrers", "a"], "did you mean `--servers`?"),
+        (&["queue", "/a", "tkae"], "did you mean `take`?"),
+        (&["-o", "jsno", "ls", "/"], "did you mean `json`?"),
         (&["frobnicate"], "run `zk --help` to list all commands"),
         (&["rmr", "/a"], "use `deleteall` instead"),
         (&["put", "/a", "x"], "use `set` instead"),
@@ -67,6 +75,14 @@ fn usage_errors_suggest_correct_command() {
         );
         assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
     }
+}
+
+#[test]
+fn help_groups_commands_by_topic() {
+    let help = Fixture::start().zk_ok(&["--help"]);
+    assert!(help.contains("\nLocks:\n  lock  "), "{help}");
+    assert!(help.contains("--session-timeout"), "{help}");
+    assert!(!help.contains("printwatches"), "{help}");
 }
 
 #[test]
