@@ -422,9 +422,15 @@ impl Repl {
 
     /// Runs history line `number` in a `zk` subprocess and returns its exit status.
     async fn run_in_subprocess(&mut self, number: usize, output: &Output) -> Result<u8, Failure> {
-        let settings = self.session.settings();
-        let credentials: Vec<_> = settings
-            .auth
+        // Destructured so that a new setting cannot be left out of the child's configuration.
+        let Settings {
+            servers,
+            session_timeout,
+            auth,
+            read_only,
+            tls_config_file,
+        } = self.session.settings();
+        let credentials: Vec<_> = auth
             .iter()
             .map(|(scheme, auth)| format!("{scheme}:{}", auth.expose_secret()))
             .collect();
@@ -436,15 +442,19 @@ impl Repl {
         };
         let mut process = Process::new(std::env::current_exe().map_err(spawn_failure)?);
         process
-            .env("ZK_SERVERS", settings.servers.unwrap_or_default())
+            .env("ZK_SERVERS", servers.unwrap_or_default())
             // Pass credentials in the environment, because other users can see the command line.
             .env("ZK_AUTH", credentials.join("\n"))
+            .env(
+                "ZK_CLIENT_CONFIGURATION",
+                tls_config_file.unwrap_or_default(),
+            )
             .args(output.to_args())
             .arg(format!(
                 "--session-timeout={}ms",
-                settings.session_timeout.as_millis()
+                session_timeout.as_millis()
             ))
-            .args(settings.read_only.then_some("--read-only"))
+            .args(read_only.then_some("--read-only"))
             .args(tokenizer::split(&self.history[number]).map_err(Failure::usage)?);
         if self.interrupts.is_none() {
             process.stdin(Stdio::null());

@@ -70,6 +70,21 @@ async fn sessions_and_four_letter_words_work_over_tls() {
     assert_eq!(fixture.zk_without_env(&zkcli_args).stdout_text(), "one");
 }
 
+/// The shell runs `lock` in a child process, which must not fall back to plaintext.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shell_subprocess_inherits_tls_configuration() {
+    let certificates = Certificates::generate();
+    let fixture = Fixture::start();
+    let proxy = TlsProxy::start(&certificates, &certificates.server(), fixture.addr).await;
+    let (_dir, file) = write_config(&certificates, "");
+    let args = ["--client-configuration", file.to_str().unwrap(), "shell"];
+    let mut shell = Process::spawn(zk(proxy.addr(), &args));
+    shell.write_stdin(b"lock /a --timeout 10s -- echo locked\n");
+    shell.close_stdin();
+    let output = shell.finish();
+    assert_eq!(output.stdout_text(), "locked\n", "{}", output.stderr);
+}
+
 #[test]
 #[ignore = "slow: waits for real timeouts"]
 fn tls_to_plaintext_port_fails_with_hint() {
