@@ -39,15 +39,21 @@ pub(crate) struct SpareSegment {
     pub(crate) size: u64,
 }
 
+/// The state of the spare file.
+///
+/// A fill truncates the file, so it may only start from `Empty`. Otherwise it could erase a spare
+/// that the log has taken and is writing to.
+#[derive(Debug)]
+enum Slot {
+    Empty,
+    Filling,
+    Ready(SpareSegment),
+}
+
 /// A handle to the background thread that keeps one [`SpareSegment`] ready.
 #[derive(Debug)]
 pub(crate) struct Preallocator {
-    ready: Arc<Mutex<Option<SpareSegment>>>,
-    /// Set when a fill is requested, and cleared once `ready` holds the result.
-    ///
-    /// While this is set, the worker owns the file. A second request would truncate a spare that
-    /// the log may be about to take.
-    busy: Arc<AtomicBool>,
+    slot: Arc<Mutex<Slot>>,
     stop: Arc<AtomicBool>,
     request_tx: Option<SyncSender<u64>>,
     thread: Option<JoinHandle<()>>,
@@ -65,8 +71,7 @@ impl Preallocator {
         dir: &Path,
         max_segment_bytes: u64,
     ) -> io::Result<Self> {
-        let ready = Arc::new(Mutex::new(None));
-        let busy = Arc::new(AtomicBool::new(false));
+        let slot = Arc::new(Mutex::new(Slot::Empty));
         let stop = Arc::new(AtomicBool::new(false));
         let path = dir.join(names::SPARE_LOG);
         // At most one request is outstanding, because the next is sent when the spare is taken.
@@ -74,16 +79,14 @@ impl Preallocator {
         let worker = FillWorker {
             disk: Arc::clone(&disk),
             path: path.clone(),
-            ready: Arc::clone(&ready),
-            busy: Arc::clone(&busy),
+            slot: Arc::clone(&slot),
             stop: Arc::clone(&stop),
         };
         let thread = std::thread::Builder::new()
             .name("zk-log-prealloc".to_owned())
             .spawn(move || worker.run(&request_rx))?;
         let preallocator = Self {
-            ready,
-            busy,
+            slot,
             stop,
             request_tx: Some(request_tx),
             thread: Some(thread),
@@ -100,12 +103,19 @@ impl Preallocator {
     ///
     /// The caller must rename the file and then call [`request_next`](Self::request_next).
     pub(crate) fn take(&self) -> Option<SpareSegment> {
-        self.ready.lock().take()
+        let mut slot = self.slot.lock();
+        match std::mem::replace(&mut *slot, Slot::Empty) {
+            Slot::Ready(spare) => Some(spare),
+            other => {
+                *slot = other;
+                None
+            }
+        }
     }
 
     /// Returns `true` if a spare segment is ready.
     pub(crate) fn is_ready(&self) -> bool {
-        self.ready.lock().is_some()
+        matches!(*self.slot.lock(), Slot::Ready(_))
     }
 
     /// Records the number of bytes logged between the last two snapshots, for sizing new segments.
@@ -123,9 +133,11 @@ impl Preallocator {
     }
 
     fn request_fill(&self, size: u64) {
-        if self.is_ready() || self.busy.swap(true, Ordering::AcqRel) {
+        let mut slot = self.slot.lock();
+        if !matches!(*slot, Slot::Empty) {
             return;
         }
+        *slot = Slot::Filling;
         if let Some(request_tx) = &self.request_tx {
             // The channel cannot be full, because no request is outstanding.
             let _ = request_tx.try_send(size.min(self.max_segment_bytes));
@@ -159,22 +171,20 @@ impl Drop for Preallocator {
 struct FillWorker {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    ready: Arc<Mutex<Option<SpareSegment>>>,
-    busy: Arc<AtomicBool>,
+    slot: Arc<Mutex<Slot>>,
     stop: Arc<AtomicBool>,
 }
 
 impl FillWorker {
     fn run(&self, request_rx: &Receiver<u64>) {
         while let Ok(size) = request_rx.recv() {
-            match self.fill(size) {
-                Ok(file) => {
-                    *self.ready.lock() = file.map(|file| SpareSegment {
-                        path: self.path.clone(),
-                        file,
-                        size,
-                    });
-                }
+            let slot = match self.fill(size) {
+                Ok(Some(file)) => Slot::Ready(SpareSegment {
+                    path: self.path.clone(),
+                    file,
+                    size,
+                }),
+                Ok(None) => Slot::Empty,
                 // Not fatal: the log extends its current file instead and reports its own errors.
                 Err(error) => {
                     tracing::warn!(
@@ -190,9 +200,10 @@ impl FillWorker {
                             "failed to remove the partially preallocated log segment"
                         );
                     }
+                    Slot::Empty
                 }
-            }
-            self.busy.store(false, Ordering::Release);
+            };
+            *self.slot.lock() = slot;
         }
     }
 
@@ -216,5 +227,31 @@ impl FillWorker {
             file.sync()?;
         }
         Ok(Some(file))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::memory::MemoryDisk;
+
+    /// A second fill would truncate the spare, possibly after the log has started writing to it.
+    #[test]
+    fn request_racing_with_completed_fill_does_not_refill_spare() {
+        for _ in 0..2_000 {
+            let (disk, dir) = (Arc::new(MemoryDisk::new()), Path::new("/log"));
+            disk.create_dir(dir).unwrap();
+            let preallocator = Preallocator::start(disk, dir, 64).unwrap();
+            while !preallocator.is_ready() {
+                preallocator.request_next(0);
+            }
+            let spare = preallocator.take().unwrap();
+            spare.file.write_at(b"txn", 0).unwrap();
+            // Joins the worker, so any second fill has started by now.
+            drop(preallocator);
+            let mut logged = [0; 3];
+            spare.file.read_at(&mut logged, 0).unwrap();
+            assert_eq!(&logged, b"txn");
+        }
     }
 }
