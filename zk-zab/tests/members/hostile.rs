@@ -27,7 +27,7 @@ fn edge_value() -> impl Strategy<Value = i64> {
 }
 
 fn message() -> impl Strategy<Value = QuorumMessage> {
-    (0..21, edge_value(), edge_value()).prop_map(|(kind, first, second)| {
+    (0..22, edge_value(), edge_value()).prop_map(|(kind, first, second)| {
         let (zxid, bytes) = (Zxid(first), Bytes::new());
         let info = LearnerInfo {
             id: ServerId(second),

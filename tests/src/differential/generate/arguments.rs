@@ -170,8 +170,8 @@ impl Generator {
     pub(super) fn acl_entry(&mut self) -> Acl {
         let perms = Perms(self.pick(&[1, 2, 4, 6, 8, 12, 16, 18, 27, 30, 31, 31, 31, 0, 255]));
         let valid = [
-            ("fixture", "anyone"),
-            ("fixture", "anyone"),
+            ("world", "anyone"),
+            ("world", "anyone"),
             ("auth", ""),
             ("auth", "x"),
             ("digest", DIGEST_U1),
@@ -182,7 +182,7 @@ impl Generator {
             ("ip", "10.1.2.3"),
         ];
         let invalid = [
-            ("fixture", "someone"),
+            ("world", "someone"),
             ("digest", "abc"),
             ("digest", "a:b:c"),
             ("ip", "300.0.0.1"),

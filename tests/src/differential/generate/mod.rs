@@ -166,7 +166,7 @@ impl Generator {
             32..=33 => self.auth("digest", format!("super:{SUPER_PASSWORD}").as_bytes()),
             34..=37 => self.auth("ip", b"whatever"),
             38..=40 => {
-                let scheme = self.pick(&["fixture", "nonsense", ""]);
+                let scheme = self.pick(&["world", "nonsense", ""]);
                 self.auth(scheme, b"x")
             }
             41..=50 => Op::new(OpCode::CLOSE_SESSION, Request::Empty),
