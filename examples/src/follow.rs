@@ -1,11 +1,10 @@
-//! How does a service follow what is in ZooKeeper? [`node`] follows one node, such as a
-//! configuration, and [`workers`] who is in a group. A worker is in it from
-//! [`GroupMember::join`](zk_recipes::GroupMember::join) on. All go on through lost connections,
-//! lost sessions and deleted nodes, until they are dropped or their client is closed.
+//! Tracks a node's data or a group's members in a `watch` channel.
 //!
-//! For one node a one-shot watch is enough: whoever reads again after each event misses no last
-//! state, though it may miss one that was there for a moment. The reads and the watches must
-//! survive an outage of any length, so the client repeats for ever.
+//! Both functions survive connection loss, session expiry and node deletion. They run until they
+//! are dropped or the client is closed.
+//!
+//! A one-shot watch is enough for a single node: rereading after each event can skip intermediate
+//! values, but never misses the latest one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,50 +15,49 @@ use zk_client::retry::RetryForever;
 use zk_client::{Client, Error};
 use zk_recipes::Group;
 
-/// A view of the client that gives up only when the client is closed.
-fn patient(client: &Client) -> Client {
+/// Returns a handle that retries until the client is closed, to survive outages of any length.
+fn retry_forever(client: &Client) -> Client {
     client.with_retry(RetryForever::new(Duration::from_millis(100)))
 }
 
-/// Sends the data of a node now and after each change; `None` while there is no such node.
+/// Publishes a node's data now and after each change, or `None` while the node does not exist.
 ///
 /// # Errors
-/// The server refuses the read, for example without permission, or the client is closed.
+/// Fails if the server rejects the read (for example with `NoAuth`) or the client is closed.
 ///
 /// # Cancellation
-/// Safe.
+/// Cancel safe.
 pub async fn node(
     client: &Client,
     path: &str,
     data: &watch::Sender<Option<Bytes>>,
 ) -> Result<(), Error> {
-    let client = patient(client);
+    let client = retry_forever(client);
     loop {
-        // `exists` leaves a watch also where there is no node yet; `get_data` would not.
+        // Unlike `get_data`, `exists` sets a watch even if the node does not exist.
         let (_, changed) = client.exists(path).watch().await?;
-        let now = match client.get_data(path).await {
+        let current = match client.get_data(path).await {
             Ok(node) => Some(node.data),
             Err(error) if error.is_no_node() => None,
             Err(error) => return Err(error),
         };
-        data.send_if_modified(|before| {
-            let is_new = *before != now;
-            *before = now;
+        data.send_if_modified(|previous| {
+            let is_new = *previous != current;
+            *previous = current;
             is_new
         });
-        // Ready also when the session ends, with which the watch is gone: then it is set again in
-        // the next one.
+        // Also completes on session expiry. The next iteration sets the watch in the new session.
         changed.await;
     }
 }
 
-/// Sends the ids of all live workers now and after each change.
+/// Publishes the ids of a group's members now and after each change.
 ///
 /// # Errors
-/// As [`node`].
+/// Same as [`node`].
 ///
 /// # Cancellation
-/// Safe.
+/// Cancel safe.
 pub async fn workers(
     client: &Client,
     path: &str,

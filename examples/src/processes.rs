@@ -1,5 +1,4 @@
-//! Processes that are stopped and killed, to show what the others make of it. For tests and
-//! demonstrations only.
+//! Starts, signals and kills child processes. For tests and demonstrations only.
 
 use std::io::{self, Read as _};
 use std::process::{ExitStatus, Stdio};
@@ -10,49 +9,44 @@ use nix::unistd::Pid;
 use tokio::process::{Child, ChildStdin, Command};
 use zk_client::Client;
 
-/// What is added to the time that servers take to end a session, for all that follows: the next
-/// process gets a watch event, asks the server once or twice, and begins to work. It takes
-/// milliseconds, and much longer on a machine that has too much to do.
-const ALLOWANCE: Duration = Duration::from_secs(5);
+/// Extra time for a successor to receive its watch event and start work on a loaded machine.
+const FAILOVER_MARGIN: Duration = Duration::from_secs(5);
 
-/// How long it takes at most until others have taken over from a process that was killed, if its
-/// session was asked for as this client's.
+/// Returns the maximum failover time for a killed process with this client's session timeout.
 ///
-/// Servers end a session when its timeout has passed since they last heard of it, at the next of
-/// their ticks. They grant no timeout below two ticks, unless they are told to, so a tick is half
-/// of what they granted, or less.
+/// Servers expire a session at the first tick after its timeout. By default the timeout is at least
+/// two ticks, so a tick adds at most half of it.
 #[must_use]
-pub fn takeover(client: &Client) -> Duration {
+pub fn max_failover_time(client: &Client) -> Duration {
     let timeout = client.session_timeout();
-    timeout + timeout / 2 + ALLOWANCE
+    timeout + timeout / 2 + FAILOVER_MARGIN
 }
 
-/// Ends this process when the one ends that has started it as a [`Process`], however that ends.
-/// Otherwise a demonstration that is killed would leave its processes behind.
-pub fn end_with_parent() {
+/// Exits this process when the parent that started it as a [`Process`] exits or is killed.
+pub fn exit_with_parent() {
     std::thread::spawn(|| {
-        // Nothing is ever written: this returns when the other end is closed.
+        // The parent never writes, so this returns only when the pipe is closed.
         let _ = io::stdin().read(&mut [0]);
         std::process::exit(1);
     });
 }
 
-/// A running process, killed when it is dropped.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
-    /// See [`end_with_parent`]. Waiting for the process would close it if it were left in `child`.
+    /// Used by [`exit_with_parent`]. Stored separately because `Child::wait` would close it.
     _stdin: Option<ChildStdin>,
 }
 
 impl Process {
-    /// Starts it.
+    /// Spawns `command`.
     ///
     /// # Errors
-    /// The program cannot be run.
+    /// Fails if the program cannot be started.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub fn start(command: std::process::Command) -> io::Result<Self> {
         let mut command = Command::from(command);
         let mut child = command.stdin(Stdio::piped()).kill_on_drop(true).spawn()?;
@@ -60,36 +54,35 @@ impl Process {
         Ok(Self { child, _stdin })
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     ///
     /// # Errors
-    /// It has ended before.
+    /// Fails if the process has already exited.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
-        // No other process can have the number yet: nobody has waited for this one.
+        // The pid cannot have been reused, because the child has not been reaped.
         let id = self.child.id().ok_or(io::ErrorKind::NotFound)?;
         Ok(kill(Pid::from_raw(id.cast_signed()), signal)?)
     }
 
-    /// Ends it with a signal, and waits until it has ended: SIGTERM is how a service manager does
-    /// it, SIGKILL is like a crash.
+    /// Sends a signal and waits for the process to exit.
     ///
     /// # Errors
-    /// It has ended before.
+    /// Fails if the process has already exited.
     ///
     /// # Cancellation
-    /// The process is killed.
-    pub async fn end(mut self, signal: Signal) -> io::Result<ExitStatus> {
+    /// Dropping the future kills the process.
+    pub async fn stop(mut self, signal: Signal) -> io::Result<ExitStatus> {
         self.signal(signal)?;
         self.child.wait().await
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits for the process to exit.
     ///
     /// # Errors
-    /// It cannot be waited for.
+    /// Fails if the exit status cannot be collected.
     ///
     /// # Cancellation
-    /// The process is killed.
+    /// Dropping the future kills the process.
     pub async fn wait(mut self) -> io::Result<ExitStatus> {
         self.child.wait().await
     }

@@ -1,13 +1,13 @@
-//! The server that an example uses: one that its user names, or one of its own inside this process.
+//! Selects the server for an example: the `--connect` ensemble or an embedded server.
 
 use clap::Parser;
 use zk_client::{Client, Error};
 use zk_server_lite::{StartError, ZkServer};
 
-/// What the small examples can be told.
+/// Run a ZooKeeper recipe example.
 #[derive(Debug, Parser)]
-pub struct Arguments {
-    /// A real ensemble instead of the embedded server: `host:port[,host:port...][/chroot]`
+pub struct Args {
+    /// Use this ensemble instead of an embedded server: `host:port[,host:port...][/chroot]`
     #[arg(long, value_name = "HOSTS")]
     connect: Option<String>,
 }
@@ -16,29 +16,29 @@ pub struct Arguments {
 #[derive(Debug)]
 pub struct Server {
     hosts: String,
-    /// Lives as long as this value.
+    /// Keeps the embedded server running.
     _embedded: Option<ZkServer>,
 }
 
 impl Server {
-    /// The server that the program's arguments name, or a new one.
+    /// Parses the command line and calls [`Server::new`].
     ///
     /// # Errors
-    /// When the new one does not start.
+    /// Fails if the embedded server cannot start.
     ///
     /// # Cancellation
-    /// Safe.
-    pub async fn from_arguments() -> Result<Self, StartError> {
-        Self::new(Arguments::parse().connect).await
+    /// Cancel safe.
+    pub async fn from_args() -> Result<Self, StartError> {
+        Self::new(Args::parse().connect).await
     }
 
-    /// The server that the connect string names, or without one a new server.
+    /// Uses the given connect string, or starts an embedded server if there is none.
     ///
     /// # Errors
-    /// When the new one does not start.
+    /// Fails if the embedded server cannot start.
     ///
     /// # Cancellation
-    /// Safe.
+    /// Cancel safe.
     pub async fn new(connect: Option<String>) -> Result<Self, StartError> {
         if let Some(hosts) = connect {
             return Ok(Self {
@@ -53,19 +53,19 @@ impl Server {
         })
     }
 
-    /// The connect string, for other processes.
+    /// Returns the connect string.
     #[must_use]
     pub fn hosts(&self) -> &str {
         &self.hosts
     }
 
-    /// A client with a session of its own, as each process of a fleet has one.
+    /// Connects a client with a new session. Each client stands in for a separate process.
     ///
     /// # Errors
-    /// When no server is reached.
+    /// Fails if no server is reachable.
     ///
     /// # Cancellation
-    /// Safe.
+    /// Cancel safe.
     pub async fn client(&self) -> Result<Client, Error> {
         Client::connect(&self.hosts).await
     }

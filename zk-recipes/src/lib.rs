@@ -110,7 +110,7 @@
 //! shuts down, the next replica takes over immediately.
 //!
 //! ```no_run
-//! # type Failure = Box<dyn std::error::Error + Send + Sync>;
+//! # type BoxError = Box<dyn std::error::Error + Send + Sync>;
 //! # async fn job(token: zk_recipes::FencingToken) -> Result<(), std::io::Error> { Ok(()) }
 //! use zk_recipes::LeaderSelector;
 //!
@@ -118,13 +118,13 @@
 //! async fn serve(
 //!     selector: &LeaderSelector,
 //!     shutdown: impl Future<Output = ()>,
-//! ) -> Result<(), Failure> {
+//! ) -> Result<(), BoxError> {
 //!     tokio::select! {
 //!         // Cancels the job at its current await point, then releases leadership.
 //!         () = shutdown => Ok(()),
 //!         // The job is also canceled before another replica can lead, and restarts in the next
 //!         // term. With `auto_requeue`, this returns only if the election or the job fails.
-//!         ended = selector.run(|term| job(term.fencing_token())) => Ok(ended??),
+//!         result = selector.run(|term| job(term.fencing_token())) => Ok(result??),
 //!     }
 //! }
 //! ```

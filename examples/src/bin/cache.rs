@@ -1,24 +1,22 @@
-//! How does a service use settings without asking a server each time? It keeps them in a
-//! `CuratorCache`, and looks there for each request. An operator changes the limits of some
-//! customers while the service is at work, and its session is ended in the middle of that: the
-//! service is told which limits have changed, and ends with those that the operator has set last.
+//! Serving reads from a local `CuratorCache`.
 //!
-//! Without arguments it starts a server of its own inside this process.
+//! A service caches per-customer rate limits while an operator changes them. The service's session
+//! is killed partway through, and the cache still converges on the latest values.
 
 use std::collections::BTreeMap;
 
-use examples::kill;
 use examples::server::Server;
+use examples::session_killer;
 use zk_client::Client;
 use zk_recipes::{CacheChange, CuratorCache};
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const LIMITS: &str = "/examples/limits";
 
 #[tokio::main]
-async fn main() -> Result<(), Failure> {
-    let server = Server::from_arguments().await?;
+async fn main() -> Result<(), BoxError> {
+    let server = Server::from_args().await?;
     let (service, operator) = (server.client().await?, server.client().await?);
     if operator.exists(LIMITS).await?.is_some() {
         operator.delete(LIMITS).with_children().await?;
@@ -34,22 +32,22 @@ async fn main() -> Result<(), Failure> {
     set(&operator, "ada", "15").await?;
     let (session, password) = service.session_credentials().ok_or("no session")?;
     let hosts = server.hosts().split('/').next().unwrap_or_default();
-    kill::session(hosts, session, password).await?;
+    session_killer::kill(hosts, session, password).await?;
     operator.delete(format!("{LIMITS}/ben")).await?;
     set(&operator, "cleo", "30").await?;
     set(&operator, "last", "").await?;
 
     let known = changed.await??;
-    // Whoever needs what was set a moment ago waits for it. Everybody else just looks.
+    // Call `sync` only when a read must reflect a recent write.
     limits.sync().await?;
     for (customer, expected) in [("ada", "15"), ("ben", "none"), ("cleo", "30")] {
-        let told = known.get(customer).map_or("none", String::as_str);
-        if (told, &*limit(&limits, customer)) != (expected, expected) {
-            return Err(format!("{customer} has another limit than {expected}: {told}").into());
+        let notified = known.get(customer).map_or("none", String::as_str);
+        if (notified, &*limit(&limits, customer)) != (expected, expected) {
+            return Err(format!("expected limit {expected} for {customer}, got {notified}").into());
         }
     }
     println!(
-        "correct: {} limits, as the operator has set them",
+        "correct: all {} cached limits are up to date",
         known.len() - 1
     );
     operator.delete(LIMITS).with_children().await?;
@@ -57,14 +55,14 @@ async fn main() -> Result<(), Failure> {
     Ok(service.close().await?)
 }
 
-async fn set(operator: &Client, customer: &str, limit: &str) -> Result<(), Failure> {
+async fn set(operator: &Client, customer: &str, limit: &str) -> Result<(), BoxError> {
     let path = format!("{LIMITS}/{customer}");
     let create = operator.create(path, limit).with_parents();
     create.or_set_data().await?;
     Ok(())
 }
 
-/// Asks no server.
+/// Reads a limit from the cache, without contacting the server.
 fn limit(limits: &CuratorCache, customer: &str) -> String {
     let node = limits.get(format!("{LIMITS}/{customer}"));
     node.map_or_else(|| "none".to_owned(), |node| text(node.data()))
@@ -74,13 +72,12 @@ fn text(data: &[u8]) -> String {
     String::from_utf8_lossy(data).into_owned()
 }
 
-/// Tells of each change. Returns what it was told when the last one has come, and everything before
-/// it.
-async fn follow(limits: CuratorCache) -> Result<BTreeMap<String, String>, Failure> {
+/// Prints each change. Returns the limits once the cache is live and contains the `last` marker.
+async fn follow(limits: CuratorCache) -> Result<BTreeMap<String, String>, BoxError> {
     let (mut changes, mut known) = (limits.changes(), BTreeMap::new());
-    let mut is_all = false;
-    while !is_all || !known.contains_key("last") {
-        let change = changes.next().await.ok_or("the cache has ended")??;
+    let mut is_live = false;
+    while !is_live || !known.contains_key("last") {
+        let change = changes.next().await.ok_or("the cache was closed")??;
         match change {
             CacheChange::Created(node) if node.path().as_str() == LIMITS => {}
             CacheChange::Created(new) => {
@@ -97,16 +94,16 @@ async fn follow(limits: CuratorCache) -> Result<BTreeMap<String, String>, Failur
                 known.insert(new.name().to_owned(), text(new.data()));
             }
             CacheChange::Deleted(old) => {
-                println!("{} has no limit any more", old.name());
+                println!("{} no longer has a limit", old.name());
                 known.remove(old.name());
             }
             CacheChange::Stale => {
-                is_all = false;
-                println!("cut off: these limits may be old");
+                is_live = false;
+                println!("disconnected; cached limits may be stale");
             }
             CacheChange::Live => {
-                is_all = true;
-                println!("these are all limits");
+                is_live = true;
+                println!("cache is up to date");
             }
         }
     }

@@ -1,26 +1,25 @@
-//! How does a service take a new configuration without a restart? It follows one in ZooKeeper, and
-//! answers each request from the last good value. Customers ask all the time. Meanwhile an operator
-//! changes two keys together, writes one that is wrong, and mends it while the service has lost its
-//! session. No customer may get an answer that mixes two configurations, or none.
+//! Reloading typed settings at runtime with `Configuration`.
 //!
-//! Without arguments it starts a server of its own inside this process.
+//! A service handles each request with the last valid settings. An operator updates two keys
+//! atomically, writes an invalid value, and fixes it after the service's session is killed. No
+//! response may mix two versions of the settings.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use examples::kill;
 use examples::server::Server;
+use examples::session_killer;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use zk_recipes::Configuration;
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const PATH: &str = "/examples/greeter";
 
-/// Each field is a node, which holds JSON.
+/// Each field is stored as JSON in a child node.
 #[derive(Debug, Serialize, Deserialize)]
 struct Settings {
     greeting: String,
@@ -28,14 +27,14 @@ struct Settings {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Failure> {
-    let server = Server::from_arguments().await?;
+async fn main() -> Result<(), BoxError> {
+    let server = Server::from_args().await?;
     let (client, operator) = (server.client().await?, server.client().await?);
     if operator.exists(PATH).await?.is_some() {
         operator.delete(PATH).with_children().await?;
     }
-    let desk = Configuration::<Settings>::start(&operator, PATH)?;
-    desk.initialize(&settings("hello", "English")).await?;
+    let editor = Configuration::<Settings>::start(&operator, PATH)?;
+    editor.initialize(&settings("hello", "English")).await?;
 
     let config = Configuration::<Settings>::start(&client, PATH)?;
     config.fetch_latest().await?;
@@ -43,37 +42,38 @@ async fn main() -> Result<(), Failure> {
     let address = listener.local_addr()?;
     let mut tasks = JoinSet::new();
     tasks.spawn(serve(listener, config.clone()));
-    tasks.spawn(tell_of_changes(config.clone()));
+    tasks.spawn(log_changes(config.clone()));
 
-    let mut asked = ask_until(address, "hello in English").await?;
-    desk.update(|now| *now = settings("bonjour", "French"))
+    let mut requests = request_until(address, "hello in English").await?;
+    editor
+        .update(|current| *current = settings("bonjour", "French"))
         .await?;
-    asked += ask_until(address, "bonjour in French").await?;
+    requests += request_until(address, "bonjour in French").await?;
 
-    // By hand, without the quotation marks that JSON needs.
+    // Write invalid JSON: the string is not quoted.
     let language = format!("{PATH}/language");
     operator.set_data(&language, "Italian").await?;
     let mut changes = config.changes();
     while changes
         .next()
         .await
-        .ok_or("the configuration has ended")?
+        .ok_or("the configuration was closed")?
         .is_ok()
     {}
-    asked += ask_until(address, "bonjour in French").await?;
+    requests += request_until(address, "bonjour in French").await?;
 
     let (session, password) = client.session_credentials().ok_or("no session")?;
     let hosts = server.hosts().split('/').next().unwrap_or_default();
-    kill::session(hosts, session, password).await?;
-    let mut both = operator.multi();
-    both.set_data(&language, r#""Italian""#);
-    both.set_data(format!("{PATH}/greeting"), r#""ciao""#);
-    both.commit().await?;
-    asked += ask_until(address, "ciao in Italian").await?;
+    session_killer::kill(hosts, session, password).await?;
+    let mut transaction = operator.multi();
+    transaction.set_data(&language, r#""Italian""#);
+    transaction.set_data(format!("{PATH}/greeting"), r#""ciao""#);
+    transaction.commit().await?;
+    requests += request_until(address, "ciao in Italian").await?;
 
     tasks.shutdown().await;
-    println!("correct: {asked} requests were answered, each from one configuration");
-    drop((desk, config));
+    println!("correct: {requests} requests were each served from a consistent configuration");
+    drop((editor, config));
     operator.delete(PATH).with_children().await?;
     operator.close().await?;
     Ok(client.close().await?)
@@ -86,42 +86,42 @@ fn settings(greeting: &str, language: &str) -> Settings {
     }
 }
 
-/// The service.
-async fn serve(listener: TcpListener, config: Configuration<Settings>) -> Result<(), Failure> {
+/// Sends a greeting on each connection.
+async fn serve(listener: TcpListener, config: Configuration<Settings>) -> Result<(), BoxError> {
     loop {
-        let (mut customer, _) = listener.accept().await?;
-        // Asks no server, and stays the same for the whole request.
-        let now: Arc<Settings> = config.get().ok_or("no configuration")?;
-        let answer = format!("{} in {}", now.greeting, now.language);
-        customer.write_all(answer.as_bytes()).await?;
+        let (mut stream, _) = listener.accept().await?;
+        // A local snapshot, which stays consistent for the whole request.
+        let current: Arc<Settings> = config.get().ok_or("no configuration")?;
+        let response = format!("{} in {}", current.greeting, current.language);
+        stream.write_all(response.as_bytes()).await?;
     }
 }
 
-/// Where a service would build anew what depends on its configuration.
-async fn tell_of_changes(config: Configuration<Settings>) -> Result<(), Failure> {
+/// Logs each reload. A real service would rebuild dependent state here.
+async fn log_changes(config: Configuration<Settings>) -> Result<(), BoxError> {
     let mut changes = config.changes();
     while let Some(settings) = changes.next().await {
         match settings {
-            Ok(now) => println!("reloaded: {:?} in {}", now.greeting, now.language),
-            Err(error) => println!("everything stays as it is: {error}"),
+            Ok(current) => println!("reloaded: {:?} in {}", current.greeting, current.language),
+            Err(error) => println!("keeping the previous settings: {error}"),
         }
     }
     Ok(())
 }
 
-/// Asks until this is the answer; returns how many answers there were.
-async fn ask_until(service: SocketAddr, expected: &str) -> Result<u32, Failure> {
-    for asked in 1.. {
-        let mut answer = String::new();
+/// Sends requests until the response is `expected`, and returns the number of requests.
+async fn request_until(service: SocketAddr, expected: &str) -> Result<u32, BoxError> {
+    for requests in 1.. {
+        let mut response = String::new();
         let mut service = TcpStream::connect(service).await?;
-        service.read_to_string(&mut answer).await?;
-        if answer == expected {
-            return Ok(asked);
+        service.read_to_string(&mut response).await?;
+        if response == expected {
+            return Ok(requests);
         }
         let all = ["hello in English", "bonjour in French", "ciao in Italian"];
-        if !all.contains(&&*answer) {
-            return Err(format!("an answer from two configurations: {answer:?}").into());
+        if !all.contains(&&*response) {
+            return Err(format!("response mixes two configurations: {response:?}").into());
         }
     }
-    Err("no such answer".into())
+    Err("the expected response never arrived".into())
 }

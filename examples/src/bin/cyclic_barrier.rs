@@ -1,27 +1,26 @@
-//! How do workers do a job in steps, when each step needs what all others did in the last one? Four
-//! workers have a cell of a ring each. In each step a cell becomes the sum of its neighbours. A
-//! worker that went ahead, or fell behind, would add up wrong numbers.
+//! Running workers in lockstep with `CyclicBarrier`.
 //!
-//! Without arguments it starts a server of its own inside this process.
+//! Four workers each own one cell of a ring. In every step, a cell becomes the sum of its
+//! neighbors, so the result is correct only if no worker runs ahead.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use examples::server::Server;
 use zk_client::Client;
 use zk_recipes::CyclicBarrier;
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const PATH: &str = "/examples/ring";
 const STEPS: usize = 10;
 const START: [u64; 4] = [1, 2, 3, 4];
 
-/// The ring after each step. Real workers would have it in files or nodes.
+/// The ring after each step. Real workers would keep this in shared storage.
 type Rings = Arc<Mutex<[[u64; START.len()]; STEPS + 1]>>;
 
 #[tokio::main]
-async fn main() -> Result<(), Failure> {
-    let server = Server::from_arguments().await?;
+async fn main() -> Result<(), BoxError> {
+    let server = Server::from_args().await?;
     let mut rings = [[0; START.len()]; STEPS + 1];
     rings[0] = START;
     let rings: Rings = Arc::new(Mutex::new(rings));
@@ -33,30 +32,30 @@ async fn main() -> Result<(), Failure> {
     for worker in workers {
         worker.await??;
     }
-    let last = rings.lock().unwrap_or_else(PoisonError::into_inner)[STEPS];
-    let mut alone = START;
+    let last = rings.lock().expect("mutex is not poisoned")[STEPS];
+    let mut expected = START;
     for _ in 0..STEPS {
-        alone = std::array::from_fn(|cell| neighbours(&alone, cell));
+        expected = std::array::from_fn(|cell| neighbor_sum(&expected, cell));
     }
-    if last != alone {
-        return Err(format!("{last:?} together, {alone:?} by one alone").into());
+    if last != expected {
+        return Err(format!("expected {expected:?}, got {last:?}").into());
     }
     println!("correct: {last:?} after {STEPS} steps");
     Ok(())
 }
 
-fn neighbours(ring: &[u64; START.len()], cell: usize) -> u64 {
+fn neighbor_sum(ring: &[u64; START.len()], cell: usize) -> u64 {
     ring[(cell + 1) % ring.len()] + ring[(cell + ring.len() - 1) % ring.len()]
 }
 
-async fn work(client: Client, rings: Rings) -> Result<(), Failure> {
+async fn work(client: Client, rings: Rings) -> Result<(), BoxError> {
     let barrier = CyclicBarrier::new(&client, PATH, u32::try_from(START.len())?)?;
     let mut member = barrier.join().await?;
     let cell = member.index();
     for step in 1..=STEPS {
         {
-            let mut rings = rings.lock().unwrap_or_else(PoisonError::into_inner);
-            rings[step][cell] = neighbours(&rings[step - 1], cell);
+            let mut rings = rings.lock().expect("mutex is not poisoned");
+            rings[step][cell] = neighbor_sum(&rings[step - 1], cell);
         }
         if member.wait().await?.is_leader {
             println!("step {step} is done");

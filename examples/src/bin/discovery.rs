@@ -1,16 +1,15 @@
-//! How does a client find a process that offers a service, while such processes come and go? It
-//! asks a `ServiceProvider` for each call. One instance leaves, one crashes and is found dead, one
-//! loses its session, and new ones come: every call is answered by one that lives.
+//! Service discovery and load balancing with `ServiceProvider`.
 //!
-//! Without arguments it starts a server of its own inside this process.
+//! A client calls a service continuously while one instance unregisters, one crashes, one joins and
+//! one loses its session. Every call must reach a live instance.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use examples::kill;
 use examples::server::Server;
+use examples::session_killer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -21,58 +20,59 @@ use zk_recipes::{
     NodeState, ServiceDiscovery, ServiceInstance, ServiceProvider, ServiceRegistration,
 };
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const SERVICES: &str = "/examples/services";
-/// Longer than all of it takes.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for the whole example.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::main]
-async fn main() -> Result<(), Failure> {
-    let server = Server::from_arguments().await?;
+async fn main() -> Result<(), BoxError> {
+    let server = Server::from_args().await?;
     let client = server.client().await?;
     let greeter = ServiceDiscovery::new(&client, SERVICES)?.provider("greeter");
     let greeter = greeter.start()?;
-    let mut first = Vec::new();
+    let mut initial = Vec::new();
     for id in ["ada", "ben", "cleo"] {
-        first.push(Instance::start(&server, id).await?);
+        initial.push(Instance::start(&server, id).await?);
     }
     greeter.cache().sync().await?;
 
-    let (tells, counts) = watch::channel(Counts::new());
-    let story = come_and_go(&server, first, counts);
-    let both = async { tokio::try_join!(story, call_on(&greeter, tells)) };
-    let ((counts, left), ()) = timeout(PATIENCE, both).await??;
-    for instance in left {
+    let (sender, counts) = watch::channel(Counts::new());
+    let scenario = churn_instances(&server, initial, counts);
+    let both = async { tokio::try_join!(scenario, call_repeatedly(&greeter, sender)) };
+    let ((counts, remaining), ()) = timeout(TIMEOUT, both).await??;
+    for instance in remaining {
         instance.client.close().await?;
     }
     println!(
-        "correct: {} calls, each answered by an instance that lives: {counts:?}",
+        "correct: {} calls, each served by a live instance: {counts:?}",
         counts.values().sum::<usize>()
     );
     Ok(client.close().await?)
 }
 
-/// How many calls each instance has answered.
+/// The number of calls served by each instance.
 type Counts = BTreeMap<String, usize>;
 
-/// Returns when all of it has happened, with those who are left. The calls end with that, because
-/// nobody counts them any more.
-async fn come_and_go(
+/// Stops and starts instances, and returns the call counts and the remaining instances.
+///
+/// Returning drops `counts`, which stops `call_repeatedly`.
+async fn churn_instances(
     server: &Server,
-    first: Vec<Instance>,
+    initial: Vec<Instance>,
     mut counts: watch::Receiver<Counts>,
-) -> Result<(Counts, Vec<Instance>), Failure> {
-    let [ada, ben, cleo] = first.try_into().map_err(|_| "three are needed")?;
+) -> Result<(Counts, Vec<Instance>), BoxError> {
+    let [ada, ben, cleo] = initial.try_into().map_err(|_| "expected three instances")?;
     counts.wait_for(|counts| counts.len() == 3).await?;
 
     println!("ben leaves");
     ben.registration.unregister().await?;
-    ben.work.abort();
+    ben.task.abort();
 
-    // It is registered until its session ends, and clients find out by themselves.
+    // A crashed instance stays registered until its session expires, so callers must skip it.
     println!("cleo crashes");
-    cleo.work.abort();
+    cleo.task.abort();
 
     let dan = Instance::start(server, "dan").await?;
     counts.wait_for(|counts| counts.contains_key("dan")).await?;
@@ -82,21 +82,24 @@ async fn come_and_go(
     let before = states.next().await;
     let (session, password) = ada.client.session_credentials().ok_or("no session")?;
     let hosts = server.hosts().split('/').next().unwrap_or_default();
-    kill::session(hosts, session, password).await?;
+    session_killer::kill(hosts, session, password).await?;
     while let Some(state) = states.next().await {
         if matches!(state, NodeState::Present(_)) && Some(&state) != before.as_ref() {
             println!("ada is registered again");
             break;
         }
     }
-    let answered = counts.borrow_and_update().get("ada").copied();
-    let again = counts.wait_for(|counts| counts.get("ada").copied() > answered);
+    let served = counts.borrow_and_update().get("ada").copied();
+    let again = counts.wait_for(|counts| counts.get("ada").copied() > served);
     let last = again.await?.clone();
     Ok((last, vec![ada, cleo, dan]))
 }
 
-/// Calls the service again and again. An error if nobody answers.
-async fn call_on(greeter: &ServiceProvider, counts: watch::Sender<Counts>) -> Result<(), Failure> {
+/// Calls the service until the receiver of `counts` is dropped.
+async fn call_repeatedly(
+    greeter: &ServiceProvider,
+    counts: watch::Sender<Counts>,
+) -> Result<(), BoxError> {
     while !counts.is_closed() {
         let id = call(greeter).await?;
         counts.send_modify(|counts| *counts.entry(id).or_default() += 1);
@@ -104,19 +107,19 @@ async fn call_on(greeter: &ServiceProvider, counts: watch::Sender<Counts>) -> Re
     Ok(())
 }
 
-/// Asks one instance after the other, until one has answered with its id.
-async fn call(greeter: &ServiceProvider) -> Result<String, Failure> {
+/// Tries instances until one responds, and returns its id.
+async fn call(greeter: &ServiceProvider) -> Result<String, BoxError> {
     while let Some(instance) = greeter.instance().await? {
         match greeting(&instance).await {
             Ok(id) if id == instance.id => return Ok(id),
-            Ok(other) => return Err(format!("{other} answers for {}", instance.id).into()),
+            Ok(other) => return Err(format!("{other} responded instead of {}", instance.id).into()),
             Err(error) => {
-                println!("{} does not answer: {error}", instance.id);
-                greeter.note_error(&instance); // after two errors it is left out for a while
+                println!("call to {} failed: {error}", instance.id);
+                greeter.note_error(&instance); // Two errors exclude it temporarily.
             }
         }
     }
-    Err("no instance is left".into())
+    Err("no instance is available".into())
 }
 
 async fn greeting(instance: &ServiceInstance) -> io::Result<String> {
@@ -131,34 +134,36 @@ async fn greeting(instance: &ServiceInstance) -> io::Result<String> {
     }
 }
 
-/// What would be a process of its own.
+/// A service instance, which would normally be a separate process.
 struct Instance {
     client: Client,
     registration: ServiceRegistration,
-    work: JoinHandle<io::Result<()>>,
+    task: JoinHandle<io::Result<()>>,
 }
 
 impl Instance {
-    /// Listens, and is registered after that: whoever finds it can call it.
-    async fn start(server: &Server, id: &'static str) -> Result<Self, Failure> {
+    /// Starts listening before it registers, so that callers never find a closed port.
+    async fn start(server: &Server, id: &'static str) -> Result<Self, BoxError> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        let work = tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             loop {
                 let (mut stream, _) = listener.accept().await?;
                 stream.write_all(id.as_bytes()).await?;
             }
         });
         let client = server.client().await?;
-        let here = ServiceInstance::builder("greeter").id(id);
-        let here = here.address(address.ip().to_string()).port(address.port());
-        let registration = ServiceDiscovery::new(&client, SERVICES)?.register(here.build())?;
+        let instance = ServiceInstance::builder("greeter").id(id);
+        let instance = instance
+            .address(address.ip().to_string())
+            .port(address.port());
+        let registration = ServiceDiscovery::new(&client, SERVICES)?.register(instance.build())?;
         registration.wait_created().await?;
         println!("{id} is registered");
         Ok(Self {
             client,
             registration,
-            work,
+            task,
         })
     }
 }

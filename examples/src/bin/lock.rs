@@ -1,65 +1,61 @@
-//! How do processes take turns? Five clients, each with a session of its own, take one mutex in
-//! turn.
+//! Mutual exclusion with `InterProcessMutex`, including failure cases.
 //!
-//! Ada takes the lock again while it holds it. Cleo is cancelled while it waits. Dan's session is
-//! ended while it holds the lock: its work is stopped, and the protected resource refuses what it
-//! still tries to write; then it queues again in its next session. At the end the program says
-//! whether two clients ever held the lock at the same time, and whether they got it in the right
-//! order. The exit status is 1 if one of these was wrong, and 2 if the program could not run.
+//! Five clients contend for one mutex. Ada reenters it. Cleo cancels her wait. Dan's session is
+//! killed while he holds the lock: his work is canceled, his stale write is rejected by the fencing
+//! token, and he rejoins the queue with a new session.
 //!
-//! Without arguments it starts a server of its own inside this process.
+//! The exit status is 1 if mutual exclusion or queue order was violated, and 2 on any other error.
 
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use examples::history::Event;
-use examples::kill;
-use examples::stage::Stage;
+use examples::lock_history::Event;
+use examples::lock_recorder::Recorder;
+use examples::session_killer;
 use tokio::task::JoinHandle;
 use zk_client::Client;
 use zk_recipes::{Error, Guard, InterProcessMutex};
 use zk_server_lite::ZkServer;
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Several contenders take one mutex in turn.
+/// Share one mutex between five clients.
 #[derive(Debug, Parser)]
 #[command(name = "lock")]
-struct Arguments {
-    /// A real ensemble instead of the embedded server: `host:port[,host:port...][/chroot]`
+struct Args {
+    /// Use this ensemble instead of an embedded server: `host:port[,host:port...][/chroot]`
     #[arg(long, value_name = "HOSTS")]
     connect: Option<String>,
-    /// The path to contend for, inside the chroot
+    /// Lock path, relative to the chroot
     #[arg(long, default_value = "/examples/lock")]
     path: String,
-    /// How long to look for a server, in seconds
-    #[arg(long, default_value_t = 10, value_name = "SECONDS")]
-    patience: u64,
+    /// Connection timeout, in seconds
+    #[arg(long, alias = "patience", default_value_t = 10, value_name = "SECONDS")]
+    connection_timeout: u64,
 }
 
-/// No step takes longer, unless something is wrong.
-const STEP: Duration = Duration::from_secs(30);
+/// The timeout for each step of the scenario.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long a turn lasts.
-const TURN: Duration = Duration::from_millis(100);
+const HOLD_TIME: Duration = Duration::from_millis(100);
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    examples::log::init();
-    match run(Arguments::parse()).await {
+    examples::logging::init();
+    match run(Args::parse()).await {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
-        Err(failure) => {
-            eprintln!("lock: {failure}");
+        Err(error) => {
+            eprintln!("lock: {error}");
             ExitCode::from(2)
         }
     }
 }
 
-async fn run(arguments: Arguments) -> Result<bool, Failure> {
-    let (server, hosts) = match arguments.connect {
+async fn run(args: Args) -> Result<bool, BoxError> {
+    let (server, hosts) = match args.connect {
         Some(hosts) => (None, hosts),
         None => {
             let server = ZkServer::start().await?;
@@ -67,75 +63,69 @@ async fn run(arguments: Arguments) -> Result<bool, Failure> {
             (Some(server), hosts)
         }
     };
-    println!(
-        "five clients take the lock {} in turn, on the server {hosts}",
-        arguments.path
-    );
-    let scene = Scene {
-        stage: Arc::default(),
+    println!("five clients share the lock {} on {hosts}", args.path);
+    let scenario = Scenario {
+        recorder: Arc::default(),
         hosts,
-        path: arguments.path,
-        patience: Duration::from_secs(arguments.patience),
+        path: args.path,
+        connection_timeout: Duration::from_secs(args.connection_timeout),
     };
-    play(&scene).await?;
+    run_scenario(&scenario).await?;
     if let Some(server) = server {
         server.stop().await;
     }
-    Ok(scene.stage.verdict("the client that lost the lock knew it"))
+    Ok(scenario.recorder.report("the lost lock was reported"))
 }
 
-/// The play. Contenders queue in the order in which they appear.
-async fn play(scene: &Scene) -> Result<(), Failure> {
-    let stage = &scene.stage;
-    let ada = Contender::new("ada", scene).await?;
-    let held = ada.queue().await?.turn().await?;
-    let ben = Contender::new("ben", scene).await?;
-    let ben_waits = ben.queue().await?;
-    let cleo = Contender::new("cleo", scene).await?;
-    let cleo_waits = cleo.queue().await?;
-    let dan = Contender::new("dan", scene).await?;
-    let dan_waits = dan.queue().await?;
-    let eve = Contender::new("eve", scene).await?;
-    let eve_waits = eve.queue().await?;
+/// Runs the scenario. Contenders join the queue in the order they are created.
+async fn run_scenario(scenario: &Scenario) -> Result<(), BoxError> {
+    let recorder = &scenario.recorder;
+    let ada = Contender::new("ada", scenario).await?;
+    let held = ada.enqueue().await?.acquired().await?;
+    let ben = Contender::new("ben", scenario).await?;
+    let ben_waits = ben.enqueue().await?;
+    let cleo = Contender::new("cleo", scenario).await?;
+    let cleo_waits = cleo.enqueue().await?;
+    let dan = Contender::new("dan", scenario).await?;
+    let dan_waits = dan.enqueue().await?;
+    let eve = Contender::new("eve", scenario).await?;
+    let eve_waits = eve.enqueue().await?;
     println!("{}", ada.mutex.explain().await?);
 
-    // Re-entry asks nobody: the lock is let go with the last guard.
-    let again = held.reenter();
+    // Reentry is local. The lock is released when the last guard is dropped.
+    let reentered = held.reenter();
     drop(held);
-    stage.say(
-        "ada",
-        "takes the lock again while it has it, and drops the first of the two guards",
-    );
-    again.verify().await?;
+    recorder.log("ada", "reenters the lock and drops the first guard");
+    reentered.verify().await?;
     cleo_waits.cancel().await;
-    ada.use_and_release(again).await?;
+    ada.use_and_release(reentered).await?;
 
-    let held = ben_waits.turn().await?;
+    let held = ben_waits.acquired().await?;
     ben.use_and_release(held).await?;
 
-    // Dan works until it is told that it must not.
-    let held = dan_waits.turn().await?;
+    // Dan works until `run` cancels the work.
+    let held = dan_waits.acquired().await?;
     let token = held.fencing_token().get();
-    stage.write("dan", token);
-    let (told, killed) = tokio::join!(held.run(std::future::pending::<()>()), dan.end_session());
+    recorder.write("dan", token);
+    let (result, killed) = tokio::join!(held.run(std::future::pending::<()>()), dan.kill_session());
     killed?;
-    let Err(lost) = told else {
-        return Err("work that never ends came to an end".into());
+    let Err(lost) = result else {
+        return Err("dan's work completed unexpectedly".into());
     };
-    stage.record("dan", Event::Told);
-    stage.say("dan", &format!("has its work stopped: {lost}"));
+    recorder.record("dan", Event::LossNotified);
+    recorder.log("dan", &format!("stops working: {lost}"));
     if !lost.is_lost() || held.is_held() {
-        return Err("dan was told something else than that the lock is lost".into());
+        return Err("dan's lock was not reported as lost".into());
     }
 
-    let eve_holds = eve_waits.turn().await?;
-    stage.write("eve", eve_holds.fencing_token().get());
-    // As if it had not listened.
-    stage.write("dan", token);
+    let eve_holds = eve_waits.acquired().await?;
+    recorder.write("eve", eve_holds.fencing_token().get());
+    // Simulate a paused process that missed the loss of its lock.
+    recorder.write("dan", token);
     drop(held);
-    let dan_waits = dan.queue().await?;
+    let dan_waits = dan.enqueue().await?;
     eve.use_and_release(eve_holds).await?;
-    let held = dan_waits.turn().await?;
+    let held = dan_waits.acquired().await?;
     dan.use_and_release(held).await?;
 
     for contender in [ada, ben, cleo, dan, eve] {
@@ -144,118 +134,119 @@ async fn play(scene: &Scene) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Where all contenders meet.
-struct Scene {
-    stage: Arc<Stage>,
+/// Settings and state shared by all contenders.
+struct Scenario {
+    recorder: Arc<Recorder>,
     hosts: String,
     path: String,
-    patience: Duration,
+    connection_timeout: Duration,
 }
 
-/// One who wants the lock, with a session of its own.
+/// A client that contends for the lock.
 struct Contender {
     name: &'static str,
     client: Client,
     mutex: InterProcessMutex,
-    stage: Arc<Stage>,
+    recorder: Arc<Recorder>,
     hosts: String,
 }
 
 impl Contender {
-    async fn new(name: &'static str, scene: &Scene) -> Result<Self, Failure> {
-        let client = Client::builder(&scene.hosts)?
+    async fn new(name: &'static str, scenario: &Scenario) -> Result<Self, BoxError> {
+        let client = Client::builder(&scenario.hosts)?
             .session_timeout(SESSION_TIMEOUT)
-            .connection_timeout(scene.patience)
+            .connection_timeout(scenario.connection_timeout)
             .connect()
             .await?;
-        let mutex = InterProcessMutex::builder(&client, &scene.path)
+        let mutex = InterProcessMutex::builder(&client, &scenario.path)
             .node_data(name)
             .build()?;
         Ok(Self {
             name,
             client,
             mutex,
-            stage: Arc::clone(&scene.stage),
-            hosts: scene.hosts.clone(),
+            recorder: Arc::clone(&scenario.recorder),
+            hosts: scenario.hosts.clone(),
         })
     }
 
-    /// Takes a place in the queue.
-    async fn queue(&self) -> Result<Place, Failure> {
-        self.stage.record(self.name, Event::Queued);
+    /// Joins the queue and waits for the lock in a background task.
+    async fn enqueue(&self) -> Result<Waiter, BoxError> {
+        self.recorder.record(self.name, Event::Queued);
         let mut waiting = self.mutex.enter().await?;
-        let (stage, name) = (Arc::clone(&self.stage), self.name);
+        let (recorder, name) = (Arc::clone(&self.recorder), self.name);
         let task = tokio::spawn(async move {
             let guard = waiting.wait().await?;
             let token = guard.fencing_token().get();
-            stage.record(name, Event::Granted { token });
+            recorder.record(name, Event::Granted { token });
             let session = guard.session_id();
-            stage.say(
+            recorder.log(
                 name,
-                &format!("has the lock, with token {token} and session {session}"),
+                &format!("acquires the lock with token {token} in session {session}"),
             );
             Ok(guard)
         });
-        Ok(Place {
+        Ok(Waiter {
             name: self.name,
-            stage: Arc::clone(&self.stage),
+            recorder: Arc::clone(&self.recorder),
             task,
         })
     }
 
-    async fn use_and_release(&self, guard: Guard) -> Result<(), Failure> {
+    async fn use_and_release(&self, guard: Guard) -> Result<(), BoxError> {
         let token = guard.fencing_token().get();
         let work = async {
-            tokio::time::sleep(TURN).await;
-            self.stage.write(self.name, token);
+            tokio::time::sleep(HOLD_TIME).await;
+            self.recorder.write(self.name, token);
         };
         guard.run(work).await?;
-        self.stage.record(self.name, Event::Released);
-        self.stage.say(self.name, "releases the lock");
+        self.recorder.record(self.name, Event::Released);
+        self.recorder.log(self.name, "releases the lock");
         guard.release().await?;
         Ok(())
     }
 
-    /// Ends the session at the server, behind the client's back.
-    async fn end_session(&self) -> Result<(), Failure> {
+    /// Kills this client's session from another connection.
+    async fn kill_session(&self) -> Result<(), BoxError> {
         let (session, password) = self
             .client
             .session_credentials()
-            .ok_or("there is no session to end")?;
+            .ok_or("no session to kill")?;
         let hosts = self.hosts.split('/').next().unwrap_or_default();
-        self.stage.record(self.name, Event::Ended);
-        self.stage.say(
+        self.recorder.record(self.name, Event::SessionKilled);
+        self.recorder.log(
             self.name,
-            &format!("loses its session {session} while it has the lock"),
+            &format!("loses session {session} while holding the lock"),
         );
-        let ended = kill::session(hosts, session, password);
-        tokio::time::timeout(STEP, ended)
+        let killed = session_killer::kill(hosts, session, password);
+        tokio::time::timeout(STEP_TIMEOUT, killed)
             .await
-            .map_err(|_| "the server did not end the session")??;
+            .map_err(|_| "timed out killing the session")??;
         Ok(())
     }
 }
 
-/// A place in the queue, of somebody who waits.
-struct Place {
+/// A background task that is waiting for the lock.
+struct Waiter {
     name: &'static str,
-    stage: Arc<Stage>,
+    recorder: Arc<Recorder>,
     task: JoinHandle<Result<Guard, Error>>,
 }
 
-impl Place {
-    async fn turn(self) -> Result<Guard, Failure> {
-        let turn = tokio::time::timeout(STEP, self.task).await;
-        let turn = turn.map_err(|_| format!("{} waited in vain", self.name))?;
-        Ok(turn??)
+impl Waiter {
+    async fn acquired(self) -> Result<Guard, BoxError> {
+        let acquired = tokio::time::timeout(STEP_TIMEOUT, self.task).await;
+        let acquired =
+            acquired.map_err(|_| format!("{} timed out waiting for the lock", self.name))?;
+        Ok(acquired??)
     }
 
-    /// Drops the acquire where it stands.
+    /// Cancels the acquisition by dropping its future.
     async fn cancel(self) {
-        self.stage.record(self.name, Event::Cancelled);
-        self.stage.say(self.name, "is cancelled while it waits");
+        self.recorder.record(self.name, Event::Cancelled);
+        self.recorder.log(self.name, "cancels the wait");
         self.task.abort();
-        // The error says that it was cancelled, which is what was wanted.
+        // The join error only reports the cancellation.
         drop(self.task.await);
     }
 }

@@ -1,22 +1,20 @@
-//! How does one client work on several things at once, without a deadlock? Clients move money
-//! between two accounts, in both directions, and lock both accounts for it. They all name the
-//! accounts in one order: two clients that named them the other way round would wait for each
-//! other.
+//! Acquiring several locks at once with `InterProcessMultiLock`.
 //!
-//! Without arguments it starts a server of its own inside this process.
+//! Clients transfer money between two accounts in both directions, locking both for each transfer.
+//! All clients list the locks in the same order, which prevents deadlock.
 
 use examples::server::Server;
 use zk_client::Client;
 use zk_recipes::{InterProcessMultiLock, InterProcessMutex};
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const ACCOUNTS: [&str; 2] = ["/examples/accounts/ada", "/examples/accounts/ben"];
 const TOTAL: i64 = 200;
 
 #[tokio::main]
-async fn main() -> Result<(), Failure> {
-    let server = Server::from_arguments().await?;
+async fn main() -> Result<(), BoxError> {
+    let server = Server::from_args().await?;
     let client = server.client().await?;
     for account in ACCOUNTS {
         client.delete(account).with_children().quietly().await?;
@@ -31,35 +29,35 @@ async fn main() -> Result<(), Failure> {
     for transfer in transfers {
         transfer.await??;
     }
-    // This client has no lock, and its server may not have the last transfer yet.
+    // This client holds no lock, and its server may lag behind the last transfer.
     client.sync("/").await?;
     let total = balance(&client, 0).await? + balance(&client, 1).await?;
     if total != TOTAL {
-        return Err(format!("there were {TOTAL}, and now there are {total}").into());
+        return Err(format!("expected a total of {TOTAL}, got {total}").into());
     }
-    println!("correct: nothing was lost, and nobody waited for ever");
+    println!("correct: the total is unchanged, and no transfer deadlocked");
     Ok(client.close().await?)
 }
 
-/// Moves some money, ten times.
-async fn transfer(client: Client, from: usize, to: usize) -> Result<(), Failure> {
-    // The order of the paths, not that of the transfer.
-    let mut both = InterProcessMultiLock::builder();
+/// Makes ten transfers.
+async fn transfer(client: Client, from: usize, to: usize) -> Result<(), BoxError> {
+    // Lock in a fixed order, regardless of the direction of the transfer.
+    let mut locks = InterProcessMultiLock::builder();
     for account in ACCOUNTS {
-        both = both.lock(&InterProcessMutex::new(&client, format!("{account}/lock"))?);
+        locks = locks.lock(&InterProcessMutex::new(&client, format!("{account}/lock"))?);
     }
-    let both = both.build()?;
+    let locks = locks.build()?;
     for amount in 1..=10 {
-        let guard = both.acquire().await?;
+        let guard = locks.acquire().await?;
         let moved = async {
-            let (less, more) = (balance(&client, from).await?, balance(&client, to).await?);
+            let (source, target) = (balance(&client, from).await?, balance(&client, to).await?);
             client
-                .set_data(ACCOUNTS[from], (less - amount).to_string())
+                .set_data(ACCOUNTS[from], (source - amount).to_string())
                 .await?;
             client
-                .set_data(ACCOUNTS[to], (more + amount).to_string())
+                .set_data(ACCOUNTS[to], (target + amount).to_string())
                 .await?;
-            Ok::<_, Failure>(())
+            Ok::<_, BoxError>(())
         };
         guard.run(moved).await??;
         guard.release().await?;
@@ -68,7 +66,7 @@ async fn transfer(client: Client, from: usize, to: usize) -> Result<(), Failure>
     Ok(client.close().await?)
 }
 
-async fn balance(client: &Client, account: usize) -> Result<i64, Failure> {
+async fn balance(client: &Client, account: usize) -> Result<i64, BoxError> {
     let node = client.get_data(ACCOUNTS[account]).await?;
     Ok(std::str::from_utf8(&node.data)?.parse()?)
 }

@@ -1,22 +1,21 @@
-//! How do many read while nobody writes? Three readers and a writer share a catalogue of two nodes,
-//! which the writer changes one after the other. Under the read-write lock no reader ever sees one
-//! of them changed and the other not.
+//! Shared reads and exclusive writes with `InterProcessReadWriteLock`.
 //!
-//! Without arguments it starts a server of its own inside this process.
+//! A writer updates the two nodes of a catalog one at a time while three readers read them. The
+//! lock ensures that no reader sees a partial update.
 
 use examples::server::Server;
 use zk_client::{Client, Error};
 use zk_recipes::InterProcessReadWriteLock;
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-const LOCK: &str = "/examples/catalogue/lock";
-const PARTS: [&str; 2] = ["/examples/catalogue/books", "/examples/catalogue/prices"];
+const LOCK: &str = "/examples/catalog/lock";
+const PARTS: [&str; 2] = ["/examples/catalog/books", "/examples/catalog/prices"];
 const EDITIONS: u32 = 10;
 
 #[tokio::main]
-async fn main() -> Result<(), Failure> {
-    let server = Server::from_arguments().await?;
+async fn main() -> Result<(), BoxError> {
+    let server = Server::from_args().await?;
     let writer = server.client().await?;
     publish(&writer, 0).await?;
     let mut readers = Vec::new();
@@ -32,8 +31,7 @@ async fn main() -> Result<(), Failure> {
             guard.release().await?;
             continue;
         }
-        // The writer goes on as a reader: it can check its work, and no other writer comes in
-        // between.
+        // Downgrade to a read lock to check the result before another writer can change it.
         let guard = lock.downgrade(guard).await?;
         println!("the last edition is {:?}", editions(&writer).await?);
         guard.release().await?;
@@ -42,7 +40,7 @@ async fn main() -> Result<(), Failure> {
     for reader in readers {
         reader.await??;
     }
-    println!("correct: no reader has seen half of an edition");
+    println!("correct: no reader saw a partial update");
     Ok(writer.close().await?)
 }
 
@@ -60,7 +58,7 @@ async fn publish(client: &Client, edition: u32) -> Result<(), Error> {
     Ok(())
 }
 
-/// The edition of each part.
+/// Returns the edition of each part.
 async fn editions(client: &Client) -> Result<[String; 2], Error> {
     let mut editions = [String::new(), String::new()];
     for (edition, part) in editions.iter_mut().zip(PARTS) {
@@ -70,8 +68,8 @@ async fn editions(client: &Client) -> Result<[String; 2], Error> {
     Ok(editions)
 }
 
-/// Reads until the last edition is out.
-async fn read(name: &'static str, client: Client) -> Result<(), Failure> {
+/// Reads the catalog until it sees the final edition.
+async fn read(name: &'static str, client: Client) -> Result<(), BoxError> {
     let lock = InterProcessReadWriteLock::new(&client, LOCK)?;
     loop {
         let guard = lock.read_lock().acquire().await?;

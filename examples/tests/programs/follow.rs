@@ -1,5 +1,4 @@
-//! What `examples::follow` follows is right after everything that can happen to a client and to the
-//! nodes.
+//! Tests that `examples::follow` recovers from session expiry and node deletion.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,22 +9,21 @@ use zk_client::{Client, CreateMode};
 use zk_recipes::{GroupMember, NodeState};
 use zk_server_lite::ZkServer;
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits until what is followed is as it should be.
-async fn until<T>(
+/// Waits until the channel's value satisfies `predicate`.
+async fn wait_until<T>(
     followed: &mut watch::Receiver<T>,
-    wanted: impl Fn(&T) -> bool,
-) -> Result<(), Failure> {
-    tokio::time::timeout(PATIENCE, followed.wait_for(|now| wanted(now))).await??;
+    predicate: impl Fn(&T) -> bool,
+) -> Result<(), BoxError> {
+    tokio::time::timeout(TIMEOUT, followed.wait_for(|now| predicate(now))).await??;
     Ok(())
 }
 
 #[tokio::test]
-async fn a_configuration_is_followed_through_a_lost_session_and_a_deleted_node()
--> Result<(), Failure> {
+async fn node_is_tracked_across_session_expiry_and_deletion() -> Result<(), BoxError> {
     let server = ZkServer::start().await?;
     let (client, operator) = (
         Client::connect(server.connect_string()).await?,
@@ -36,22 +34,25 @@ async fn a_configuration_is_followed_through_a_lost_session_and_a_deleted_node()
     let following = tokio::spawn(async move { follow::node(&service, "/config", &sender).await });
 
     operator.create("/config", "1").await?;
-    until(&mut config, |now| now.as_deref() == Some(b"1")).await?;
+    wait_until(&mut config, |now| now.as_deref() == Some(b"1")).await?;
     server.expire_session(client.session_id());
     operator.set_data("/config", "2").await?;
-    until(&mut config, |now| now.as_deref() == Some(b"2")).await?;
+    wait_until(&mut config, |now| now.as_deref() == Some(b"2")).await?;
     operator.delete("/config").await?;
-    until(&mut config, Option::is_none).await?;
+    wait_until(&mut config, Option::is_none).await?;
     operator.create("/config", "3").await?;
-    until(&mut config, |now| now.as_deref() == Some(b"3")).await?;
+    wait_until(&mut config, |now| now.as_deref() == Some(b"3")).await?;
 
     client.close().await?;
-    assert!(following.await?.is_err(), "it ends with its client");
+    assert!(
+        following.await?.is_err(),
+        "closing the client must stop the task"
+    );
     Ok(())
 }
 
 #[tokio::test]
-async fn a_worker_is_in_the_list_for_as_long_as_it_lives() -> Result<(), Failure> {
+async fn worker_is_listed_until_its_client_closes() -> Result<(), BoxError> {
     const PATH: &str = "/workers/ada";
     let server = ZkServer::start().await?;
     let observer = Client::connect(server.connect_string()).await?;
@@ -59,17 +60,17 @@ async fn a_worker_is_in_the_list_for_as_long_as_it_lives() -> Result<(), Failure
     let observing = observer.clone();
     tokio::spawn(async move { follow::workers(&observing, "/workers", &sender).await });
 
-    // What the process before this one has left, which nobody has told the server to remove.
-    let before = Client::connect(server.connect_string()).await?;
-    let create = before.create(PATH, "old").mode(CreateMode::Ephemeral);
+    // A stale node from a previous process whose session has not expired yet.
+    let previous = Client::connect(server.connect_string()).await?;
+    let create = previous.create(PATH, "old").mode(CreateMode::Ephemeral);
     create.with_parents().await?;
 
     let client = Client::connect(server.connect_string()).await?;
     let worker = GroupMember::join(&client, "/workers", "ada", "new")?;
     let is_there = |now: &BTreeSet<String>| now.contains("ada");
-    // Each way to lose the node ends with the node of the session that lives.
-    for how in ["a former process", "an expired session", "a deleted node"] {
-        match how {
+    // In each case, the current session must end up owning the node.
+    for case in ["a former process", "an expired session", "a deleted node"] {
+        match case {
             "an expired session" => drop(server.expire_session(client.session_id())),
             "a deleted node" => observer.delete(PATH).await?,
             _ => {}
@@ -78,21 +79,21 @@ async fn a_worker_is_in_the_list_for_as_long_as_it_lives() -> Result<(), Failure
             loop {
                 let stat = observer.exists(PATH).await?;
                 if stat.is_some_and(|stat| stat.ephemeral_owner == client.session_id()) {
-                    return Ok::<_, Failure>(());
+                    return Ok::<_, BoxError>(());
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, owned)
+        tokio::time::timeout(TIMEOUT, owned)
             .await
-            .map_err(|_| how)??;
-        until(&mut workers, is_there).await?;
+            .map_err(|_| case)??;
+        wait_until(&mut workers, is_there).await?;
     }
-    before.close().await?;
+    previous.close().await?;
     assert!(observer.exists(PATH).await?.is_some());
 
     client.close().await?;
-    until(&mut workers, |now| !is_there(now)).await?;
+    wait_until(&mut workers, |now| !is_there(now)).await?;
     assert_eq!(worker.state(), NodeState::Closed);
     Ok(())
 }

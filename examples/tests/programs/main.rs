@@ -1,8 +1,8 @@
-//! The examples run by themselves, and judge their own result: on the embedded server inside their
-//! process, or with `--connect` on the server that `ZK_TEST_SERVER` names.
+//! Runs each self-checking example on its embedded server, or with `--connect` on the server
+//! selected by `ZK_TEST_SERVER`.
 
 mod follow;
-mod replaced;
+mod migration;
 mod service;
 mod test_your_service;
 
@@ -11,9 +11,9 @@ use std::process::Command;
 use testkit::options::Options;
 use tests::target::{Kind, Target};
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-fn runs(program: &str) -> Result<(), Failure> {
+fn runs(program: &str) -> Result<(), BoxError> {
     let mut command = Command::new(program);
     let _server = match Kind::from_env() {
         Kind::Embedded => None,
@@ -23,10 +23,10 @@ fn runs(program: &str) -> Result<(), Failure> {
             Some(server)
         }
     };
-    ends_well(&mut command)
+    check_output(&mut command)
 }
 
-fn ends_well(command: &mut Command) -> Result<(), Failure> {
+fn check_output(command: &mut Command) -> Result<(), BoxError> {
     let output = command.output()?;
     let printed = String::from_utf8(output.stdout)?;
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -38,75 +38,89 @@ fn ends_well(command: &mut Command) -> Result<(), Failure> {
 }
 
 #[test]
-fn lock() -> Result<(), Failure> {
+fn lock() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_lock"))
 }
 
 #[test]
-fn read_write_lock() -> Result<(), Failure> {
+fn read_write_lock() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_read_write_lock"))
 }
 
 #[test]
-fn semaphore() -> Result<(), Failure> {
+fn semaphore() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_semaphore"))
 }
 
 #[test]
-fn semaphore_mutex() -> Result<(), Failure> {
-    runs(env!("CARGO_BIN_EXE_semaphore_mutex"))
+fn queue() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_queue"))
 }
 
 #[test]
-fn cache() -> Result<(), Failure> {
+fn cache() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_cache"))
 }
 
 #[test]
-fn sale() -> Result<(), Failure> {
-    runs(env!("CARGO_BIN_EXE_sale"))
+fn atomic_counter() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_atomic_counter"))
 }
 
 #[test]
-fn configuration() -> Result<(), Failure> {
+fn configuration() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_configuration"))
 }
 
 #[test]
-fn discovery() -> Result<(), Failure> {
+fn discovery() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_discovery"))
 }
 
 #[test]
-fn multi_lock() -> Result<(), Failure> {
+fn multi_lock() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_multi_lock"))
 }
 
 #[test]
 #[ignore = "slow: waits for real timeouts"]
-fn failover() -> Result<(), Failure> {
-    runs(env!("CARGO_BIN_EXE_failover"))
-}
-
-#[test]
-#[ignore = "slow: waits for real timeouts"]
-fn partitions() -> Result<(), Failure> {
+fn partitions() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_partitions"))
 }
 
 #[test]
-fn cyclic_barrier() -> Result<(), Failure> {
+fn cyclic_barrier() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_cyclic_barrier"))
 }
 
 /// Kills both services at every step.
 #[test]
-fn order_and_stock() -> Result<(), Failure> {
-    runs(env!("CARGO_BIN_EXE_order_and_stock"))
+fn two_phase_commit() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_two_phase_commit"))
 }
 
-/// Always on servers of its own, which it kills.
+/// Ignores `ZK_TEST_SERVER`, because the example kills its embedded servers.
 #[test]
-fn ensemble() -> Result<(), Failure> {
-    ends_well(&mut Command::new(env!("CARGO_BIN_EXE_ensemble")))
+fn ensemble() -> Result<(), BoxError> {
+    check_output(&mut Command::new(env!("CARGO_BIN_EXE_ensemble")))
+}
+
+#[test]
+fn leader_latch() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_leader_latch"))
+}
+
+#[test]
+fn leader_selector() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_leader_selector"))
+}
+
+#[test]
+fn barrier() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_barrier"))
+}
+
+#[test]
+fn double_barrier() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_double_barrier"))
 }

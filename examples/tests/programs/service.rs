@@ -1,12 +1,10 @@
-//! Runs the program `service` as separate processes: when the leader gets SIGTERM or SIGINT, the
-//! next one takes over at once. What service managers and probes see is right: the exit status and
-//! the health file.
+//! Tests failover, exit statuses and the health file of the `service` example.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use examples::processes::Process;
+use examples::processes::{Process, max_failover_time};
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 use testkit::options::Options;
@@ -15,9 +13,9 @@ use tests::target::Target;
 use zk_client::Client;
 use zk_recipes::LeaderSelector;
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// What the server makes of every session timeout: far beyond what the test waits for.
+/// Far longer than the test waits, so failover cannot be caused by session expiry.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(600);
 const ELECTION: &str = "/service/leader";
 
@@ -34,7 +32,7 @@ fn service(hosts: &str) -> Command {
 }
 
 impl Replica {
-    fn start(hosts: &str, directory: &Path, name: &str) -> Result<Self, Failure> {
+    fn start(hosts: &str, directory: &Path, name: &str) -> Result<Self, BoxError> {
         let health = directory.join(name);
         let mut command = service(hosts);
         command.args(["--id", name]).env("HEALTH_FILE", &health);
@@ -42,25 +40,25 @@ impl Replica {
         Ok(Self { process, health })
     }
 
-    async fn is(&self, wanted: &str) {
+    async fn wait_for_health(&self, expected: &str) {
         let health = async || {
             let health = std::fs::read_to_string(&self.health).ok()?;
-            (health == wanted).then_some(())
+            (health == expected).then_some(())
         };
-        eventually(wanted, WAIT_TIMEOUT, health).await;
+        eventually(expected, WAIT_TIMEOUT, health).await;
     }
 
-    /// Ends it with a signal: it must end as it was asked to.
-    async fn ends(self, signal: Signal) -> Result<(), Failure> {
-        let status = self.process.end(signal).await?;
+    /// Sends `signal` and checks for a clean shutdown.
+    async fn shut_down(self, signal: Signal) -> Result<(), BoxError> {
+        let status = self.process.stop(signal).await?;
         assert!(status.success(), "{signal}: {status}");
-        assert!(!self.health.exists(), "a probe would think that it lives");
+        assert!(!self.health.exists(), "the health file was not removed");
         Ok(())
     }
 }
 
 #[tokio::test]
-async fn the_next_replica_takes_over_when_the_leader_is_told_to_end() -> Result<(), Failure> {
+async fn next_replica_takes_over_after_sigterm_or_sigint() -> Result<(), BoxError> {
     let timeout = SESSION_TIMEOUT.as_millis();
     let server = Target::start_async(Options::default().set("minSessionTimeout", timeout)).await?;
     let hosts = server.connect_string();
@@ -69,67 +67,88 @@ async fn the_next_replica_takes_over_when_the_leader_is_told_to_end() -> Result<
     let election = LeaderSelector::new(&client, ELECTION)?;
     let directory = TempDir::new()?;
     let mut leader = Replica::start(&hosts, directory.path(), "ada")?;
-    leader.is("leading").await;
+    leader.wait_for_health("leading").await;
 
     for (signal, name) in [(Signal::SIGTERM, "ben"), (Signal::SIGINT, "cleo")] {
         let next = Replica::start(&hosts, directory.path(), name)?;
-        next.is("following").await;
-        // In the queue before the signal is sent.
+        next.wait_for_health("following").await;
+        // Wait for the successor to join the election before sending the signal.
         let queued = async || (election.participants().await.ok()?.len() == 2).then_some(());
-        eventually("two take part", WAIT_TIMEOUT, queued).await;
+        eventually("two participants", WAIT_TIMEOUT, queued).await;
 
-        leader.ends(signal).await?;
+        leader.shut_down(signal).await?;
 
-        // This client may have another server, which lags.
+        // This client may be connected to a lagging server.
         client.sync(ELECTION).await?;
-        let left = election.participants().await?;
-        assert_eq!(left.len(), 1, "{left:?}");
-        assert_eq!(left[0].id(), name);
-        next.is("leading").await;
+        let remaining = election.participants().await?;
+        assert_eq!(remaining.len(), 1, "{remaining:?}");
+        assert_eq!(remaining[0].id(), name);
+        next.wait_for_health("leading").await;
         leader = next;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_replica_without_a_server_says_so_and_can_be_stopped() -> Result<(), Failure> {
+#[ignore = "slow: waits for real timeouts"]
+async fn next_replica_takes_over_after_sigkill() -> Result<(), BoxError> {
+    let timeout = Duration::from_secs(5).as_millis();
+    let options = Options::default().set("maxSessionTimeout", timeout);
+    let server = Target::start_async(options).await?;
+    let hosts = server.connect_string();
+    let client = Client::connect(&hosts).await?;
     let directory = TempDir::new()?;
-    // Nobody can listen there.
-    let replica = Replica::start("127.0.0.1:1", directory.path(), "ada")?;
-    replica.is("disconnected").await;
-    replica.ends(Signal::SIGTERM).await
+    let leader = Replica::start(&hosts, directory.path(), "ada")?;
+    leader.wait_for_health("leading").await;
+    let next = Replica::start(&hosts, directory.path(), "ben")?;
+    next.wait_for_health("following").await;
+
+    leader.process.stop(Signal::SIGKILL).await?;
+
+    tokio::time::timeout(max_failover_time(&client), next.wait_for_health("leading")).await?;
+    next.shut_down(Signal::SIGTERM).await
 }
 
 #[tokio::test]
-async fn the_exit_status_tells_whether_a_start_can_help() -> Result<(), Failure> {
+async fn replica_without_server_reports_disconnected_and_shuts_down() -> Result<(), BoxError> {
+    let directory = TempDir::new()?;
+    // Nothing listens on this port.
+    let replica = Replica::start("127.0.0.1:1", directory.path(), "ada")?;
+    replica.wait_for_health("disconnected").await;
+    replica.shut_down(Signal::SIGTERM).await
+}
+
+#[tokio::test]
+async fn exit_status_distinguishes_usage_errors_from_failures() -> Result<(), BoxError> {
     let malformed = service("zk1;zk2").output()?;
     assert_eq!(malformed.status.code(), Some(2), "{malformed:?}");
 
     let server = Target::start_async(Options::default()).await?;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
-    // A latch is on the path: the election fails.
+    // A latch node on the selector's path makes the election fail.
     let latch = format!("{ELECTION}/latch-0000000000");
     client.create(latch, "").with_parents().await?;
-    let refused = tokio::task::spawn_blocking(move || service(&hosts).output()).await??;
-    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
+    let failed = tokio::task::spawn_blocking(move || service(&hosts).output()).await??;
+    assert_eq!(failed.status.code(), Some(1), "{failed:?}");
     Ok(())
 }
 
-/// Whoever changes one of the two changes both.
 #[test]
-fn the_page_of_the_recipes_shows_this_service() {
-    let page: String = include_str!("../../../zk-recipes/src/lib.rs")
+fn crate_docs_match_serve_function() {
+    let docs: String = include_str!("../../../zk-recipes/src/lib.rs")
         .lines()
         .filter_map(|line| line.strip_prefix("//!"))
         .map(|line| format!("{}\n", line.strip_prefix(' ').unwrap_or(line)))
         .collect();
     let program = include_str!("../../src/bin/service.rs");
     let start = program.find("/// Runs the job whenever").expect("`serve`");
-    let end = program.find("/// The job.").expect("the end of `serve`");
+    let end = program
+        .find("/// The leader's job.")
+        .expect("the end of `serve`");
     let shown = program[start..end].trim_end();
     assert!(
-        page.contains(shown),
+        docs.contains(shown),
         "zk-recipes/src/lib.rs has to show:\n{shown}"
     );
 }

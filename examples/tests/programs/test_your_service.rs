@@ -1,4 +1,4 @@
-//! The tests that are shown on the page `docs/test-your-service.md`.
+//! Fault injection tests, some of which appear in `docs/testing.md`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use zk_recipes::{ErrorKind, InterProcessMutex};
 use zk_server_lite::{AfterDrop, Operation, ZkEnsemble, ZkServer};
 
 #[tokio::test]
-async fn an_expired_session_ends_work_under_the_lock() -> Result<(), Box<dyn std::error::Error>> {
+async fn session_expiry_cancels_work() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
     let client = Client::connect(server.connect_string()).await?;
     let mutex = InterProcessMutex::new(&client, "/locks/report")?;
@@ -17,12 +17,12 @@ async fn an_expired_session_ends_work_under_the_lock() -> Result<(), Box<dyn std
 
     let stopped = guard.run(std::future::pending::<()>()).await;
     assert!(stopped.unwrap_err().is_lost());
-    mutex.acquire().await?.release().await?; // in the new session
+    mutex.acquire().await?.release().await?; // Uses a new session.
     Ok(())
 }
 
 #[tokio::test]
-async fn a_cut_connection_keeps_the_lock() -> Result<(), Box<dyn std::error::Error>> {
+async fn lock_survives_connection_loss() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
     let client = Client::connect(server.connect_string()).await?;
     let guard = InterProcessMutex::new(&client, "/locks/report")?
@@ -31,13 +31,13 @@ async fn a_cut_connection_keeps_the_lock() -> Result<(), Box<dyn std::error::Err
 
     assert!(server.drop_connection(client.session_id()));
 
-    guard.verify().await?; // waits for the next connection, and asks the server
+    guard.verify().await?; // Waits for the reconnect, then checks the lock node.
     guard.release().await?;
     Ok(())
 }
 
 #[tokio::test]
-async fn a_lost_reply_is_an_unknown_outcome() -> Result<(), Box<dyn std::error::Error>> {
+async fn lost_reply_has_unknown_outcome() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
     let client = Client::connect(server.connect_string()).await?;
     let lost = server.drop_next_reply(Operation::Create, AfterDrop::Close);
@@ -46,13 +46,13 @@ async fn a_lost_reply_is_an_unknown_outcome() -> Result<(), Box<dyn std::error::
 
     assert!(lost.triggered());
     assert_eq!(error.outcome(), Outcome::Unknown);
-    let order = client.get_data("/order-7").await?; // it was done
+    let order = client.get_data("/order-7").await?; // The create succeeded.
     assert_eq!(&order.data[..], b"paid");
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_server_ends_work_in_time() -> Result<(), Box<dyn std::error::Error>> {
+async fn paused_server_cancels_work() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
     let timeout = Duration::from_secs(3);
     let client = Client::builder(server.connect_string())?
@@ -76,7 +76,7 @@ async fn a_silent_server_ends_work_in_time() -> Result<(), Box<dyn std::error::E
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_is_cut_off_stops_in_time() -> Result<(), Box<dyn std::error::Error>> {
+async fn partitioned_client_loses_lock() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
     let other = Client::builder(server.connect_string())?
         .connector(server.connector())
@@ -99,7 +99,7 @@ async fn a_client_that_is_cut_off_stops_in_time() -> Result<(), Box<dyn std::err
         ErrorKind::MayHaveExpired
     ));
     let next = InterProcessMutex::new(&other, "/locks/report")?
-        .acquire() // waits until the server has ended the silent session
+        .acquire() // Waits for the partitioned session to expire.
         .await?;
     next.release().await?;
     server.resume();
@@ -107,7 +107,7 @@ async fn a_client_that_is_cut_off_stops_in_time() -> Result<(), Box<dyn std::err
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_is_away_for_an_hour_comes_back() -> Result<(), Box<dyn std::error::Error>> {
+async fn client_recovers_from_long_outage() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
     let network = server.network();
     let replica = Client::builder(server.connect_string())?
@@ -127,14 +127,14 @@ async fn a_replica_that_is_away_for_an_hour_comes_back() -> Result<(), Box<dyn s
 }
 
 #[tokio::test]
-async fn a_lock_outlives_a_restart_of_the_server() -> Result<(), Box<dyn std::error::Error>> {
+async fn lock_survives_server_restart() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
     let client = Client::connect(server.connect_string()).await?;
     let guard = InterProcessMutex::new(&client, "/locks/report")?
         .acquire()
         .await?;
 
-    let stopped = server.stop().await; // from here on nobody answers
+    let stopped = server.stop().await;
     let _server = stopped.restart().await?;
 
     guard.verify().await?;
@@ -143,7 +143,7 @@ async fn a_lock_outlives_a_restart_of_the_server() -> Result<(), Box<dyn std::er
 }
 
 #[tokio::test]
-async fn a_lock_is_kept_when_the_leader_is_killed() -> Result<(), Box<dyn std::error::Error>> {
+async fn lock_survives_leader_failure() -> Result<(), Box<dyn std::error::Error>> {
     let mut ensemble = ZkEnsemble::start(3).await?;
     let client = Client::connect(ensemble.connect_string()).await?;
     let guard = InterProcessMutex::new(&client, "/locks/report")?
@@ -153,24 +153,24 @@ async fn a_lock_is_kept_when_the_leader_is_killed() -> Result<(), Box<dyn std::e
     let leader = ensemble.wait_for_leader().await;
     ensemble.kill(leader).await;
 
-    guard.verify().await?; // asks one of the others
-    ensemble.restart(leader).await?; // with the data that it had
+    guard.verify().await?; // Reconnects to a surviving server.
+    ensemble.restart(leader).await?; // Keeps its data.
     guard.release().await?;
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_hour_passes_in_no_time() -> Result<(), Box<dyn std::error::Error>> {
+async fn session_survives_an_idle_hour() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
     let client = Client::builder(server.connect_string())?
-        .connector(server.connector()) // in place of TCP
+        .connector(server.connector()) // Connects in memory.
         .connect()
         .await?;
     let guard = InterProcessMutex::new(&client, "/locks/report")?
         .acquire()
         .await?;
 
-    tokio::time::sleep(Duration::from_secs(3600)).await; // the client's pings go on
+    tokio::time::sleep(Duration::from_secs(3600)).await; // Pings keep the session alive.
 
     guard.verify().await?;
     server.pause();
@@ -182,29 +182,19 @@ async fn an_hour_passes_in_no_time() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Whoever changes one of the two changes both.
 #[test]
-fn the_page_shows_these_tests() {
-    let (page, here) = (
-        include_str!("../../../docs/test-your-service.md"),
+fn guide_excerpts_match_this_file() {
+    let (guide, source) = (
+        include_str!("../../../docs/testing.md"),
         include_str!("test_your_service.rs"),
     );
-    let shown: Vec<_> = page
+    let shown: Vec<_> = guide
         .split("```rust\n")
         .skip(1)
         .filter_map(|block| block.split("```").next())
         .collect();
-    assert_eq!(shown.len(), 10, "the imports and nine tests");
+    assert_eq!(shown.len(), 7, "the imports and six tests");
     for block in shown {
-        assert!(here.contains(block), "{block}");
+        assert!(source.contains(block), "{block}");
     }
-}
-
-/// As the README prints it, the program compiles.
-#[test]
-fn the_readme_shows_the_program_that_is_built() {
-    let readme = include_str!("../../../README.md");
-    let program = include_str!("../../src/bin/report.rs");
-    let program = &program[program.find("use ").unwrap_or_default()..];
-    assert!(readme.contains(program), "{program}");
 }

@@ -1,55 +1,58 @@
-//! Who works on which partition, as the workers say it. Pure.
+//! Tracks partition ownership from the workers' output.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What was said so far.
+/// The active worker of each partition.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    at_work: BTreeMap<usize, String>,
+    active: BTreeMap<usize, String>,
     killed: BTreeSet<String>,
 }
 
 impl Ledger {
-    /// Takes in a line of a worker: `ada begins 3 ...` or `ada ends 3`.
+    /// Records a line of worker output, such as `ada starts 3 ...` or `ada stops 3`.
     ///
     /// # Errors
-    /// Two are at work on one partition, somebody ends what he has not begun, or the line is none
-    /// of a worker.
-    pub(crate) fn learn(&mut self, line: &str) -> Result<(), String> {
-        let mut words = line.split(' ');
+    /// Fails if two workers overlap, a worker stops a partition it never started, or the line is
+    /// malformed.
+    pub(crate) fn record(&mut self, line: &str) -> Result<(), String> {
+        let mut fields = line.split(' ');
         let (Some(name), Some(verb), Some(Ok(partition))) =
-            (words.next(), words.next(), words.next().map(str::parse))
+            (fields.next(), fields.next(), fields.next().map(str::parse))
         else {
-            return Err(format!("no worker says {line:?}"));
+            return Err(format!("unexpected worker output: {line:?}"));
         };
         if self.killed.contains(name) {
             return Ok(());
         }
         let before = match verb {
-            "begins" => self.at_work.insert(partition, name.to_owned()),
-            "ends" => match self.at_work.remove(&partition) {
-                Some(ended) if ended == name => None,
-                _ => return Err(format!("{name} ends {partition} without having begun it")),
+            "starts" => self.active.insert(partition, name.to_owned()),
+            "stops" => match self.active.remove(&partition) {
+                Some(owner) if owner == name => None,
+                _ => {
+                    return Err(format!(
+                        "{name} stops {partition} without having started it"
+                    ));
+                }
             },
-            _ => return Err(format!("no worker says {line:?}")),
+            _ => return Err(format!("unexpected worker output: {line:?}")),
         };
         before.map_or(Ok(()), |other| {
             Err(format!(
-                "{name} begins {partition} while {other} is at work on it"
+                "{name} starts {partition} while {other} is working on it"
             ))
         })
     }
 
-    /// A worker is about to be killed: it will not say what it ends, and what it still says does
-    /// not count.
+    /// Clears the partitions of a worker that is about to be killed, and ignores its later output.
     pub(crate) fn killed(&mut self, name: &str) {
-        self.at_work.retain(|_, worker| worker != name);
+        self.active.retain(|_, worker| worker != name);
         self.killed.insert(name.to_owned());
     }
 
-    /// Who is at work, by partition.
-    pub(crate) fn at_work(&self) -> &BTreeMap<usize, String> {
-        &self.at_work
+    /// Returns the active worker of each partition.
+    pub(crate) fn active(&self) -> &BTreeMap<usize, String> {
+        &self.active
     }
 }
 
@@ -57,33 +60,33 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    fn after(lines: &[&str]) -> Result<Ledger, String> {
+    fn replay(lines: &[&str]) -> Result<Ledger, String> {
         let mut ledger = Ledger::default();
-        lines.iter().try_for_each(|line| ledger.learn(line))?;
+        lines.iter().try_for_each(|line| ledger.record(line))?;
         Ok(ledger)
     }
 
     #[test]
-    fn one_after_the_other_is_right() {
-        let ledger = after(&["ada begins 3 with token 7", "ada ends 3", "ben begins 3"]);
-        let at_work = BTreeMap::from([(3, "ben".to_owned())]);
-        assert_eq!(ledger.unwrap().at_work(), &at_work);
+    fn sequential_owners_are_accepted() {
+        let ledger = replay(&["ada starts 3 with token 7", "ada stops 3", "ben starts 3"]);
+        let active = BTreeMap::from([(3, "ben".to_owned())]);
+        assert_eq!(ledger.unwrap().active(), &active);
     }
 
     #[test]
-    fn two_at_once_are_wrong() {
-        let wrong = after(&["ada begins 3", "ben begins 3"]).unwrap_err();
-        assert_eq!(wrong, "ben begins 3 while ada is at work on it");
-        assert!(after(&["ada begins 3", "ben ends 3"]).is_err());
-        assert!(after(&["a panic"]).is_err());
+    fn overlapping_owners_are_rejected() {
+        let error = replay(&["ada starts 3", "ben starts 3"]).unwrap_err();
+        assert_eq!(error, "ben starts 3 while ada is working on it");
+        assert!(replay(&["ada starts 3", "ben stops 3"]).is_err());
+        assert!(replay(&["a panic"]).is_err());
     }
 
     #[test]
-    fn who_is_killed_is_not_at_work() {
-        let mut ledger = after(&["ada begins 3", "ben begins 4"]).unwrap();
+    fn killed_worker_is_ignored() {
+        let mut ledger = replay(&["ada starts 3", "ben starts 4"]).unwrap();
         ledger.killed("ada");
-        ledger.learn("ada begins 5").unwrap();
-        ledger.learn("ben begins 3").unwrap();
-        assert_eq!(ledger.at_work().len(), 2);
+        ledger.record("ada starts 5").unwrap();
+        ledger.record("ben starts 3").unwrap();
+        assert_eq!(ledger.active().len(), 2);
     }
 }

@@ -1,10 +1,8 @@
-//! How do workers divide numbered partitions among themselves? Processes join, leave, are paused
-//! and killed, while each partition is worked on by one of them at a time.
+//! Distributing partitions across workers with `GroupMember` and one lock per partition.
 //!
-//! [`worker`] is the program to copy. Here is what starts and ends the workers, and judges them:
-//! two must never be at work on one partition, and after each change every partition must have its
-//! worker again, within the time that servers take to notice a killed one. The exit status is 0
-//! only if both were so. Without arguments it starts a server of its own inside this process.
+//! [`worker`] is the code to copy. This file is a harness that starts, pauses, stops and kills
+//! worker processes. It checks that no partition ever has two workers, and that every partition is
+//! reassigned within the failover time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::PipeWriter;
@@ -13,7 +11,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::Parser;
-use examples::processes::{Process, end_with_parent, takeover};
+use examples::processes::{Process, exit_with_parent, max_failover_time};
 use examples::server::Server;
 use ledger::Ledger;
 use nix::sys::signal::Signal;
@@ -25,75 +23,74 @@ use zk_recipes::InterProcessMutex;
 mod ledger;
 mod worker;
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Workers divide partitions among themselves, while they join, leave and are killed.
+/// Distribute partitions across workers that join, leave and crash.
 #[derive(Debug, Parser)]
 #[command(name = "partitions")]
-struct Arguments {
-    /// A real ensemble instead of the embedded server: `host:port[,host:port...][/chroot]`
+struct Args {
+    /// Use this ensemble instead of an embedded server: `host:port[,host:port...][/chroot]`
     #[arg(long, value_name = "HOSTS")]
     connect: Option<String>,
-    /// Be one worker, with this name, for as long as standard input is open
+    /// Run as a single worker with this name until standard input is closed
     #[arg(long, value_name = "NAME", requires = "connect")]
     worker: Option<String>,
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let ended = match Arguments::parse() {
-        Arguments {
+    let result = match Args::parse() {
+        Args {
             connect: Some(hosts),
             worker: Some(name),
         } => {
-            end_with_parent();
+            exit_with_parent();
             worker::run(&name, &hosts).await
         }
-        Arguments { connect, .. } => demonstrate(connect).await,
+        Args { connect, .. } => run_demo(connect).await,
     };
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("partitions: {failure}");
+        Err(error) => {
+            eprintln!("partitions: {error}");
             ExitCode::FAILURE
         }
     }
 }
 
-async fn demonstrate(connect: Option<String>) -> Result<(), Failure> {
+async fn run_demo(connect: Option<String>) -> Result<(), BoxError> {
     let server = Server::new(connect).await?;
     let mut fleet = Fleet::new(server.hosts()).await?;
     fleet.start("ada")?;
-    fleet.settled().await?;
+    fleet.wait_rebalanced().await?;
     fleet.start("ben")?;
-    fleet.settled().await?;
-    fleet.start_unnoticed("cleo", "ada").await?;
-    fleet.settled().await?;
+    fleet.wait_rebalanced().await?;
+    fleet.start_while_paused("cleo", "ada").await?;
+    fleet.wait_rebalanced().await?;
     fleet.stop("ben").await?;
-    fleet.settled().await?;
+    fleet.wait_rebalanced().await?;
     // Two changes at once.
     fleet.start("dan")?;
     fleet.kill("ada").await?;
-    fleet.settled().await?;
+    fleet.wait_rebalanced().await?;
     fleet.stop("dan").await?;
-    fleet.settled().await?;
+    fleet.wait_rebalanced().await?;
     fleet.stop("cleo").await?;
-    fleet.settled().await?;
+    fleet.wait_rebalanced().await?;
     println!(
-        "correct: never two workers at one partition, and after each of {} changes one at each",
+        "correct: no overlap, and every partition was reassigned after {} membership changes",
         fleet.changes
     );
     Ok(())
 }
 
-/// The workers, and what they say.
+/// The worker processes and their output.
 struct Fleet {
-    /// With the session timeout of a worker.
+    /// Uses the same session timeout as the workers.
     client: Client,
     hosts: String,
     workers: BTreeMap<&'static str, Process>,
-    /// All workers write into one pipe, so that their lines come in the order in which they were
-    /// written.
+    /// Shared by all workers, so that their lines arrive in the order they were written.
     pipe: PipeWriter,
     lines: Lines<BufReader<Receiver>>,
     ledger: Ledger,
@@ -101,7 +98,7 @@ struct Fleet {
 }
 
 impl Fleet {
-    async fn new(hosts: &str) -> Result<Self, Failure> {
+    async fn new(hosts: &str) -> Result<Self, BoxError> {
         let client = Client::builder(hosts)?.session_timeout(worker::SESSION_TIMEOUT);
         let (reader, pipe) = std::io::pipe()?;
         let reader = Receiver::from_owned_fd(OwnedFd::from(reader))?;
@@ -116,7 +113,7 @@ impl Fleet {
         })
     }
 
-    fn start(&mut self, name: &'static str) -> Result<(), Failure> {
+    fn start(&mut self, name: &'static str) -> Result<(), BoxError> {
         println!("{name} joins");
         let mut command = Command::new(std::env::current_exe()?);
         command
@@ -127,14 +124,14 @@ impl Fleet {
         Ok(())
     }
 
-    /// Starts a worker while another one is paused, which goes on with partitions that are not its
-    /// own any more: the new one has to wait for the locks. Without these there would be two at
-    /// work.
-    async fn start_unnoticed(
+    /// Starts a worker while another is paused and cannot see the membership change.
+    ///
+    /// Only the partition locks prevent the two from overlapping.
+    async fn start_while_paused(
         &mut self,
         name: &'static str,
         paused: &'static str,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BoxError> {
         println!("{paused} is paused");
         let before = self.names();
         self.workers[paused].signal(Signal::SIGSTOP)?;
@@ -145,17 +142,17 @@ impl Fleet {
                 && worker::owner(*partition, &after) == Some(name)
         };
         let partition = (0..worker::PARTITIONS).find(changes_hands);
-        let path = worker::lock_path(partition.ok_or("the new worker gets nothing of the other")?);
+        let path = worker::lock_path(partition.ok_or("no partition moves to the new worker")?);
         let lock = InterProcessMutex::new(&self.client, path)?;
         let waits = async {
             while lock.participants().await?.len() < 2 {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
-            Ok::<_, Failure>(())
+            Ok::<_, BoxError>(())
         };
-        let waits = tokio::time::timeout(takeover(&self.client), waits).await;
-        waits.map_err(|_| format!("{name} does not wait for {paused}"))??;
-        println!("{paused} goes on");
+        let waits = tokio::time::timeout(max_failover_time(&self.client), waits).await;
+        waits.map_err(|_| format!("{name} did not queue behind {paused}"))??;
+        println!("{paused} resumes");
         Ok(self.workers[paused].signal(Signal::SIGCONT)?)
     }
 
@@ -163,49 +160,49 @@ impl Fleet {
         self.workers.keys().map(|name| (*name).to_owned()).collect()
     }
 
-    async fn stop(&mut self, name: &'static str) -> Result<(), Failure> {
+    async fn stop(&mut self, name: &'static str) -> Result<(), BoxError> {
         println!("{name} leaves");
-        let status = self.take(name)?.end(Signal::SIGTERM).await?;
+        let status = self.take(name)?.stop(Signal::SIGTERM).await?;
         if !status.success() {
-            return Err(format!("{name} was stopped, and ended with {status}").into());
+            return Err(format!("{name} failed to shut down cleanly: {status}").into());
         }
         Ok(())
     }
 
-    async fn kill(&mut self, name: &'static str) -> Result<(), Failure> {
+    async fn kill(&mut self, name: &'static str) -> Result<(), BoxError> {
         println!("{name} is killed");
         self.ledger.killed(name);
-        self.take(name)?.end(Signal::SIGKILL).await?;
+        self.take(name)?.stop(Signal::SIGKILL).await?;
         Ok(())
     }
 
-    fn take(&mut self, name: &'static str) -> Result<Process, Failure> {
+    fn take(&mut self, name: &'static str) -> Result<Process, BoxError> {
         self.changes += 1;
         Ok(self.workers.remove(name).ok_or("there is no such worker")?)
     }
 
-    /// Waits until each partition is worked on by its owner.
-    async fn settled(&mut self) -> Result<(), Failure> {
+    /// Waits until every partition is being processed by its owner.
+    async fn wait_rebalanced(&mut self) -> Result<(), BoxError> {
         let workers = self.names();
-        let wanted: BTreeMap<_, _> = (0..worker::PARTITIONS)
+        let expected: BTreeMap<_, _> = (0..worker::PARTITIONS)
             .filter_map(|partition| {
                 Some((partition, worker::owner(partition, &workers)?.to_owned()))
             })
             .collect();
-        let limit = takeover(&self.client);
-        let settled = async {
-            while *self.ledger.at_work() != wanted {
+        let limit = max_failover_time(&self.client);
+        let rebalanced = async {
+            while *self.ledger.active() != expected {
                 let line = self.lines.next_line().await?.ok_or("the pipe is closed")?;
                 println!("  {line}");
-                self.ledger.learn(&line)?;
+                self.ledger.record(&line)?;
             }
-            Ok::<_, Failure>(())
+            Ok::<_, BoxError>(())
         };
-        match tokio::time::timeout(limit, settled).await {
-            Ok(settled) => settled,
+        match tokio::time::timeout(limit, rebalanced).await {
+            Ok(rebalanced) => rebalanced,
             Err(_) => {
-                let found = self.ledger.at_work();
-                Err(format!("{found:?} are at work after {limit:?}, not {wanted:?}").into())
+                let found = self.ledger.active();
+                Err(format!("expected {expected:?} within {limit:?}, got {found:?}").into())
             }
         }
     }
@@ -216,14 +213,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_are_dealt_out_evenly() {
+    fn partitions_are_assigned_evenly() {
         for count in 1..=worker::PARTITIONS + 1 {
             let workers: BTreeSet<_> = (0..count).map(|number| format!("w{number}")).collect();
             let mut shares: BTreeMap<_, usize> =
                 workers.iter().map(|name| (name.as_str(), 0)).collect();
             for partition in 0..worker::PARTITIONS {
                 let owner = worker::owner(partition, &workers).expect("there are workers");
-                *shares.get_mut(owner).expect("one of them") += 1;
+                *shares.get_mut(owner).expect("the owner is a worker") += 1;
             }
             let (least, most) = (shares.values().min(), shares.values().max());
             assert!(

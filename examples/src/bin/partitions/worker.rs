@@ -1,18 +1,11 @@
-//! A worker that shares numbered partitions with others, so that each partition is worked on by one
-//! of them at a time.
+//! A worker that processes its share of a fixed set of partitions.
 //!
-//! Four parts, each of which guarantees one thing:
-//!
-//! * The **group**: every worker learns who is there. But the workers do not learn it at the same
-//!   moment.
-//! * [`owner`], a pure function of the members' ids: workers who know of the same members agree on
-//!   who works on what, without a word to each other. While they know of different ones, two may
-//!   take a partition for theirs, or nobody does.
-//! * The **lock** of each partition: whoever takes a partition for his waits until the last owner
-//!   has released it, or until the session of the last owner has ended. So two are never at work on
-//!   one partition, whatever they know of the group.
-//! * The **fencing token**: what the work writes to can refuse a worker that was paused for longer
-//!   than its session, see [`FencingToken`].
+//! * The **group** lists the live workers. Workers see membership changes at different times.
+//! * [`owner`] maps partitions to workers, so workers with the same view agree without
+//!   communicating. While views differ, a partition can have two claimants or none.
+//! * A **lock** per partition makes the new owner wait until the previous owner releases it or
+//!   loses its session.
+//! * The [`FencingToken`] lets storage reject a worker that was paused past its session timeout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,12 +17,11 @@ use tokio::task::JoinSet;
 use zk_client::Client;
 use zk_recipes::{FencingToken, GroupMember, InterProcessMutex};
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// All workers must know the same number.
+/// Must be the same for all workers.
 pub(crate) const PARTITIONS: usize = 6;
-/// How long the partitions of a worker rest at most after it was killed, but for one tick of the
-/// server.
+/// A crashed worker's partitions are idle for up to this long, plus one server tick.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 const WORKERS: &str = "/examples/partitions/workers";
 
@@ -37,18 +29,17 @@ pub(crate) fn lock_path(partition: usize) -> String {
     format!("/examples/partitions/locks/{partition}")
 }
 
-/// Whose a partition is. `None` if there are no workers.
+/// Returns the owner of a partition, or `None` if there are no workers.
 ///
-/// The partitions are dealt out like cards: nobody has two more than another one. Many change hands
-/// when a worker comes or goes; where that is expensive, take a function that moves fewer, such as
-/// rendezvous hashing. Everything else remains as it is.
+/// Round-robin assignment is balanced, but moves many partitions on each membership change. If
+/// moves are expensive, use rendezvous hashing instead.
 pub(crate) fn owner(partition: usize, workers: &BTreeSet<String>) -> Option<&str> {
-    let turn = partition.checked_rem(workers.len())?;
-    workers.iter().nth(turn).map(String::as_str)
+    let index = partition.checked_rem(workers.len())?;
+    workers.iter().nth(index).map(String::as_str)
 }
 
-/// Works on what is this worker's, until SIGTERM.
-pub(crate) async fn run(name: &str, hosts: &str) -> Result<(), Failure> {
+/// Processes this worker's partitions until SIGTERM.
+pub(crate) async fn run(name: &str, hosts: &str) -> Result<(), BoxError> {
     let mut terminate = signal(SignalKind::terminate())?;
     let client = Client::builder(hosts)?
         .session_timeout(SESSION_TIMEOUT)
@@ -59,68 +50,75 @@ pub(crate) async fn run(name: &str, hosts: &str) -> Result<(), Failure> {
     let mut partitions = JoinSet::new();
     for partition in 0..PARTITIONS {
         let lock = InterProcessMutex::new(&client, lock_path(partition))?;
-        partitions.spawn(attend(partition, name.to_owned(), lock, workers.clone()));
+        partitions.spawn(manage_partition(
+            partition,
+            name.to_owned(),
+            lock,
+            workers.clone(),
+        ));
     }
-    let ended = tokio::select! {
+    let result = tokio::select! {
         _ = terminate.recv() => Ok(()),
-        ended = follow::workers(&client, WORKERS, &sender) => ended.map_err(Failure::from),
-        Some(ended) = partitions.join_next() => ended.map_err(Failure::from).flatten(),
+        result = follow::workers(&client, WORKERS, &sender) => result.map_err(BoxError::from),
+        Some(result) = partitions.join_next() => result.map_err(BoxError::from).flatten(),
     };
-    // No work may be left when the end of the session releases the locks.
+    // Stop all work before closing the session releases the locks.
     partitions.shutdown().await;
     member.leave().await?;
     client.close().await?;
-    ended
+    result
 }
 
-/// Works on one partition whenever it is this worker's. Returns only an error.
-async fn attend(
+/// Processes a partition whenever this worker owns it. Returns only on error.
+async fn manage_partition(
     partition: usize,
     name: String,
     lock: InterProcessMutex,
     mut workers: watch::Receiver<BTreeSet<String>>,
-) -> Result<(), Failure> {
+) -> Result<(), BoxError> {
     let is_mine = |workers: &BTreeSet<String>| owner(partition, workers) == Some(&name);
     loop {
         drop(workers.wait_for(is_mine).await?);
         tokio::select! {
-            // Drops the wait for the lock; or the work, and after that the guard, which releases
-            // the lock.
-            other = async { workers.wait_for(|now| !is_mine(now)).await.map(drop) } => other?,
-            refused = work_under(&lock, partition, &name) => return refused,
+            // Cancels the pending acquisition, or cancels the work and then releases the lock.
+            result = async { workers.wait_for(|now| !is_mine(now)).await.map(drop) } => result?,
+            result = work_with_lock(&lock, partition, &name) => return result,
         }
     }
 }
 
-async fn work_under(lock: &InterProcessMutex, partition: usize, name: &str) -> Result<(), Failure> {
+async fn work_with_lock(
+    lock: &InterProcessMutex,
+    partition: usize,
+    name: &str,
+) -> Result<(), BoxError> {
     loop {
         let guard = lock.acquire().await?;
-        // `run` drops the work before another worker can have the lock. Then this one waits for it
-        // again.
-        if let Err(stopped) = guard
+        // `run` cancels the work before another worker can acquire the lock.
+        if let Err(error) = guard
             .run(work(partition, name, guard.fencing_token()))
             .await
         {
-            eprintln!("{name} {stopped}");
+            eprintln!("{name} was interrupted: {error}");
         }
     }
 }
 
-/// The work, which goes on until it is dropped.
+/// Simulates work that runs until it is canceled.
 async fn work(partition: usize, name: &str, token: FencingToken) {
-    println!("{name} begins {partition} with token {token}");
-    let _end = End { partition, name };
+    println!("{name} starts {partition} with token {token}");
+    let _report = ReportStop { partition, name };
     std::future::pending().await
 }
 
-/// Says that the work has ended, when it is dropped.
-struct End<'w> {
+/// Reports the end of the work when dropped.
+struct ReportStop<'w> {
     partition: usize,
     name: &'w str,
 }
 
-impl Drop for End<'_> {
+impl Drop for ReportStop<'_> {
     fn drop(&mut self) {
-        println!("{} ends {}", self.name, self.partition);
+        println!("{} stops {}", self.name, self.partition);
     }
 }

@@ -1,7 +1,6 @@
-//! Programs that use other libraries, and those that replace them, do one job together, at the same
-//! time on the same server. They are the ones on the pages `docs/from-*.md`.
+//! Runs each program from `docs/migration/` alongside its Rust port on the same server.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+#![expect(clippy::unwrap_used, reason = "test helpers panic on failure")]
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,63 +16,68 @@ use tests::target::Target;
 use zk_client::Client;
 use zk_recipes::InterProcessMutex;
 
-use crate::Failure;
+use crate::BoxError;
 
 const CONFIG: &str = "/app/config";
 const WORKERS: &str = "/app/workers";
-/// Java has to start, too, on a machine that may have much to do.
-const LONG: Duration = Duration::from_secs(120);
+/// Allows for JVM startup on a loaded machine.
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-/// A running program, and the file that it prints into.
+/// A running program and the file that captures its output.
 struct Running {
     process: Process,
     output: PathBuf,
 }
 
 impl Running {
-    fn start(mut command: Command, directory: &TempDir, name: &str) -> Result<Self, Failure> {
+    fn start(mut command: Command, directory: &TempDir, name: &str) -> Result<Self, BoxError> {
         let output = directory.path().join(name);
         command.stdout(File::create(&output)?);
         let process = Process::start(command)?;
         Ok(Self { process, output })
     }
 
-    fn printed(&self) -> Vec<String> {
+    fn output_lines(&self) -> Vec<String> {
         let text = std::fs::read_to_string(&self.output).unwrap();
         text.lines().map(str::to_owned).collect()
     }
 
-    async fn prints(&self, lines: &[&str]) {
+    async fn wait_for_output(&self, lines: &[&str]) {
         let name = self.output.display();
-        let printed = async || (self.printed() == lines).then_some(());
-        eventually(&format!("{name} has {lines:?}"), WAIT_TIMEOUT, printed).await;
+        let output_lines = async || (self.output_lines() == lines).then_some(());
+        eventually(&format!("{name} has {lines:?}"), WAIT_TIMEOUT, output_lines).await;
     }
 
-    /// What it has printed, once it has ended as it should.
-    async fn ends(self) -> Result<Vec<String>, Failure> {
+    /// Waits for a successful exit and returns the output lines.
+    async fn finish(self) -> Result<Vec<String>, BoxError> {
         let Self { process, output } = self;
-        let status = tokio::time::timeout(LONG, process.wait()).await??;
+        let status = tokio::time::timeout(PROCESS_TIMEOUT, process.wait()).await??;
         assert!(status.success(), "{}: {status}", output.display());
         let text = std::fs::read_to_string(&output)?;
         Ok(text.lines().map(str::to_owned).collect())
     }
 }
 
-/// Waits until so many hold the lock or wait for it.
-async fn queued(lock: &InterProcessMutex, count: usize) {
-    let is_so = async || (lock.participants().await.unwrap().len() == count).then_some(());
-    eventually(&format!("{count} are in the queue"), LONG, is_so).await;
+/// Waits until the lock has `count` participants, including the holder.
+async fn wait_for_participants(lock: &InterProcessMutex, count: usize) {
+    let check = async || (lock.participants().await.unwrap().len() == count).then_some(());
+    eventually(
+        &format!("{count} lock participants"),
+        PROCESS_TIMEOUT,
+        check,
+    )
+    .await;
 }
 
-/// The class path of the compiled program.
+/// Compiles `Invoices.java` and returns its class path.
 fn compiled(directory: &Path) -> Result<String, String> {
     let jars = ["curator-recipes.jar", "slf4j-simple.jar"];
     let mut jars = java::debian_jars(&jars, "libcurator-recipes-java")?;
-    let source = repository().join("examples/before/Invoices.java");
+    let source = repository().join("examples/migration/Invoices.java");
     java::compile(&source, &jars, directory)?;
     jars.push(directory.to_owned());
     Ok(java::class_path(&jars))
@@ -81,7 +85,7 @@ fn compiled(directory: &Path) -> Result<String, String> {
 
 #[tokio::test]
 #[ignore = "needs Curator"]
-async fn curator_and_we_number_invoices_together() -> Result<(), Failure> {
+async fn curator_and_rust_issue_unique_invoice_numbers() -> Result<(), BoxError> {
     const EACH: usize = 25;
     let directory = TempDir::new()?;
     let classes = directory.path().to_owned();
@@ -92,26 +96,26 @@ async fn curator_and_we_number_invoices_together() -> Result<(), Failure> {
     let client = Client::connect(&hosts).await?;
     let first = client.create("/shop/last-invoice", "0").with_parents();
     first.await?;
-    // Nobody begins before both are in the queue.
+    // Hold the lock until both programs are queued.
     let mutex = InterProcessMutex::new(&client, "/shop/invoicing")?;
     let held = mutex.acquire().await?;
 
-    let mut theirs = Command::new(java::runtime()?);
-    theirs
+    let mut original = Command::new(java::runtime()?);
+    original
         .args(java::FAST_STARTUP_FLAGS)
         .arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=warn")
         .args(["-cp", &classes, "Invoices", &hosts, &EACH.to_string()]);
-    let mut ours = Command::new(env!("CARGO_BIN_EXE_invoices"));
-    ours.args([&hosts, &EACH.to_string()]);
-    let theirs = Running::start(theirs, &directory, "theirs")?;
-    let ours = Running::start(ours, &directory, "ours")?;
-    queued(&mutex, 3).await;
+    let mut port = Command::new(env!("CARGO_BIN_EXE_from_curator"));
+    port.args([&hosts, &EACH.to_string()]);
+    let original = Running::start(original, &directory, "original")?;
+    let port = Running::start(port, &directory, "port")?;
+    wait_for_participants(&mutex, 3).await;
     held.release().await?;
 
     let mut numbers = Vec::new();
-    for printed in [theirs.ends().await?, ours.ends().await?] {
-        assert_eq!(printed.len(), EACH);
-        for number in printed {
+    for output_lines in [original.finish().await?, port.finish().await?] {
+        assert_eq!(output_lines.len(), EACH);
+        for number in output_lines {
             numbers.push(number.parse::<usize>()?);
         }
     }
@@ -122,7 +126,7 @@ async fn curator_and_we_number_invoices_together() -> Result<(), Failure> {
 
 #[tokio::test]
 #[ignore = "needs kazoo"]
-async fn kazoo_and_we_take_a_configuration_in_turn() -> Result<(), Failure> {
+async fn kazoo_and_rust_share_the_restart_lock() -> Result<(), BoxError> {
     let python = python::with_kazoo().unwrap();
     let server = Target::start_async(Options::default()).await?;
     let hosts = server.connect_string();
@@ -133,66 +137,70 @@ async fn kazoo_and_we_take_a_configuration_in_turn() -> Result<(), Failure> {
     let held = lock.acquire().await?;
 
     let directory = TempDir::new()?;
-    let mut theirs = Command::new(python);
-    theirs.arg(repository().join("examples/before/rolling_restart.py"));
-    theirs.args([&hosts, "theirs"]);
-    let mut ours = Command::new(env!("CARGO_BIN_EXE_rolling_restart"));
-    ours.args([&hosts, "ours"]);
+    let mut original = Command::new(python);
+    original.arg(repository().join("examples/migration/rolling_restart.py"));
+    original.args([&hosts, "original"]);
+    let mut port = Command::new(env!("CARGO_BIN_EXE_from_kazoo"));
+    port.args([&hosts, "port"]);
     let both = [
-        Running::start(theirs, &directory, "theirs")?,
-        Running::start(ours, &directory, "ours")?,
+        Running::start(original, &directory, "original")?,
+        Running::start(port, &directory, "port")?,
     ];
-    queued(&lock, 3).await;
+    wait_for_participants(&lock, 3).await;
     let mut workers = client.get_children(WORKERS).await?.names;
     workers.sort_unstable();
-    assert_eq!(workers, ["ours", "theirs"]);
+    assert_eq!(workers, ["original", "port"]);
     for worker in &both {
-        assert!(worker.printed().is_empty(), "it has not waited");
+        assert!(
+            worker.output_lines().is_empty(),
+            "the worker did not wait for the lock"
+        );
     }
     held.release().await?;
     for worker in &both {
-        worker.prints(&["takes blue"]).await;
+        worker.wait_for_output(&["applying blue"]).await;
     }
     client.set_data(CONFIG, "green").await?;
     for worker in &both {
-        worker.prints(&["takes blue", "takes green"]).await;
+        worker
+            .wait_for_output(&["applying blue", "applying green"])
+            .await;
     }
     client.set_data(CONFIG, "stop").await?;
     for worker in both {
-        worker.ends().await?;
+        worker.finish().await?;
     }
     client.sync(WORKERS).await?;
     assert!(client.get_children(WORKERS).await?.names.is_empty());
     Ok(())
 }
 
-/// A program of `zk-bench/peers`.
-fn built(name: &str) -> Result<PathBuf, String> {
-    let built = repository().join("zk-bench/peers/target/debug/examples");
-    let built = built.join(name);
-    if built.exists() {
-        return Ok(built);
+/// Returns the path of a prebuilt example from `zk-bench/peers`.
+fn peer_example(name: &str) -> Result<PathBuf, String> {
+    let peer_example = repository().join("zk-bench/peers/target/debug/examples");
+    let peer_example = peer_example.join(name);
+    if peer_example.exists() {
+        return Ok(peer_example);
     }
     Err(format!(
         "{} is missing: run `cargo build --examples --manifest-path zk-bench/peers/Cargo.toml \
          --target-dir zk-bench/peers/target`",
-        built.display()
+        peer_example.display()
     ))
 }
 
 #[tokio::test]
 #[ignore = "needs the programs in zk-bench/peers"]
-async fn programs_with_other_rust_clients_and_ours_follow_one_configuration() -> Result<(), Failure>
-{
+async fn all_rust_clients_see_configuration_changes() -> Result<(), BoxError> {
     let names = [
         "follow_zookeeper_client",
         "follow_zookeeper_async",
         "follow_tokio_zookeeper",
         "follow_zookeeper",
     ];
-    let others: Result<Vec<_>, _> = names.into_iter().map(built).collect();
+    let others: Result<Vec<_>, _> = names.into_iter().map(peer_example).collect();
     let mut programs = others.unwrap();
-    programs.push(env!("CARGO_BIN_EXE_follow_config").into());
+    programs.push(env!("CARGO_BIN_EXE_from_rust_clients").into());
     let server = Target::start_async(Options::default()).await?;
     let client = Client::connect(server.connect_string()).await?;
     client.create(CONFIG, "blue").with_parents().await?;
@@ -203,24 +211,24 @@ async fn programs_with_other_rust_clients_and_ours_follow_one_configuration() ->
     for program in &programs {
         let name = program.file_name().unwrap().to_str().unwrap();
         let mut command = Command::new(program);
-        // Not all of them take several hosts.
+        // Some clients accept only one host.
         command.args([&server.addr().to_string(), name]);
         workers.push(Running::start(command, &directory, name)?);
     }
     for worker in &workers {
-        worker.prints(&["blue"]).await;
+        worker.wait_for_output(&["blue"]).await;
     }
     client.sync(WORKERS).await?;
     let listed = client.get_children(WORKERS).await?.names;
     assert_eq!(listed.len(), programs.len(), "{listed:?}");
     client.set_data(CONFIG, "green").await?;
     for worker in &workers {
-        worker.prints(&["blue", "green"]).await;
+        worker.wait_for_output(&["blue", "green"]).await;
     }
     client.set_data(CONFIG, "stop").await?;
     for worker in workers {
         assert_eq!(
-            with_timeout(worker.ends()).await?,
+            with_timeout(worker.finish()).await?,
             ["blue", "green", "stop"]
         );
     }

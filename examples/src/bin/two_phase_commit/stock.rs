@@ -1,51 +1,49 @@
-//! The stock service: reserves apples for an order before it votes, and sells them when all have
-//! said yes.
+//! The stock service, a participant that reserves apples before voting and sells them on commit.
 
 use std::collections::BTreeMap;
 
 use zk_client::Client;
 use zk_recipes::{TransactionParticipant, TransactionTask};
 
-use super::book::Book;
-use super::{Failure, PATH, reached};
+use super::store::Store;
+use super::{BoxError, PATH, crash_point};
 
-/// How many apples there are at the beginning.
+/// The initial stock.
 pub(crate) const APPLES: u32 = 100;
 
-/// Serves until an error.
-pub(crate) async fn run(client: &Client, book: Book) -> Result<(), Failure> {
+/// Handles transaction tasks until an error occurs.
+pub(crate) async fn run(client: &Client, store: Store) -> Result<(), BoxError> {
     let mut tasks = TransactionParticipant::start(client, PATH, "stock")?;
     while let Some(task) = tasks.next().await.transpose()? {
         match task {
             TransactionTask::Vote(vote) => {
-                reached("asked");
+                crash_point("vote-requested");
                 let apples = std::str::from_utf8(vote.data())?.parse()?;
-                // On the disk before the vote: nobody else gets them, whatever happens to this
-                // process.
-                let reserved = book.change(|stock| reserve(stock, vote.id(), apples))?;
+                // Persist the reservation before voting, so that it survives a crash.
+                let reserved = store.update(|stock| reserve(stock, vote.id(), apples))?;
                 match reserved {
                     Ok(()) => {
-                        reached("prepared");
+                        crash_point("prepared");
                         vote.yes().await?;
                     }
                     Err(reason) => vote.no(&reason).await?,
                 }
-                reached("voted");
+                crash_point("voted");
             }
             TransactionTask::Apply(decided) => {
-                reached("told");
+                crash_point("decision-received");
                 let is_committed = decided.decision().is_committed();
-                book.change(|stock| apply(stock, decided.id(), is_committed))?;
-                reached("applied");
+                store.update(|stock| apply(stock, decided.id(), is_committed))?;
+                crash_point("applied");
                 decided.mark_applied().await?;
-                reached("acknowledged");
+                crash_point("acknowledged");
             }
         }
     }
     Ok(())
 }
 
-/// Asked a second time, because a process was killed before it had voted, this changes nothing.
+/// Reserves apples. Idempotent, because a crash before the vote repeats the request.
 fn reserve(stock: &mut BTreeMap<String, String>, id: &str, apples: u32) -> Result<(), String> {
     if stock.contains_key(id) {
         return Ok(());
@@ -53,13 +51,13 @@ fn reserve(stock: &mut BTreeMap<String, String>, id: &str, apples: u32) -> Resul
     let taken = |entry: &String| entry.split_once(' ')?.1.parse::<u32>().ok();
     let left = APPLES - stock.values().filter_map(taken).sum::<u32>();
     if left < apples {
-        return Err(format!("{left} apples are left"));
+        return Err(format!("only {left} apples in stock"));
     }
     stock.insert(id.to_owned(), format!("reserved {apples}"));
     Ok(())
 }
 
-/// The same: what is sold is not reserved any more, and what was released is gone.
+/// Sells or releases a reservation. Idempotent, because a decision can be redelivered.
 fn apply(stock: &mut BTreeMap<String, String>, id: &str, is_committed: bool) {
     if !is_committed {
         stock.remove(id);

@@ -1,18 +1,18 @@
-//! Takes each new configuration. Of several workers one at a time is out of service for that.
+//! Applies each new configuration, one worker at a time. A port of `rolling_restart.py`.
 
 use zk_client::Client;
 use zk_recipes::{CacheChange, CuratorCache, GroupMember, InterProcessMutex};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let arguments: Vec<String> = std::env::args().collect();
-    let [_, hosts, name] = arguments.as_slice() else {
-        return Err("arguments: HOSTS NAME".into());
+    let args: Vec<String> = std::env::args().collect();
+    let [_, hosts, name] = args.as_slice() else {
+        return Err("usage: HOSTS NAME".into());
     };
     let client = Client::connect(hosts).await?;
     let worker = GroupMember::join(&client, "/app/workers", name, "")?;
     let lock = InterProcessMutex::builder(&client, "/app/restart")
-        .lock_name("__lock__") // as kazoo's Lock names its nodes
+        .lock_name("__lock__") // Match kazoo's lock node names.
         .node_data(name.clone())
         .build()?;
     let config = CuratorCache::builder(&client, "/app/config")
@@ -20,22 +20,22 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .start()?;
     let mut changes = config.changes();
     while let Some(change) = changes.next().await.transpose()? {
-        let (CacheChange::Created(now) | CacheChange::Changed { new: now, .. }) = change else {
-            continue; // it is deleted, or may be old because the connection is lost
+        let (CacheChange::Created(node) | CacheChange::Changed { new: node, .. }) = change else {
+            continue; // Ignore deletions and connection state changes.
         };
-        let configuration = String::from_utf8_lossy(now.data()).into_owned();
+        let configuration = String::from_utf8_lossy(node.data()).into_owned();
         if configuration == "stop" {
             break;
         }
         let guard = lock.acquire().await?;
-        // Stopped before another worker can have the lock.
-        guard.run(take(&configuration)).await?;
+        // `run` cancels the work before another worker can acquire the lock.
+        guard.run(apply(&configuration)).await?;
         guard.release().await?;
     }
     worker.leave().await?;
     Ok(client.close().await?)
 }
 
-async fn take(configuration: &str) {
-    println!("takes {configuration}");
+async fn apply(configuration: &str) {
+    println!("applying {configuration}");
 }

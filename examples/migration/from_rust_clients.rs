@@ -1,13 +1,13 @@
-//! Is in the list of workers, and prints each configuration, until that is `stop`.
+//! Registers as a worker and prints each configuration value until it is `stop`.
 
 use zk_client::Client;
 use zk_recipes::PersistentNode;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let arguments: Vec<String> = std::env::args().collect();
-    let [_, hosts, name] = arguments.as_slice() else {
-        return Err("arguments: HOSTS NAME".into());
+    let args: Vec<String> = std::env::args().collect();
+    let [_, hosts, name] = args.as_slice() else {
+        return Err("usage: HOSTS NAME".into());
     };
     let client = Client::connect(hosts).await?;
     let worker = PersistentNode::start(&client, format!("/app/workers/{name}"), "")?;

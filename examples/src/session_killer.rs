@@ -14,7 +14,7 @@ use zk_proto::jute::{Decode as _, Encode, Reader};
 use zk_proto::session::{ConnectRequest, ConnectResponse, Password, ReplyHeader, RequestHeader};
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
-/// How long each server is tried.
+/// The timeout per server.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -28,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// # Cancellation
 ///
 /// The session may or may not be closed.
-pub async fn session(hosts: &str, session_id: SessionId, passwd: Password) -> io::Result<()> {
+pub async fn kill(hosts: &str, session_id: SessionId, passwd: Password) -> io::Result<()> {
     let takeover = ConnectRequest {
         protocol_version: 0,
         last_zxid_seen: Zxid(0),

@@ -5,14 +5,15 @@ import org.apache.curator.framework.CuratorFrameworkFactory;
 import org.apache.curator.framework.recipes.locks.InterProcessMutex;
 import org.apache.curator.retry.ExponentialBackoffRetry;
 
-/** Gives out invoice numbers. Any number of processes may do so: none is given out twice. */
+/** Issues unique invoice numbers from any number of processes. */
 public class Invoices {
     private static final String LAST = "/shop/last-invoice";
 
     public static void main(String[] arguments) throws Exception {
         String hosts = arguments[0];
         int count = Integer.parseInt(arguments[1]);
-        try (CuratorFramework client = CuratorFrameworkFactory.newClient(hosts, new ExponentialBackoffRetry(100, 10))) {
+        try (CuratorFramework client =
+                CuratorFrameworkFactory.newClient(hosts, new ExponentialBackoffRetry(100, 10))) {
             client.start();
             InterProcessMutex mutex = new InterProcessMutex(client, "/shop/invoicing");
             for (int i = 0; i < count; i++) {

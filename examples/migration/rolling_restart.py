@@ -1,4 +1,4 @@
-"""Takes each new configuration. Of several workers one at a time is out of service for that."""
+"""Applies each new configuration, one worker at a time."""
 
 import queue
 import sys
@@ -21,6 +21,6 @@ def changed(data, stat):
 
 while (configuration := configurations.get()) != "stop":
     with lock:
-        print("takes", configuration, flush=True)
+        print("applying", configuration, flush=True)
 zk.stop()
 zk.close()

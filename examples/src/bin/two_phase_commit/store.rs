@@ -1,25 +1,25 @@
-//! What a service has written down: a file with a line for each order. It is replaced as a whole,
-//! so that after a crash it is as it was before a change or after it. A real service has a database
-//! for this.
+//! A crash-safe store with one line per order, standing in for a database.
+//!
+//! Each update replaces the whole file atomically.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-/// Order numbers, and what the service knows of each. A clone is the same book.
+/// A durable map from order id to state. Clones share the same data.
 #[derive(Clone, Debug)]
-pub(crate) struct Book {
+pub(crate) struct Store {
     path: PathBuf,
     entries: Arc<Mutex<BTreeMap<String, String>>>,
 }
 
-impl Book {
-    /// Reads the file; there need not be one yet.
+impl Store {
+    /// Loads the store. A missing file is treated as empty.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// Fails if the file cannot be read.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let text = match fs::read_to_string(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
@@ -33,25 +33,25 @@ impl Book {
         })
     }
 
-    /// All entries as they are now.
+    /// Returns a snapshot of all entries.
     pub(crate) fn entries(&self) -> BTreeMap<String, String> {
         let entries = self.entries.lock();
-        entries.unwrap_or_else(PoisonError::into_inner).clone()
+        entries.expect("mutex is not poisoned").clone()
     }
 
-    /// Changes the entries with a function. When this returns, what it did is on the disk.
+    /// Applies `update` to the entries and fsyncs the result.
     ///
     /// # Errors
-    /// The file cannot be written.
-    pub(crate) fn change<T>(
+    /// Fails if the file cannot be written.
+    pub(crate) fn update<T>(
         &self,
-        change: impl FnOnce(&mut BTreeMap<String, String>) -> T,
+        update: impl FnOnce(&mut BTreeMap<String, String>) -> T,
     ) -> io::Result<T> {
-        // Tells the runtime that this thread waits for the disk.
+        // Let the runtime move other tasks off this thread during the fsync.
         tokio::task::block_in_place(|| {
-            let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut entries = self.entries.lock().expect("mutex is not poisoned");
             let mut changed = entries.clone();
-            let result = change(&mut changed);
+            let result = update(&mut changed);
             if *entries != changed {
                 write(&self.path, &changed)?;
                 *entries = changed;

@@ -1,34 +1,33 @@
-//! Who held a lock, from when to when, and whether that was right.
+//! Checks a recorded lock history for mutual exclusion, fairness and fencing.
 //!
-//! The check is pure: it takes a list of events in the order in which one process saw them. It
-//! knows no client, so it works for locks of any library.
+//! The checker takes events in the order a single process observed them. It performs no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-/// What happened to a contender.
+/// An event in the life of a lock contender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// It is in the queue.
+    /// The contender joined the queue.
     Queued,
-    /// It stopped waiting.
+    /// The contender stopped waiting.
     Cancelled,
-    /// It holds the lock.
+    /// The contender acquired the lock.
     Granted {
         /// The fencing token of the grant.
         token: u64,
     },
-    /// It is about to let go.
+    /// The holder is about to release the lock.
     Released,
-    /// Its session is about to be ended at the server. From here on others may hold.
-    Ended,
-    /// It was told that it lost the lock.
-    Told,
-    /// It wrote to the resource, and was let or was refused.
+    /// The holder's session is about to be killed, so another contender may acquire the lock.
+    SessionKilled,
+    /// The holder was notified that it lost the lock.
+    LossNotified,
+    /// The contender attempted a write to the protected resource.
     Wrote {
-        /// The token that it showed.
+        /// The fencing token sent with the write.
         token: u64,
-        /// Whether the resource took it.
+        /// Whether the resource accepted the write.
         accepted: bool,
     },
 }
@@ -39,47 +38,47 @@ pub struct History {
     events: Vec<(&'static str, Event)>,
 }
 
-/// What is wrong with a history.
+/// A violation of the lock's guarantees.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// Two held at once.
+    /// Two contenders held the lock at once.
     TwoHolders {
-        /// Who held.
+        /// The existing holder.
         holder: &'static str,
-        /// Who was let in.
+        /// The contender that acquired the lock.
         intruder: &'static str,
     },
-    /// Somebody was let in before one who had queued earlier.
+    /// The lock was granted out of queue order.
     OutOfTurn {
-        /// Who was let in.
+        /// The contender that acquired the lock.
         granted: &'static str,
-        /// Whose turn it was.
+        /// The contender at the head of the queue.
         expected: Option<&'static str>,
     },
-    /// A token did not grow.
+    /// A fencing token did not increase.
     TokenNotGreater {
-        /// Whose.
+        /// The contender that acquired the lock.
         granted: &'static str,
-        /// The token before.
+        /// The highest earlier token.
         before: u64,
-        /// The token.
+        /// The new token.
         token: u64,
     },
-    /// The resource took the write of one who had been overtaken.
+    /// The resource accepted a write with a stale token.
     StaleWrite {
-        /// Who wrote.
+        /// The former holder.
         writer: &'static str,
-        /// With which token.
+        /// The stale token.
         token: u64,
     },
-    /// A holder whose session ended was never told.
-    NotTold {
-        /// Who.
+    /// A holder was never notified that its session was killed.
+    LossNotReported {
+        /// The former holder.
         holder: &'static str,
     },
-    /// Somebody waits, or holds, to the end.
+    /// A contender was still waiting or holding the lock at the end.
     Unfinished {
-        /// Who.
+        /// The contender's name.
         contender: &'static str,
     },
 }
@@ -88,14 +87,11 @@ impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TwoHolders { holder, intruder } => {
-                write!(f, "{intruder} got the lock while {holder} had it")
+                write!(f, "{intruder} acquired the lock while {holder} held it")
             }
             Self::OutOfTurn { granted, expected } => match expected {
-                Some(expected) => write!(
-                    f,
-                    "{granted} got the lock, but it was the turn of {expected}"
-                ),
-                None => write!(f, "{granted} got the lock without waiting for it"),
+                Some(expected) => write!(f, "{granted} acquired the lock ahead of {expected}"),
+                None => write!(f, "{granted} acquired the lock without queuing"),
             },
             Self::TokenNotGreater {
                 granted,
@@ -105,19 +101,16 @@ impl fmt::Display for Violation {
             Self::StaleWrite { writer, token } => {
                 write!(
                     f,
-                    "a write of {writer} with the old token {token} was accepted"
+                    "a write by {writer} with stale token {token} was accepted"
                 )
             }
-            Self::NotTold { holder } => {
-                write!(
-                    f,
-                    "the session of {holder} ended, and it did not learn that"
-                )
+            Self::LossNotReported { holder } => {
+                write!(f, "{holder} was not notified that it lost the lock")
             }
             Self::Unfinished { contender } => {
                 write!(
                     f,
-                    "{contender} still waited for the lock, or had it, at the end"
+                    "{contender} was still waiting or holding the lock at the end"
                 )
             }
         }
@@ -125,12 +118,12 @@ impl fmt::Display for Violation {
 }
 
 impl History {
-    /// Adds an event.
-    pub fn push(&mut self, who: &'static str, event: Event) {
-        self.events.push((who, event));
+    /// Appends an event.
+    pub fn push(&mut self, name: &'static str, event: Event) {
+        self.events.push((name, event));
     }
 
-    /// How many times the lock was granted.
+    /// Returns the number of times the lock was granted.
     pub fn grants(&self) -> usize {
         let granted = |event: &Event| matches!(event, Event::Granted { .. });
         self.events
@@ -139,94 +132,96 @@ impl History {
             .count()
     }
 
-    /// Everything that is wrong: mutual exclusion, order, tokens, and that those who lost the lock
-    /// learned of it.
+    /// Returns all violations in the history.
     ///
-    /// A holder whose session is ended counts as out from that moment: that it goes on until it is
-    /// told is what tokens are for, and they are judged by what the resource took.
-    pub fn judge(&self) -> Vec<Violation> {
-        let mut wrong = Vec::new();
+    /// A holder stops counting as one when its session is killed. It may keep working until it is
+    /// notified, so its later writes are checked against the fencing tokens instead.
+    pub fn violations(&self) -> Vec<Violation> {
+        let mut violations = Vec::new();
         let mut queue: VecDeque<&'static str> = VecDeque::new();
         let mut holder: Option<&'static str> = None;
-        let mut untold: BTreeMap<&'static str, ()> = BTreeMap::new();
+        let mut unnotified: BTreeMap<&'static str, ()> = BTreeMap::new();
         let mut highest = None;
-        for &(who, event) in &self.events {
+        for &(name, event) in &self.events {
             match event {
-                Event::Queued => queue.push_back(who),
-                Event::Cancelled => queue.retain(|waiting| *waiting != who),
+                Event::Queued => queue.push_back(name),
+                Event::Cancelled => queue.retain(|waiting| *waiting != name),
                 Event::Granted { token } => {
                     if let Some(holder) = holder {
-                        wrong.push(Violation::TwoHolders {
+                        violations.push(Violation::TwoHolders {
                             holder,
-                            intruder: who,
+                            intruder: name,
                         });
                     }
-                    if queue.front() == Some(&who) {
+                    if queue.front() == Some(&name) {
                         queue.pop_front();
                     } else {
                         let expected = queue.front().copied();
-                        wrong.push(Violation::OutOfTurn {
-                            granted: who,
+                        violations.push(Violation::OutOfTurn {
+                            granted: name,
                             expected,
                         });
-                        queue.retain(|waiting| *waiting != who);
+                        queue.retain(|waiting| *waiting != name);
                     }
                     match highest {
                         Some(before) if before >= token => {
-                            wrong.push(Violation::TokenNotGreater {
-                                granted: who,
+                            violations.push(Violation::TokenNotGreater {
+                                granted: name,
                                 before,
                                 token,
                             });
                         }
                         _ => highest = Some(token),
                     }
-                    holder = Some(who);
+                    holder = Some(name);
                 }
-                Event::Released => holder = holder.filter(|holder| *holder != who),
-                Event::Ended => {
-                    if holder == Some(who) {
-                        untold.insert(who, ());
+                Event::Released => holder = holder.filter(|holder| *holder != name),
+                Event::SessionKilled => {
+                    if holder == Some(name) {
+                        unnotified.insert(name, ());
                         holder = None;
                     }
                 }
-                Event::Told => {
-                    untold.remove(who);
+                Event::LossNotified => {
+                    unnotified.remove(name);
                 }
                 Event::Wrote { token, accepted } => {
                     if accepted && highest.is_some_and(|highest| token < highest) {
-                        wrong.push(Violation::StaleWrite { writer: who, token });
+                        violations.push(Violation::StaleWrite {
+                            writer: name,
+                            token,
+                        });
                     }
                 }
             }
         }
-        wrong.extend(
-            untold
+        violations.extend(
+            unnotified
                 .into_keys()
-                .map(|holder| Violation::NotTold { holder }),
+                .map(|holder| Violation::LossNotReported { holder }),
         );
         let unfinished = queue.into_iter().chain(holder);
-        wrong.extend(unfinished.map(|contender| Violation::Unfinished { contender }));
-        wrong
+        violations.extend(unfinished.map(|contender| Violation::Unfinished { contender }));
+        violations
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Event::{Cancelled, Ended, Queued, Released, Told};
+    use super::Event::{Cancelled, LossNotified, Queued, Released, SessionKilled};
     use super::*;
 
     fn granted(token: u64) -> Event {
         Event::Granted { token }
     }
 
-    fn judge(events: &[(&'static str, Event)]) -> Vec<Violation> {
+    fn violations(events: &[(&'static str, Event)]) -> Vec<Violation> {
         let events = events.to_vec();
-        History { events }.judge()
+        History { events }.violations()
     }
 
     #[test]
-    fn turns_taken_in_order_are_right() {
+    fn fifo_history_has_no_violations() {
         let history = [
             ("a", Queued),
             ("a", granted(1)),
@@ -236,7 +231,7 @@ mod tests {
             ("c", Cancelled),
             ("a", Released),
             ("b", granted(2)),
-            ("b", Ended),
+            ("b", SessionKilled),
             ("d", granted(3)),
             (
                 "b",
@@ -245,16 +240,16 @@ mod tests {
                     accepted: false,
                 },
             ),
-            ("b", Told),
+            ("b", LossNotified),
             ("d", Released),
         ];
-        assert_eq!(judge(&history), []);
+        assert_eq!(violations(&history), []);
         let events = history.to_vec();
         assert_eq!(History { events }.grants(), 3);
     }
 
     #[test]
-    fn every_wrong_is_seen() {
+    fn each_kind_of_violation_is_detected() {
         let two = [
             ("a", Queued),
             ("b", Queued),
@@ -263,7 +258,7 @@ mod tests {
             ("b", Released),
         ];
         assert_eq!(
-            judge(&two),
+            violations(&two),
             [Violation::TwoHolders {
                 holder: "a",
                 intruder: "b"
@@ -278,7 +273,7 @@ mod tests {
             ("a", Released),
         ];
         assert_eq!(
-            judge(&turn),
+            violations(&turn),
             [Violation::OutOfTurn {
                 granted: "b",
                 expected: Some("a")
@@ -293,7 +288,7 @@ mod tests {
             ("b", Released),
         ];
         assert_eq!(
-            judge(&token),
+            violations(&token),
             [Violation::TokenNotGreater {
                 granted: "b",
                 before: 2,
@@ -304,33 +299,33 @@ mod tests {
             token: 1,
             accepted: true,
         };
-        let told = [
+        let stale_write = [
             ("a", Queued),
             ("a", granted(1)),
-            ("a", Ended),
+            ("a", SessionKilled),
             ("b", Queued),
             ("b", granted(2)),
             ("a", stale),
         ];
         assert_eq!(
-            judge(&told),
+            violations(&stale_write),
             [
                 Violation::StaleWrite {
                     writer: "a",
                     token: 1
                 },
-                Violation::NotTold { holder: "a" },
+                Violation::LossNotReported { holder: "a" },
                 Violation::Unfinished { contender: "b" },
             ]
         );
     }
 
     #[test]
-    fn violations_are_told_in_words() {
+    fn violation_message_names_both_holders() {
         let violation = Violation::TwoHolders {
             holder: "a",
             intruder: "b",
         };
-        assert_eq!(violation.to_string(), "b got the lock while a had it");
+        assert_eq!(violation.to_string(), "b acquired the lock while a held it");
     }
 }

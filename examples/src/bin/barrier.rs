@@ -1,0 +1,64 @@
+//! Holding workers back with `DistributedBarrier`.
+//!
+//! An operator sets the barrier, migrates a schema and removes the barrier. Workers that start in
+//! the meantime wait, so they never see the old schema.
+
+use std::time::Duration;
+
+use examples::server::Server;
+use tokio::task::JoinSet;
+use zk_client::Client;
+use zk_recipes::DistributedBarrier;
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+const BARRIER: &str = "/examples/migration/barrier";
+const SCHEMA: &str = "/examples/migration/schema";
+
+/// Waits until no migration is in progress, then returns the schema version.
+async fn wait_for_schema(client: &Client) -> Result<String, BoxError> {
+    let barrier = DistributedBarrier::new(client, BARRIER)?;
+    // The barrier stays set if the operator crashes, so limit the wait.
+    if !barrier.wait_timeout(Duration::from_secs(60)).await? {
+        return Err("timed out waiting for the migration".into());
+    }
+    let schema = client.get_data(SCHEMA).await?;
+    Ok(String::from_utf8(schema.data.to_vec())?)
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let server = Server::from_args().await?;
+    let operator = server.client().await?;
+    operator
+        .create(SCHEMA, "v1")
+        .with_parents()
+        .or_set_data()
+        .await?;
+    let barrier = DistributedBarrier::new(&operator, BARRIER)?;
+    barrier.set().await?;
+
+    let mut workers = JoinSet::new();
+    for id in 1..=3 {
+        let client = server.client().await?;
+        println!("worker {id} starts");
+        workers.spawn(async move {
+            let schema = wait_for_schema(&client).await?;
+            client.close().await?;
+            Ok::<_, BoxError>(schema)
+        });
+    }
+
+    operator.set_data(SCHEMA, "v2").await?;
+    println!("migration finished; removing the barrier");
+    barrier.remove().await?;
+
+    while let Some(result) = workers.join_next().await {
+        let schema = result??;
+        if schema != "v2" {
+            return Err(format!("a worker saw schema {schema}").into());
+        }
+    }
+    println!("correct: every worker saw schema v2");
+    Ok(operator.close().await?)
+}

@@ -1,0 +1,57 @@
+//! Starting and finishing together with `DistributedDoubleBarrier`.
+//!
+//! No worker starts until all three have arrived, and none leaves until all three have finished.
+
+use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::time::Duration;
+
+use examples::server::Server;
+use zk_client::Client;
+use zk_recipes::DistributedDoubleBarrier;
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+const WORKERS: u32 = 3;
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs `work` once all workers have arrived, and returns once all have finished.
+async fn run_together<T>(client: &Client, work: impl Future<Output = T>) -> Result<T, BoxError> {
+    let barrier = DistributedDoubleBarrier::new(client, "/examples/double-barrier", WORKERS)?;
+    let Some(guard) = barrier.enter_timeout(TIMEOUT).await? else {
+        return Err("timed out waiting for the other workers to arrive".into());
+    };
+    let output = work.await;
+    if !guard.leave_timeout(TIMEOUT).await? {
+        return Err("timed out waiting for the other workers to finish".into());
+    }
+    Ok(output)
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let server = Server::from_args().await?;
+    let (arrived, finished) = (AtomicU32::new(0), AtomicU32::new(0));
+    let worker = async |id: u32| -> Result<(), BoxError> {
+        let client = server.client().await?;
+        arrived.fetch_add(1, SeqCst);
+        let work = async {
+            let arrived_at_start = arrived.load(SeqCst);
+            println!("worker {id} starts");
+            tokio::time::sleep(Duration::from_millis(50) * id).await; // Simulated work.
+            println!("worker {id} finishes");
+            finished.fetch_add(1, SeqCst);
+            arrived_at_start
+        };
+        if run_together(&client, work).await? != WORKERS {
+            return Err(format!("worker {id} started early").into());
+        }
+        if finished.load(SeqCst) != WORKERS {
+            return Err(format!("worker {id} left early").into());
+        }
+        Ok(client.close().await?)
+    };
+    tokio::try_join!(worker(1), worker(2), worker(3))?;
+
+    println!("correct: {WORKERS} workers started together and left together");
+    Ok(())
+}

@@ -1,0 +1,60 @@
+//! Leader election with `LeaderLatch`.
+//!
+//! Three replicas join an election. Each runs a job when it becomes the leader and then closes its
+//! latch, which passes leadership to the next replica.
+
+use std::time::Duration;
+
+use examples::server::Server;
+use tokio::sync::Mutex;
+use zk_client::Client;
+use zk_recipes::{Error, FencingToken, LeaderLatch};
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Runs `job` to completion as the leader, restarting it if leadership is interrupted.
+async fn run_as_leader<T>(
+    client: &Client,
+    id: &str,
+    job: impl AsyncFn(FencingToken) -> T,
+) -> Result<T, Error> {
+    let latch = LeaderLatch::builder(client, "/examples/leader-latch")
+        .id(id)
+        .start()?;
+    let output = loop {
+        let term = latch.leadership().await?;
+        // `run` cancels the job before another replica can become the leader.
+        match term.run(job(term.fencing_token())).await {
+            Ok(output) => break output,
+            Err(error) => eprintln!("{id} stopped leading: {error}"),
+        }
+    };
+    latch.close().await?;
+    Ok(output)
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let server = Server::from_args().await?;
+    let tokens = Mutex::new(Vec::new());
+    let replica = async |id: &str| -> Result<(), BoxError> {
+        let client = server.client().await?;
+        let job = async |token: FencingToken| -> Result<(), BoxError> {
+            let mut tokens = tokens.try_lock().map_err(|_| "two leaders at once")?;
+            println!("{id} leads with token {token}");
+            tokens.push(token.get());
+            tokio::time::sleep(Duration::from_millis(50)).await; // Simulated work.
+            Ok(())
+        };
+        run_as_leader(&client, id, job).await??;
+        Ok(client.close().await?)
+    };
+    tokio::try_join!(replica("web-1"), replica("web-2"), replica("web-3"))?;
+
+    let tokens = tokens.into_inner();
+    if !tokens.is_sorted() {
+        return Err(format!("fencing tokens decreased: {tokens:?}").into());
+    }
+    println!("correct: one leader at a time, with fencing tokens {tokens:?}");
+    Ok(())
+}

@@ -1,0 +1,75 @@
+//! A work queue with `DistributedQueue`.
+//!
+//! A producer enqueues ten jobs and two consumers share them. Delivery is at least once, so the
+//! handler must be idempotent.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use examples::server::Server;
+use tokio::sync::watch;
+use zk_client::Client;
+use zk_recipes::{DistributedQueue, Error};
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+const QUEUE: &str = "/examples/queue/jobs";
+
+/// Passes jobs to `handle` until `shutdown` completes. A job in progress is finished first.
+async fn consume(
+    client: &Client,
+    handle: impl AsyncFn(&Bytes),
+    shutdown: impl Future,
+) -> Result<(), Error> {
+    let mut consumer = DistributedQueue::new(client, QUEUE)?.consume();
+    tokio::pin!(shutdown);
+    loop {
+        let next = tokio::select! {
+            _ = &mut shutdown => None,
+            next = consumer.next() => next,
+        };
+        let Some(job) = next else { return Ok(()) };
+        let process = async {
+            let job = job?;
+            // `run` cancels the handler before another consumer can claim the job.
+            job.run(handle(job.data())).await?;
+            job.ack().await
+        };
+        // A job that was not acknowledged is redelivered, so keep consuming.
+        if let Err(error) = process.await {
+            eprintln!("failed to process a job: {error}");
+        }
+    }
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let server = Server::from_args().await?;
+    let producer = server.client().await?;
+    let queue = DistributedQueue::new(&producer, QUEUE)?;
+    let jobs: BTreeSet<Bytes> = (0..10).map(|n| format!("{n}.png").into()).collect();
+    queue.put_all(jobs.clone()).await?;
+
+    let done = watch::Sender::new(BTreeSet::new());
+    let worker = async |id: u32| -> Result<(), BoxError> {
+        let client = server.client().await?;
+        let resize = async |job: &Bytes| {
+            println!("worker {id} resizes {}", String::from_utf8_lossy(job));
+            done.send_if_modified(|done| done.insert(job.clone()));
+        };
+        let mut progress = done.subscribe();
+        consume(&client, resize, progress.wait_for(|done| *done == jobs)).await?;
+        Ok(client.close().await?)
+    };
+    tokio::try_join!(worker(1), worker(2))?;
+
+    producer.sync(QUEUE).await?;
+    if !queue.is_empty().await? {
+        return Err("unacknowledged jobs remain in the queue".into());
+    }
+    println!(
+        "correct: all {} jobs were processed and acknowledged",
+        jobs.len()
+    );
+    Ok(producer.close().await?)
+}
