@@ -1,4 +1,4 @@
-//! Is in the list of workers, and prints each configuration, until that is `stop`.
+//! Registers as a worker and prints each configuration value until it is `stop`.
 
 use tokio_zookeeper::{Acl, CreateMode, ZooKeeper};
 
