@@ -363,7 +363,7 @@ impl<Q: Queue> SharderTask<Q> {
             let Some(stat) = stat else { continue };
             let mut existing = previous.iter().map(|shard| &shard.queue);
             let existing = existing.find(|queue| queue.shared().store.path.as_str() == path);
-            let lock_path = format!("{}/{name}", self.options.lock_path);
+            let lock_path = format!("{}/{name}", self.options.lock_path.trim_end_matches('/'));
             let queue = match existing {
                 Some(queue) => queue.clone(),
                 None => QueueBuilder::new(&self.options.client, &path)
