@@ -62,6 +62,8 @@
 //!
 //! Locks and other recipes are in the `zk-recipes` crate. SASL authentication is not supported.
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 mod background;
 mod builder;
 mod client;

@@ -186,6 +186,8 @@
 //! it while it is idle, before it reaches the limit. The number of creates so far is
 //! `(cversion + num_children) / 2`, using the parent's [`Stat`](zk_client::Stat).
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 mod barriers;
 mod contenders;
 #[cfg(feature = "discovery")]
