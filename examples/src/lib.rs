@@ -8,3 +8,40 @@ pub mod logging;
 pub mod processes;
 pub mod server;
 pub mod session_killer;
+
+/// Compiles the Rust code in the README and the guide as doctests.
+#[cfg(doctest)]
+mod guide {
+    #[doc = include_str!("../../README.md")]
+    mod readme {}
+    #[doc = include_str!("../../docs/getting-started.md")]
+    mod getting_started {}
+    #[doc = include_str!("../../docs/migration/curator.md")]
+    mod curator {}
+    #[doc = include_str!("../../docs/migration/kazoo.md")]
+    mod kazoo {}
+    #[doc = include_str!("../../docs/migration/rust-clients.md")]
+    mod rust_clients {}
+    #[doc = include_str!("../../docs/recipes/barriers.md")]
+    mod barriers {}
+    #[doc = include_str!("../../docs/recipes/caches.md")]
+    mod caches {}
+    #[doc = include_str!("../../docs/recipes/configuration.md")]
+    mod configuration {}
+    #[doc = include_str!("../../docs/recipes/counters.md")]
+    mod counters {}
+    #[doc = include_str!("../../docs/recipes/leader-election.md")]
+    mod leader_election {}
+    #[doc = include_str!("../../docs/recipes/locks.md")]
+    mod locks {}
+    #[doc = include_str!("../../docs/recipes/membership.md")]
+    mod membership {}
+    #[doc = include_str!("../../docs/recipes/queues.md")]
+    mod queues {}
+    #[doc = include_str!("../../docs/recipes/service-discovery.md")]
+    mod service_discovery {}
+    #[doc = include_str!("../../docs/recipes/two-phase-commit.md")]
+    mod two_phase_commit {}
+    #[doc = include_str!("../../docs/sessions.md")]
+    mod sessions {}
+}

@@ -69,8 +69,7 @@ impl Recorder {
         }
         if violations.is_empty() {
             println!(
-                "correct: {} grants, one at a time and in queue order; tokens increased; \
-                 {summary}",
+                "correct: {} grants, one at a time and in queue order; tokens increased; {summary}",
                 history.grants()
             );
         }

@@ -1,4 +1,4 @@
-//! A mutex that ignores poisoning, so that one failing test does not fail those sharing a fixture.
+//! A mutex that ignores poisoning, so that a failing test does not break a shared fixture.
 
 use std::sync::{self, MutexGuard, PoisonError};
 

@@ -32,7 +32,7 @@ struct Args {
     #[arg(long, default_value = "/examples/lock")]
     path: String,
     /// Connection timeout, in seconds
-    #[arg(long, alias = "patience", default_value_t = 10, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 10, value_name = "SECONDS")]
     connection_timeout: u64,
 }
 

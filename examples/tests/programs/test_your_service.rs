@@ -182,6 +182,28 @@ async fn session_survives_an_idle_hour() -> Result<(), Box<dyn std::error::Error
     Ok(())
 }
 
+#[tokio::test]
+async fn expired_session_loses_lock() -> Result<(), Box<dyn std::error::Error>> {
+    let server = ZkServer::start().await?;
+    let client = Client::connect(server.connect_string()).await?;
+    let guard = InterProcessMutex::new(&client, "/lock")?.acquire().await?;
+    server.expire_session(client.session_id());
+    let result = guard.run(std::future::pending::<()>()).await;
+    assert!(result.unwrap_err().is_lost());
+    Ok(())
+}
+
+#[test]
+fn readme_excerpt_matches_this_file() {
+    let readme = include_str!("../../../README.md");
+    let start = readme.find("#[tokio::test]").unwrap();
+    let test = readme[start..].split("```").next().unwrap();
+    assert!(
+        include_str!("test_your_service.rs").contains(test),
+        "{test}"
+    );
+}
+
 #[test]
 fn guide_excerpts_match_this_file() {
     let (guide, source) = (

@@ -88,7 +88,7 @@ async fn fs_c2_lost_reply_does_not_create_duplicate_node() {
 }
 
 /// The holder's process is paused for longer than the session timeout. On resuming, the guard must
-/// report the loss before any other task runs, and must not start work (fs K3, R1, T6).
+/// report the loss before any other task runs, and must not start work (fs K3, R1).
 #[tokio::test(start_paused = true)]
 async fn fs_k3_guard_reports_loss_immediately_after_process_pause() {
     let server = server().await;

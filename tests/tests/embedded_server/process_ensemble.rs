@@ -29,7 +29,7 @@ async fn wiped_member_does_not_form_quorum() {
 }
 
 /// Connections to the quorum and election ports that send garbage, or nothing, must not affect the
-/// ensemble (fs M9, M12).
+/// ensemble (fs M9).
 #[tokio::test]
 async fn fs_m9_garbage_on_peer_ports_does_not_disrupt_ensemble() {
     let ensemble = MixedEnsemble::start(None, &THREE_PROCESSES, 0).await;

@@ -24,7 +24,7 @@ struct Section {
 impl Page {
     fn read(name: &str) -> Self {
         let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("../docs")
+            .join("../docs/migration")
             .join(name);
         let text = std::fs::read_to_string(path).unwrap();
         let mut sections = vec![Section::default()];
@@ -106,7 +106,7 @@ fn curator_guide_covers_all_classes_and_methods() {
         "incomplete Curator API listing: only {} classes",
         api.len()
     );
-    let page = Page::read("from-curator.md");
+    let page = Page::read("curator.md");
     let missing: Vec<_> = api
         .iter()
         .flat_map(|(name, members)| {
@@ -142,7 +142,7 @@ fn kazoo_guide_covers_all_classes_and_methods() {
         api.lines().count() > 90,
         "incomplete kazoo API listing:\n{api}"
     );
-    let page = Page::read("from-kazoo.md");
+    let page = Page::read("kazoo.md");
     let missing: Vec<_> = api
         .lines()
         .flat_map(|line| {

@@ -55,21 +55,43 @@ fn citations_resolve_to_reference_docs() {
     assert_no_violations("citations must resolve to docs/reference", &violations);
 }
 
-/// Checks relative links only. URLs and anchors are not followed.
+/// Returns the anchors that GitHub generates for the headings of a page.
+fn anchors(page: &str) -> Vec<String> {
+    let headings = page.lines().filter(|line| line.starts_with('#'));
+    headings
+        .map(|line| {
+            let mut title = line.trim_start_matches(['#', ' ']).to_lowercase();
+            title.retain(|ch| ch.is_alphanumeric() || " -_".contains(ch));
+            title.replace(' ', "-")
+        })
+        .collect()
+}
+
+/// Checks relative links and their anchors. URLs are not followed.
 #[test]
-fn markdown_links_point_to_existing_files() {
+fn markdown_links_resolve() {
     let (mut count, mut violations) = (0, Vec::new());
     for page in find_files(".", &[".md"]) {
         // Skip code spans, where link syntax has no meaning.
         let text: String = read(&page).split('`').step_by(2).collect();
         let dir = workspace_root().join(&page).parent().unwrap().to_owned();
         for link in text.split("](").skip(1) {
-            let target = link.split([')', '#', ' ']).next().unwrap();
-            if target.is_empty() || target.contains("://") {
+            let target = link.split([')', ' ']).next().unwrap();
+            if target.contains("://") {
                 continue;
             }
             count += 1;
-            if !dir.join(target).exists() {
+            let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+            let file = match file {
+                "" => workspace_root().join(&page),
+                file => dir.join(file),
+            };
+            let has_anchor = |text: String| anchors(&text).iter().any(|found| found == anchor);
+            let resolves = match anchor {
+                "" => file.exists(),
+                _ => std::fs::read_to_string(file).is_ok_and(has_anchor),
+            };
+            if !resolves {
                 violations.push(format!("{page}: {target}"));
             }
         }
@@ -78,7 +100,10 @@ fn markdown_links_point_to_existing_files() {
         count > 10,
         "found only {count} links; the scan is probably broken"
     );
-    assert_no_violations("links must point to existing files", &violations);
+    assert_no_violations(
+        "links must point to existing files and headings",
+        &violations,
+    );
 }
 
 /// Checks paths such as `Client::state` in Markdown files, which rustdoc does not verify.
@@ -91,7 +116,7 @@ fn methods_mentioned_in_markdown_exist() {
     let (mut count, mut violations) = (0, Vec::new());
     for page in find_files(".", &[".md"]) {
         let text = read(&page);
-        let text = match page.contains("docs/from-") {
+        let text = match page.contains("docs/migration/") {
             true => last_table_columns(&text),
             false => text,
         };
@@ -178,7 +203,7 @@ fn items_mentioned_in_migration_guides_exist() {
         .collect();
     let (mut count, mut violations) = (0, Vec::new());
     for page in find_files("docs", &[".md"]) {
-        if !page.starts_with("docs/from-") {
+        if !page.starts_with("docs/migration/") {
             continue;
         }
         for code in last_table_columns(&read(&page))
@@ -230,8 +255,8 @@ fn migration_guide_listings_match_tested_programs() {
             let Some(link) = before.trim_end().strip_suffix("):") else {
                 continue;
             };
-            let file = link.rsplit("](../").next().unwrap();
-            if !page.starts_with("docs/from-") || link == file {
+            let file = link.rsplit("](../../").next().unwrap();
+            if !page.starts_with("docs/migration/") || link == file {
                 continue;
             }
             let program = block.split_once('\n').unwrap().1;
@@ -241,18 +266,30 @@ fn migration_guide_listings_match_tested_programs() {
             shown.insert(file.to_owned());
         }
     }
-    let example_dirs = ["examples/before", "zk-bench/peers/examples"];
-    let all = example_dirs.iter().flat_map(|dir| find_files(dir, &[""]));
+    let all = find_files("examples/migration", &[""]).into_iter();
     violations.extend(
         all.filter(|file| !shown.contains(file))
             .map(|file| format!("{file} does not appear in any migration guide")),
     );
     assert!(
-        shown.len() > 8,
+        shown.len() >= 5,
         "found only {shown:?}; the scan is probably broken"
     );
     assert_no_violations(
         "migration guides must show the programs that the tests run",
+        &violations,
+    );
+}
+
+#[test]
+fn rust_samples_are_compiled() {
+    let doctests = read("examples/src/lib.rs");
+    let mut violations = find_files("docs", &[".md"]);
+    // The samples on this page are tests, so they are compared with a file that runs them instead.
+    violations.retain(|page| page != "docs/testing.md");
+    violations.retain(|page| read(page).contains("```rust") && !doctests.contains(page));
+    assert_no_violations(
+        "pages with Rust code must be included in examples/src/lib.rs",
         &violations,
     );
 }

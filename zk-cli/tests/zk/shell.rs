@@ -212,7 +212,7 @@ fn zkcli_script_produces_expected_output() {
             .any(|event| line.starts_with(event))
     };
     let (events, replies): (Vec<_>, Vec<_>) =
-        include_str!("zkcli.answers").lines().partition(is_event);
+        include_str!("zkcli.expected").lines().partition(is_event);
     let stdout = output.stdout_text();
     assert_eq!(
         stdout.lines().partition::<Vec<_>, _>(is_event),

@@ -124,7 +124,7 @@ fn global_options_work_before_or_after_subcommand() {
 #[test]
 fn first_documentation_example_works_on_fresh_server() {
     let fixture = Fixture::start();
-    let page = include_str!("../../../docs/zk.md");
+    let page = include_str!("../../../docs/operations/cli.md");
     let lines = page.split("```sh\n").nth(1).unwrap();
     let lines = lines.split("```").next().unwrap();
     // Skip the first line, so that the commands use the test's server.

@@ -653,7 +653,10 @@ fn every_documented_key_is_here() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
         std::fs::read_to_string(path).unwrap()
     };
-    let (docs, tests) = (read("../docs/server.md"), read("tests/embedded/config.rs"));
+    let (docs, tests) = (
+        read("../docs/operations/server.md"),
+        read("tests/embedded/config.rs"),
+    );
     let list = docs.split("It uses these keys: ").nth(1).unwrap();
     let list = list.split("\n\n").next().unwrap();
     let keys: Vec<_> = list.split('`').skip(1).step_by(2).collect();

@@ -2,7 +2,7 @@
 //!
 //! All other clients are blocked for the duration of a call.
 //!
-//! `cargo run --release -p zk-server-lite --example piece_cost`
+//! `cargo run --release -p zk-server-lite --example chunk_latency`
 
 #![expect(clippy::unwrap_used, reason = "a benchmark may panic on failure")]
 

@@ -1,6 +1,6 @@
 //! Measures the worst-case read latency on the leader while a wiped member does a SNAP sync.
 //!
-//! `cargo run --release -p zk-server-lite --example image_wait [nodes]`
+//! `cargo run --release -p zk-server-lite --example snap_sync_latency [nodes]`
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
