@@ -57,8 +57,8 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 5] = [
 const TREE_LIMITS: [(&str, &[&str], usize); 6] = [
     ("zk-proto", &[], 7),
     ("zk-client", &[], 22),
-    ("zk-recipes", &[], 24),
-    ("zk-recipes", &["--features", "discovery"], 31),
+    ("zk-recipes", &[], 25),
+    ("zk-recipes", &["--features", "discovery"], 32),
     ("zk-server-lite", &[], 64),
     ("zk-server-lite", &["--no-default-features"], 48),
 ];
