@@ -192,7 +192,7 @@ pub(super) fn command(from: usize, to: Option<usize>, command: &Command) -> Opti
                 format_zxid(*zxid)
             )
         }
-        Command::LogReason(reason) => format!("member {from}: {reason}"),
+        Command::LogReason(reason, _) => format!("member {from}: {reason}"),
     })
 }
 

@@ -269,7 +269,7 @@ impl NetworkState {
             // These commands are handled locally and never involve the network.
             Command::Write(..)
             | Command::Rebuild
-            | Command::LogReason(_)
+            | Command::LogReason(..)
             | Command::DigestMismatch(_) => {}
         }
     }

@@ -239,7 +239,7 @@ impl QuorumIo {
                 command,
                 Command::Write(..)
                     | Command::Rebuild
-                    | Command::LogReason(_)
+                    | Command::LogReason(..)
                     | Command::DigestMismatch(_)
             )
         };
@@ -251,9 +251,10 @@ impl QuorumIo {
                     Some(DiskJob::Write(ticket, write))
                 }
                 Command::Rebuild => Some(DiskJob::Rebuild),
-                Command::LogReason(reason) => {
+                Command::LogReason(reason, zxid) => {
                     tracing::info!(
                         sid = self.peer.id.0,
+                        %zxid,
                         reason,
                         "entering LOOKING; starting leader election"
                     );
@@ -289,14 +290,20 @@ impl QuorumIo {
             // Already logged, with the reason, for `Command::LogReason`.
             Role::Looking => {}
             Role::Leading(epoch) => {
-                tracing::info!(sid, epoch, "now LEADING the ensemble");
+                tracing::info!(
+                    sid,
+                    epoch,
+                    "entering LEADING; a quorum acknowledged NEWLEADER"
+                );
             }
             Role::Following(epoch, leader) => {
+                let is_voter = self.peer.quorum_config.is_voter(self.peer.id);
+                let state = if is_voter { "FOLLOWING" } else { "OBSERVING" };
                 tracing::info!(
                     sid,
                     epoch,
                     leader_sid = leader.0,
-                    "now following the leader"
+                    "entering {state}; received UPTODATE"
                 );
             }
         }

@@ -348,6 +348,18 @@ impl Learner {
 
     /// Handles the DIFF, TRUNC or SNAP that must precede any transactions (H9).
     fn start_sync(&mut self, core: &mut Core, message: QuorumMessage) -> Result<(), EndReason> {
+        let packet = match message {
+            QuorumMessage::Snap(_) => "SNAP",
+            QuorumMessage::Trunc(_) => "TRUNC",
+            _ => "DIFF",
+        };
+        tracing::info!(
+            sid = core.my_id.0,
+            leader_sid = self.leader.0,
+            epoch = self.epoch,
+            zxid = %core.history.last_zxid(),
+            "syncing from the leader with {packet}"
+        );
         if core.may_have_lost_log {
             // W6: persist the marker first, so that a partial history cannot win an election after
             // a crash.

@@ -647,10 +647,12 @@ impl Member {
                     .outputs
                     .push_back(Output::SendNotification(to, notification)),
                 Action::Elected(vote) => self.on_elected(now, vote),
-                Action::PeerReconfigEnabled(_) => {
-                    self.core
-                        .outputs
-                        .push_back(Output::RoleEnded(RECONFIG_UNSUPPORTED));
+                Action::PeerReconfigEnabled(peer) => {
+                    tracing::warn!(
+                        sid = self.core.my_id.0,
+                        peer_sid = peer.0,
+                        "{RECONFIG_UNSUPPORTED}"
+                    );
                 }
             }
         }

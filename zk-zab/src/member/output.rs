@@ -67,7 +67,7 @@ pub enum Output {
     Rebuild,
     /// Replace the replica with the most recently received snapshot.
     InstallSnapshot,
-    /// The reason the member abandoned its role or refused to join a peer, for logging.
+    /// The reason the member abandoned its role, for logging.
     ///
     /// If the member stops serving as a result, a [`Role`](Output::Role) output follows.
     RoleEnded(&'static str),

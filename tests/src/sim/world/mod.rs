@@ -521,7 +521,7 @@ impl World {
                     self.schedule(Duration::from_micros(300), event);
                 }
             }
-            Command::LogReason(reason) => {
+            Command::LogReason(reason, _) => {
                 if let Some(running) = self.running(member, incarnation) {
                     running.sync_phase = SyncPhase::Idle;
                     self.abandon_deferred(member);

@@ -106,8 +106,8 @@ pub enum Command {
     Rebuild,
     /// Report that the member has entered a new role.
     RoleChanged(Role),
-    /// Log the reason why the member is starting a leader election.
-    LogReason(&'static str),
+    /// Log the reason why the member is starting a leader election, and its last applied zxid.
+    LogReason(&'static str, Zxid),
     /// Log that the tree's digest differs from the leader's after this transaction.
     ///
     /// Only the first mismatch is reported until the state is replaced.
@@ -258,9 +258,10 @@ impl Engine {
             // applied.
             PeerEvent::Message(peer_conn, message) if !is_well_formed(&message) => {
                 let reason = "received a malformed transaction from the leader";
-                quorum
-                    .commands
-                    .extend([Command::LogReason(reason), Command::Close(peer_conn)]);
+                quorum.commands.extend([
+                    Command::LogReason(reason, self.replica.tree.last_zxid()),
+                    Command::Close(peer_conn),
+                ]);
                 PeerEvent::QuorumDisconnected(peer_conn)
             }
             event => event,
@@ -498,7 +499,9 @@ impl Engine {
                     .commands
                     .push(Command::ReadLog(peer_conn, last, allow_snapshot));
             }
-            Output::RoleEnded(reason) => quorum.commands.push(Command::LogReason(reason)),
+            Output::RoleEnded(reason) => quorum
+                .commands
+                .push(Command::LogReason(reason, self.replica.tree.last_zxid())),
             Output::Close(peer_conn) => {
                 quorum.outgoing_snapshots.remove(&peer_conn);
                 quorum.commands.push(Command::Close(peer_conn));

@@ -22,12 +22,19 @@ impl Leader {
         let mut others = self.learners.iter();
         let other = others.find(|(_, learner)| learner.id == Some(info.id));
         if let Some(other) = other.map(|(other, _)| *other) {
-            self.disconnect(core, other);
+            self.disconnect(core, other, "replaced by a new connection");
         }
         // P4: reject learners whose configuration version is greater than 0.
         let is_static_config = info.config_version.unwrap_or_default() <= 0;
         if !is_static_config || info.id == core.my_id || accepted_epoch >= MAX_EPOCH {
-            self.disconnect(core, conn_id);
+            tracing::warn!(
+                sid = core.my_id.0,
+                learner_sid = info.id.0,
+                epoch = accepted_epoch,
+                "rejecting learner: it uses dynamic reconfiguration, has this server's id, or has \
+                 an out-of-range epoch"
+            );
+            self.disconnect(core, conn_id, "rejected FOLLOWERINFO or OBSERVERINFO");
             return Ok(());
         }
         if self.stage > Stage::AwaitFollowerInfo && accepted_epoch > self.epoch {
@@ -78,7 +85,11 @@ impl Leader {
         if self.stage == Stage::AwaitAckEpoch
             && learner_summary.is_some_and(|summary| summary > self.state_summary)
         {
-            self.disconnect(core, conn_id);
+            self.disconnect(
+                core,
+                conn_id,
+                "ACKEPOCH reports a more recent history than the leader's",
+            );
             return self.check_epoch_quorum_possible(core);
         }
         let learner = self

@@ -18,6 +18,17 @@ use super::{Leader, Stage};
 use crate::history::{History, SyncMode, Txn};
 
 impl Leader {
+    fn log_sync(&self, core: &Core, conn_id: QuorumConnId, packet: &str, zxid: Zxid) {
+        let learner_sid = self.learners.get(&conn_id).and_then(|learner| learner.id);
+        tracing::info!(
+            sid = core.my_id.0,
+            learner_sid = learner_sid.map(|id| id.0),
+            epoch = self.epoch,
+            %zxid,
+            "syncing learner with {packet}"
+        );
+    }
+
     /// Returns the last zxid that a syncing learner is sent as committed.
     fn last_committed(&self, core: &Core) -> Zxid {
         match self.stage {
@@ -94,8 +105,15 @@ impl Leader {
             return false;
         }
         match mode {
-            SyncMode::Diff => core.send(conn_id, QuorumMessage::Diff(self.last_committed(core))),
-            SyncMode::Trunc(last) => core.send(conn_id, QuorumMessage::Trunc(last)),
+            SyncMode::Diff => {
+                let last = self.last_committed(core);
+                self.log_sync(core, conn_id, "DIFF", last);
+                core.send(conn_id, QuorumMessage::Diff(last));
+            }
+            SyncMode::Trunc(last) => {
+                self.log_sync(core, conn_id, "TRUNC", last);
+                core.send(conn_id, QuorumMessage::Trunc(last));
+            }
             SyncMode::Diverged(_) | SyncMode::TooOld => {
                 self.send_snapshot(core, conn_id);
                 return false;
@@ -123,7 +141,7 @@ impl Leader {
             for other in
                 self.conn_ids_where(|state| matches!(state, LearnerState::SendingSnapshot(_)))
             {
-                self.disconnect(core, other);
+                self.disconnect(core, other, "SNAP interrupted to reload the data tree");
             }
             core.rebuild();
         }
@@ -141,6 +159,7 @@ impl Leader {
             }
             None => core.last_applied,
         };
+        self.log_sync(core, conn_id, "SNAP", last);
         core.send(conn_id, QuorumMessage::Snap(last));
         core.outputs.push_back(Output::SendSnapshot(conn_id));
         let learner = self
@@ -248,7 +267,11 @@ impl Leader {
         if sync_started {
             // It is too late to switch to SNAP on this connection, so send one after a reconnect.
             self.schedule_resync(conn_id, PendingResync::Snapshot);
-            self.disconnect(core, conn_id);
+            self.disconnect(
+                core,
+                conn_id,
+                "the log needed for DIFF is unavailable; the next sync will be a SNAP",
+            );
         } else {
             self.send_snapshot(core, conn_id);
         }

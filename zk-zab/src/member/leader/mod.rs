@@ -129,8 +129,20 @@ impl Leader {
         self.check_epoch_quorum_possible(core)
     }
 
-    fn disconnect(&mut self, core: &mut Core, conn_id: QuorumConnId) {
-        if self.learners.remove(&conn_id).is_some() {
+    fn disconnect(&mut self, core: &mut Core, conn_id: QuorumConnId, reason: &str) {
+        if let Some(learner) = self.learners.remove(&conn_id) {
+            // Anything can open a connection, so only identified learners are worth a log line.
+            if let Some(learner_sid) = learner.id {
+                tracing::warn!(
+                    sid = core.my_id.0,
+                    learner_sid = learner_sid.0,
+                    epoch = self.epoch,
+                    zxid = %learner.last_acked,
+                    state = ?learner.state,
+                    reason,
+                    "disconnecting learner"
+                );
+            }
             core.close(conn_id);
             self.drop_pending_requests(core, conn_id);
         }
@@ -226,7 +238,7 @@ impl Leader {
                 }
             }
             (QuorumMessage::Pong(..) | QuorumMessage::Other(_), _) => {}
-            _ => self.disconnect(core, conn_id),
+            _ => self.disconnect(core, conn_id, "unexpected packet"),
         }
         Ok(())
     }
@@ -394,7 +406,7 @@ impl Leader {
             .iter()
             .filter(|(_, learner)| is_timed_out(learner));
         for conn_id in timed_out.map(|(conn_id, _)| *conn_id).collect::<Vec<_>>() {
-            self.disconnect(core, conn_id);
+            self.disconnect(core, conn_id, "timed out waiting for a packet or ACK");
         }
         self.disconnect_learners_to_resync(core);
         // B7: a leader without a quorum steps down.

@@ -58,7 +58,11 @@ impl Leader {
     ) {
         self.schedule_resync(conn_id, PendingResync::Snapshot);
         core.send(conn_id, QuorumMessage::Trunc(common_zxid));
-        self.disconnect(core, conn_id);
+        self.disconnect(
+            core,
+            conn_id,
+            "sent TRUNC to a diverged learner; a SNAP follows when it reconnects",
+        );
     }
 
     /// Returns whether a quorum has all committed transactions without counting this learner.
@@ -78,7 +82,7 @@ impl Leader {
             let id = self.learners[&conn_id].id;
             let needs_resync = id.is_some_and(|id| self.pending_resyncs.contains_key(&id));
             if needs_resync && self.has_quorum_without(core, conn_id) {
-                self.disconnect(core, conn_id);
+                self.disconnect(core, conn_id, "diverged learner must resync");
             }
         }
     }
