@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn captures_callsite_first_hit_on_another_thread() {
+    fn event_is_captured_even_if_another_thread_logged_it_first() {
         let (log, _guard) = LogCapture::start(Level::WARN);
         std::thread::spawn(log_warning).join().unwrap();
         log_warning();

@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_loss_leaves_each_sector_at_some_past_state() {
+    fn partial_loss_reverts_each_sector_to_an_earlier_state() {
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..1000 {
             let (file, changes) = overwritten_file();

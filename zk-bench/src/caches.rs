@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdicts_cover_load_time_and_cache_memory_only() {
+    fn only_load_time_and_cache_memory_are_checked_against_goals() {
         let result =
             |ms, resident| json!({ "live_ms": ms, "resident": resident, "kept": 1, "cpu_ms": 1 });
         let row = Row {

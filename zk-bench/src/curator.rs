@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn latch_close_verdict_uses_median_of_rounds() {
+    fn handoff_goal_is_checked_against_median_of_all_rounds() {
         let curator = [200.0, 100.0, 9_000.0];
         let met = election_row(StepDown::CloseLatch, [60.0, 5_000.0, 10.0], curator);
         assert_eq!(goal_cells(met), ["0.30", "0.30", "must", "0.20", "must"]);
@@ -440,19 +440,19 @@ mod tests {
     }
 
     #[test]
-    fn raw_verdict_shows_when_server_itself_misses_goal() {
+    fn report_shows_that_goal_is_missed_even_with_raw_operations() {
         let row = election_row(StepDown::CloseLatch, [50.0; 3], [100.0; 3]);
         assert_eq!(goal_cells(row), ["0.50", "0.30", "SHORT", "0.40", "SHORT"]);
     }
 
     #[test]
-    fn killed_leader_scenario_reports_ratio_without_verdict() {
+    fn handoff_goal_does_not_apply_when_leader_session_is_killed() {
         let row = election_row(StepDown::KillSession, [150.0; 3], [100.0; 3]);
         assert_eq!(goal_cells(row), ["1.50", "-", "-", "0.40", "-"]);
     }
 
     #[test]
-    fn election_without_handoff_has_no_verdict() {
+    fn goal_is_not_checked_if_no_handoff_was_measured() {
         let mut row = election_row(StepDown::CloseLatch, [1.0; 3], [1.0; 3]);
         row.ours = vec![json!({ "rate": 0.0, "p50_us": null, "p99_us": null, "cores": 0.1 })];
         assert_eq!(goal_cells(row), ["-", "0.30", "-", "40.0", "SHORT"]);

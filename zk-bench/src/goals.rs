@@ -236,7 +236,7 @@ mod tests {
     use crate::workload;
 
     #[test]
-    fn every_goal_has_known_workload_and_bound() {
+    fn every_goal_has_a_known_workload_and_at_least_one_bound() {
         for goal in GOALS {
             assert!(workload::by_name(goal.workload).is_some(), "{goal:?}");
             assert!(goal.must.is_some() || goal.aim.is_some(), "{goal:?}");
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn verdict_respects_metric_direction() {
+    fn verdict_depends_on_whether_higher_is_better() {
         assert_eq!(
             Verdict::evaluate(9.0, true, Some(8.0), Some(15.0)),
             Verdict::MeetsMust

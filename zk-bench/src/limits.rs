@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn measurements_are_positive_and_leave_no_files() {
+    fn measuring_returns_positive_values_and_removes_temp_files() {
         let dir = tempfile::tempdir().unwrap();
         let limits = Limits::measure(dir.path(), Duration::from_millis(20)).unwrap();
         assert!(

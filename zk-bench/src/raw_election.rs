@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn leadership_passes_in_queue_order() {
+    async fn participants_become_leader_in_queue_order() {
         let server = ZkServer::start().await.unwrap();
         let addr = server.addr().unwrap();
         let task = tokio::task::spawn_blocking(move || {

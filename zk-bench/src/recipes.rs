@@ -347,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn load_round_trips_through_its_text_form() {
+    fn load_can_be_parsed_from_its_display_output() {
         let latches = [StepDown::CloseLatch, StepDown::KillSession].map(Recipe::Latch);
         for recipe in [
             Recipe::Mutex,
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn two_concurrent_mutex_holders_fail_run() {
+    fn run_fails_if_mutex_has_two_holders() {
         let now = Instant::now();
         let tracker = GrantTracker {
             start: now,

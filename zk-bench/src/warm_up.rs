@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warm_up_continues_through_slow_ramp() {
+    fn warm_up_continues_while_rate_is_rising_slowly() {
         // Near the end of the ramp, each step gains less than 2%.
         let mut steps = 0;
         let ramp = || {

@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn put_request_changes_only_xid() {
+    fn put_request_changes_only_the_xid() {
         let template = get_data("/a", true);
         let mut out = Vec::new();
         put_request(&mut out, &template, 7);
@@ -364,14 +364,14 @@ mod tests {
     }
 
     #[test]
-    fn put_digits_zero_pads_to_ten_digits() {
+    fn put_digits_adds_leading_zeros() {
         let mut dest = *b"xxxxxxxxxx";
         put_digits(&mut dest, 1_234);
         assert_eq!(&dest, b"0000001234");
     }
 
     #[test]
-    fn truncated_reply_returns_error_without_panicking() {
+    fn parsing_a_truncated_reply_fails_without_panicking() {
         let mut cursor = Cursor::new(&[0, 0, 0, 9, 1]);
         assert!(matches!(cursor.buffer(), Err(BenchError::Validation(_))));
     }

@@ -103,7 +103,7 @@ fn workloads_pass_against_embedded_server_and_delete_their_nodes() {
 }
 
 #[test]
-fn run_fails_without_results_when_versions_do_not_increase() {
+fn run_fails_and_prints_no_results_if_node_versions_do_not_increase() {
     let null = NullServer::start();
     let output = zk_bench(&[
         "run",
@@ -127,7 +127,7 @@ fn run_fails_without_results_when_versions_do_not_increase() {
 }
 
 #[test]
-fn unknown_workload_error_names_workload() {
+fn error_for_unknown_workload_includes_its_name() {
     let output = zk_bench(&["run", "--connect", "127.0.0.1:1", "--workload", "get-9x9"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("get-9x9"));
@@ -205,7 +205,7 @@ fn recipes_command_prints_one_result_per_input_line() {
 }
 
 #[test]
-fn locks_command_without_java_names_package_to_install() {
+fn locks_command_suggests_package_when_java_is_missing() {
     let output = Command::new(env!("CARGO_BIN_EXE_zk-bench"))
         .arg("locks")
         .env_remove("JAVA_HOME")

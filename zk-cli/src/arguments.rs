@@ -341,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duration_requires_unit() {
+    fn duration_without_unit_is_rejected() {
         for (text, ms) in [
             ("500ms", 500),
             ("5s", 5_000),

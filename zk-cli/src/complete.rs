@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn path_completion_descends_into_unique_match() {
+    fn path_completion_includes_children_of_unique_match() {
         for (typed, expected) in [
             ("", &["/app", "/apple", "/zookeeper"][..]),
             ("/", &["/app", "/apple", "/zookeeper"]),
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn candidates_depend_on_argument_position() {
+    fn completions_depend_on_argument_position() {
         let complete = |line: &[&str]| {
             let args = line.iter().map(|arg| (*arg).to_owned()).collect();
             candidates(crate::shell::definition(), args, children)

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn acl_round_trips_and_invalid_entries_are_rejected() {
+    fn parse_acl_accepts_formatted_entries_and_rejects_invalid_ones() {
         let text = "world:anyone:r,digest:bob:Fvm=:cdrwa,ip:::1:rw,auth::cdrwa";
         let acl = parse_acl(text).unwrap();
         let formatted: Vec<_> = acl.iter().map(format_entry).collect();

@@ -397,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_ca_certificates_may_sign_others() {
+    fn is_ca_accepts_only_certificates_allowed_to_sign() {
         let store = include_bytes!("../tests/data/trust-store.pem");
         let mut count = 0;
         for certificate in CertificateDer::pem_slice_iter(store) {

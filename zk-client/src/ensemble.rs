@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicting_configs_are_each_applied_once() {
+    fn each_distinct_server_list_is_applied_only_once() {
         let config = "server.1=a:1:2;3\nversion=10000000a";
         assert_eq!((version(config), version("")), (0x1_0000_000a, 0));
         let (mut seen, one, other) = (SeenConfigs::default(), SessionId(1), SessionId(2));

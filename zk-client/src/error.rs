@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn each_predicate_matches_one_code() {
+    fn error_predicates_match_only_their_own_code() {
         for (code, expected) in [
             (ErrorCode::NO_NODE, [true, false, false]),
             (ErrorCode::NODE_EXISTS, [false, true, false]),

@@ -55,7 +55,7 @@ mod tests {
     const LIMIT: usize = 1 << 20;
 
     #[test]
-    fn round_trip_is_compatible_with_curator() {
+    fn gzip_format_is_compatible_with_curator() {
         assert_eq!(
             decompress(Bytes::from_static(CURATOR_SAMPLE), LIMIT).unwrap(),
             "hellohellohello"
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn uncompressed_data_passes_through() {
+    fn uncompressed_data_is_returned_unchanged() {
         for data in [&b""[..], b"hello", b"\x1f"] {
             assert_eq!(decompress(Bytes::from_static(data), LIMIT).unwrap(), data);
         }

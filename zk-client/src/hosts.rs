@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_error_suggests_correct_form() {
+    fn parse_errors_suggest_valid_syntax() {
         for (text, problem, suggestion) in [
             ("::1:2181", "\"::1:2181\"", "use [::1]:2181 if"),
             ("b,a:2181:2182", "\"a:2181:2182\"", "expected host:port or"),

@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fs_k3_read_is_retried_when_state_changes() {
+    fn fs_k3_read_is_retried_if_state_changed() {
         let session = SessionId(7);
         let connected = SessionState::Connected {
             session,
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn fs_k3_declared_expiry_is_reported_to_task_once() {
+    fn fs_k3_session_task_is_notified_of_expiry_only_once() {
         let origin = Instant::now()
             .checked_sub(Duration::from_secs(1))
             .expect("system uptime exceeds one second");

@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn exact_path_wins_then_first_matching_pattern() {
+    fn schema_lookup_prefers_exact_path_then_first_match() {
         let set = SchemaSet::new([
             schema("/a/*").cannot_be_deleted(),
             schema("/a/**"),
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn create_mode_is_checked_only_on_create() {
+    fn ephemeral_and_sequential_rules_apply_only_to_creates() {
         use CreateMode::*;
         let data = Bytes::new();
         for (allowance, allowed) in [

@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn yields_current_state_then_every_change() {
+    fn stream_yields_current_state_then_every_change() {
         let (states, history) = watch::channel(StateHistory::new());
         publish(&states, connected(1));
         let mut changes = StateChanges::new(history, || connected(1));

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn root_is_prepended_and_stripped() {
+    fn root_is_added_to_outgoing_and_stripped_from_incoming_paths() {
         let view = View::from_chroot(zpath!("/given")).with_namespace(zpath!("/app/x"));
         assert_eq!(
             (view.root(), view.base().root()),

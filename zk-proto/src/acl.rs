@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn id_debug_hides_hash_and_password() {
+    fn id_debug_output_omits_hash_and_password() {
         for (scheme, id, shown) in [
             ("digest", "bob:hash", "bob:<hidden>"),
             ("auth", "bob:password", "bob:<hidden>"),

@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_and_unknown_codes_format_readably() {
+    fn codes_are_formatted_by_name_or_by_number_if_unknown() {
         assert_eq!(OpCode(77).to_string(), "opcode 77");
         assert_eq!(format!("{:?}", ErrorCode::NO_NODE), "NO_NODE(-101)");
         assert_eq!(OpCode::GET_DATA.to_string(), "GET_DATA");

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn ttl_rounds_up_to_millis_and_must_fit_40_bits() {
+    fn ttl_ms_rounds_up_and_rejects_out_of_range_values() {
         assert_eq!(ttl_ms(Duration::ZERO), None);
         assert_eq!(ttl_ms(Duration::from_nanos(1)), Some(1));
         assert_eq!(

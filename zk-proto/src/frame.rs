@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn declared_length_does_not_allocate() {
+    fn decoder_does_not_allocate_based_on_length_prefix() {
         let mut buffer = BytesMut::with_capacity(8);
         buffer.put_i32(0x7fff_fff0);
         let before = buffer.capacity();

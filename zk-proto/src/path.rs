@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn check_path_matches_reference_for_every_char() {
+    fn check_path_agrees_with_reference_impl_for_every_char() {
         for character in '\0'..=char::MAX {
             let path = format!("/a{character}");
             assert_eq!(
@@ -461,7 +461,7 @@ mod tests {
 
     /// Covers every position within the eight-byte chunks scanned by `count_plain_ascii`.
     #[test]
-    fn check_path_matches_reference_at_every_offset() {
+    fn check_path_agrees_with_reference_impl_at_every_offset() {
         for character in ('\0'..='\u{a0}').chain(['\u{d7ff}', '\u{e000}', '\u{ffff}', '\u{10000}'])
         {
             for before in 0..20 {
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_name_join_and_chroot_operations() {
+    fn paths_can_be_split_joined_and_mapped_to_a_chroot() {
         let path = zpath!("/a/b");
         assert_eq!(
             (path.parent(), path.name()),

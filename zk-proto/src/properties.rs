@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn line_number_is_first_line_of_property() {
+    fn multiline_property_has_number_of_its_first_line() {
         let lines: Vec<_> = parse("# c\na=1\\\n 2\n\nb=3")
             .unwrap()
             .iter()

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_text_parses_as_no_limits() {
+    fn oversized_quota_data_is_treated_as_unset() {
         let text = format!("count=3{}", ",".repeat(1 << 20));
         assert_eq!(StatsTrack::parse(text.as_bytes()), StatsTrack::NONE);
     }

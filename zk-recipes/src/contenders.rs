@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn child_name_identifies_recipe_kind() {
+    fn recipe_kind_is_inferred_from_child_name() {
         for (name, kind) in [
             (
                 "_c_870f69b4-5e3c-4dcb-94b0-278556d7761f-lock-0000000003",

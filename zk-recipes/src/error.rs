@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn display_includes_cause_and_hint() {
+    fn error_message_includes_cause_and_hint() {
         let lost = "lost ownership of /locks/a";
         for (kind, expected) in [
             (
@@ -626,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn predicates_match_error_kind() {
+    fn predicate_methods_agree_with_error_kind() {
         for (kind, expected) in [
             (
                 ErrorKind::Lost(LossReason::NodeDeleted),

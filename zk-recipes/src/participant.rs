@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn age_displays_two_largest_units() {
+    fn age_is_displayed_in_two_largest_units() {
         for (ms, text) in [
             (0, "0 ms"),
             (999, "999 ms"),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn explanation_displays_holder_waiters_and_foreign_children() {
+    fn explanation_includes_participants_and_unrelated_children() {
         let path = |name: &str| ZPathBuf::new(format!("/locks/a/{name}")).unwrap();
         let stat = |owner| Stat {
             ephemeral_owner: SessionId(owner),

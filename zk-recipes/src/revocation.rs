@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn yields_once_per_revoke_message_and_ignores_other_data() {
+    async fn stream_yields_once_per_revoke_message_and_ignores_other_data() {
         let revoke = || Bytes::from_static(REVOKE_MESSAGE);
         let data = watch::Sender::new((1, revoke()));
         let state = watch::Sender::new(HoldState::Held);

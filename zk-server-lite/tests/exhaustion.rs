@@ -92,7 +92,7 @@ fn is_closed(stream: &mut TcpStream) -> bool {
 
 #[test]
 #[ignore = "slow: waits for real timeouts"]
-fn fs_m9_500_idle_slow_and_half_open_connections_use_bounded_resources() {
+fn fs_m9_resource_usage_is_bounded_with_500_idle_slow_or_half_open_connections() {
     let _guard = serialize_tests();
     let server = start(|config| {
         config.sessionless_timeout = Duration::from_secs(4);
@@ -190,7 +190,7 @@ fn set_watches(client: &mut RawConnection, count: usize) {
 
 #[test]
 #[ignore = "slow: 100,000 watches"]
-fn fs_m10_100k_watches_use_bounded_memory_and_are_removed_on_disconnect() {
+fn fs_m10_many_watches_use_bounded_memory_and_are_removed_on_disconnect() {
     const COUNT: usize = 100_000;
     let _guard = serialize_tests();
     let server = start(allow_long_sessions);
@@ -240,7 +240,7 @@ fn fs_m10_100k_watches_use_bounded_memory_and_are_removed_on_disconnect() {
 }
 
 #[test]
-fn fs_m11_four_letter_word_flood_leaks_no_memory_or_descriptors() {
+fn fs_m11_flood_of_four_letter_words_does_not_leak_memory_or_descriptors() {
     let _guard = serialize_tests();
     let server = start(|config| {
         config.four_letter_words = Whitelist::Only(vec!["ruok".to_owned(), "srvr".to_owned()]);

@@ -143,7 +143,7 @@ fn fs_d1_acknowledged_writes_survive_power_loss() {
 /// A negative control: proves that the previous test can detect lost writes.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
-fn power_loss_loses_writes_when_force_sync_is_disabled() {
+fn writes_are_lost_on_power_loss_if_force_sync_is_disabled() {
     let dir = tempfile::tempdir().unwrap();
     let lost = count_lost_after_power_loss(dir.path(), "forceSync=no\n", Loss::All);
     assert!(lost >= 1000, "{lost}");
@@ -168,7 +168,7 @@ fn fs_d8_full_disk_stops_server_without_losing_acknowledged_writes() {
 }
 
 #[test]
-fn sigterm_exits_cleanly_and_preserves_data_and_sessions() {
+fn server_exits_cleanly_and_preserves_data_and_sessions_on_sigterm() {
     let dir = tempfile::tempdir().unwrap();
     let mut process = start(dir.path(), "");
     let (mut client, session) = RawConnection::session(process.addr(), 10_000).unwrap();
@@ -220,7 +220,7 @@ fn unsynced_writes_in_separate_log_dir_survive_clean_shutdown() {
 }
 
 #[test]
-fn fs_k2_long_process_pause_does_not_expire_session_with_queued_pings() {
+fn fs_k2_session_survives_long_server_pause_if_pings_are_queued() {
     let dir = tempfile::tempdir().unwrap();
     let process = start(dir.path(), "");
     let (mut client, _) = RawConnection::session(process.addr(), 1000).unwrap();
@@ -274,7 +274,7 @@ fn server_loads_and_appends_to_apache_data_dir() {
 }
 
 #[test]
-fn fs_d12_second_process_on_same_data_dir_fails_to_start() {
+fn fs_d12_server_fails_to_start_if_data_dir_is_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let first = start(dir.path(), "");
     let (mut client, _) = RawConnection::session(first.addr(), 10_000).unwrap();
@@ -286,7 +286,7 @@ fn fs_d12_second_process_on_same_data_dir_fails_to_start() {
 }
 
 #[test]
-fn invalid_config_exits_with_status_2_and_reports_line_number() {
+fn server_reports_line_and_exits_with_status_2_if_config_is_invalid() {
     let dir = tempfile::tempdir().unwrap();
     let run = |extra_config: &str| {
         let (file, data) = (dir.path().join("zoo.cfg"), dir.path().display());
@@ -311,7 +311,7 @@ fn invalid_config_exits_with_status_2_and_reports_line_number() {
 /// Uses the configuration that the official Docker image generates, but with relative data paths,
 /// as is common in handwritten files.
 #[test]
-fn docker_config_starts_standalone_server_on_port_from_server_line() {
+fn standalone_server_starts_with_config_from_docker_image() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("data")).unwrap();
     std::fs::write(dir.path().join("data/myid"), "1\n").unwrap();
@@ -371,7 +371,7 @@ fn write_until_log_rolls(client: &mut RawConnection, dir: &Path) {
 }
 
 #[test]
-fn connections_queue_instead_of_using_descriptors_reserved_for_log() {
+fn new_connections_cannot_use_file_descriptors_reserved_for_log() {
     let dir = tempfile::tempdir().unwrap();
     // Set both the soft and the hard limit so that the server cannot raise it.
     let mut process = start_with_ulimit(
@@ -418,7 +418,7 @@ fn server_raises_soft_open_file_limit() {
 
 #[test]
 #[ignore = "slow: runs until the CPU time limit is reached"]
-fn cpu_time_limit_stops_server_with_error_and_no_data_loss() {
+fn server_stops_with_error_but_loses_no_data_when_cpu_limit_is_reached() {
     let dir = tempfile::tempdir().unwrap();
     let mut process = start_with_ulimit(dir.path(), "ulimit -S -t 1", "");
     let (mut client, _) = RawConnection::session(process.addr(), 10_000).unwrap();
@@ -488,7 +488,7 @@ fn disconnect_reasons_are_logged_and_rate_limited() {
 }
 
 #[test]
-fn txn_log_exceeding_file_size_limit_stops_server_with_error() {
+fn server_stops_with_error_when_log_exceeds_file_size_limit() {
     let dir = tempfile::tempdir().unwrap();
     // `ulimit -f` counts 512-byte blocks.
     let mut process = start_with_ulimit(dir.path(), "ulimit -f 2000", "");
@@ -524,7 +524,7 @@ fn txn_log_exceeding_file_size_limit_stops_server_with_error() {
 }
 
 #[test]
-fn help_and_usage_error_explain_how_to_start_server() {
+fn help_text_and_usage_errors_explain_how_to_start_the_server() {
     let output = Command::new(BINARY).arg("--help").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
@@ -564,7 +564,7 @@ fn data_dir_option_starts_server_without_config_file() {
 /// Between fork and exec, a child process holds copies of all sockets. A copy of the listening
 /// socket could keep the port in use.
 #[test]
-fn embedded_server_restarts_while_program_spawns_child_processes() {
+fn embedded_server_can_restart_while_child_processes_are_being_spawned() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -590,7 +590,7 @@ fn embedded_server_restarts_while_program_spawns_child_processes() {
 }
 
 #[test]
-fn data_dir_option_binds_to_loopback_unless_bind_is_given() {
+fn server_without_config_file_listens_on_loopback_unless_bind_is_given() {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::new(&Options::empty(), dir.path()).unwrap();
     for (bind, is_public) in [(&[][..], false), (&["--bind", "0.0.0.0"], true)] {
@@ -604,7 +604,7 @@ fn data_dir_option_binds_to_loopback_unless_bind_is_given() {
 }
 
 #[test]
-fn unenforceable_restriction_exits_with_status_2_and_reports_line() {
+fn server_exits_with_status_2_if_auth_setting_cannot_be_enforced() {
     let dir = tempfile::tempdir().unwrap();
     for key in ["sessionRequireClientSASLAuth", "enforce.auth.enabled"] {
         let (mut server, command) = prepare(dir.path(), &format!("{key}=true"));
@@ -637,7 +637,7 @@ fn start_member(dir: &Path, extra_config: &str) -> Server {
 }
 
 #[test]
-fn member_warns_of_session_timeouts_below_two_ticks() {
+fn member_warns_if_min_session_timeout_is_below_two_ticks() {
     for (extra_config, warns) in [("", false), ("minSessionTimeout=1", true)] {
         let dir = tempfile::tempdir().unwrap();
         let log = start_member(dir.path(), extra_config).log();
@@ -646,7 +646,7 @@ fn member_warns_of_session_timeouts_below_two_ticks() {
 }
 
 #[test]
-fn member_without_session_secret_warns_of_hijacking() {
+fn member_warns_about_hijacking_if_session_secret_is_not_set() {
     let secret = "zkServerLite.sessionSecret=0123456789abcdef";
     for (extra_config, warns) in [("", true), (secret, false)] {
         let dir = tempfile::tempdir().unwrap();

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn c1_higher_sid_keeps_outbound_connection() {
+    fn c1_server_with_higher_sid_keeps_its_outbound_connection() {
         let mut fixture = Fixture::new();
         fixture.0.send(ServerId(1), notification(1));
         assert_eq!(fixture.take_actions(), []);
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn c2_lower_sid_closes_outbound_and_accepts_inbound() {
+    fn c2_server_with_lower_sid_keeps_only_the_inbound_connection() {
         let mut fixture = Fixture::new();
         fixture
             .0
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn c4_newer_connection_replaces_older() {
+    fn c4_new_connection_replaces_the_old_one() {
         let mut fixture = Fixture::new();
         fixture
             .0

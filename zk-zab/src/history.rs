@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn truncate_drops_newest_and_trim_drops_oldest() {
+    fn truncate_removes_newest_txns_and_trim_removes_oldest_txns() {
         let mut history = history();
         history.truncate(Zxid::new(3, 1));
         assert_eq!(history.last_zxid(), Zxid::new(3, 1));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn successor_is_next_counter_or_first_of_later_epoch() {
+    fn is_successor_accepts_only_next_zxid_or_first_zxid_of_later_epoch() {
         let last = Zxid::new(2, 5);
         for (next, expected) in [
             (2, 6),

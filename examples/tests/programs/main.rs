@@ -38,89 +38,89 @@ fn check_output(command: &mut Command) -> Result<(), BoxError> {
 }
 
 #[test]
-fn lock() -> Result<(), BoxError> {
+fn lock_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_lock"))
 }
 
 #[test]
-fn read_write_lock() -> Result<(), BoxError> {
+fn read_write_lock_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_read_write_lock"))
 }
 
 #[test]
-fn semaphore() -> Result<(), BoxError> {
+fn semaphore_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_semaphore"))
 }
 
 #[test]
-fn queue() -> Result<(), BoxError> {
+fn queue_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_queue"))
 }
 
 #[test]
-fn cache() -> Result<(), BoxError> {
+fn cache_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_cache"))
 }
 
 #[test]
-fn atomic_counter() -> Result<(), BoxError> {
+fn atomic_counter_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_atomic_counter"))
 }
 
 #[test]
-fn configuration() -> Result<(), BoxError> {
+fn configuration_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_configuration"))
 }
 
 #[test]
-fn discovery() -> Result<(), BoxError> {
+fn discovery_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_discovery"))
 }
 
 #[test]
-fn multi_lock() -> Result<(), BoxError> {
+fn multi_lock_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_multi_lock"))
 }
 
 #[test]
 #[ignore = "slow: waits for real timeouts"]
-fn partitions() -> Result<(), BoxError> {
+fn partitions_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_partitions"))
 }
 
 #[test]
-fn cyclic_barrier() -> Result<(), BoxError> {
+fn cyclic_barrier_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_cyclic_barrier"))
 }
 
 /// Kills both services at every step.
 #[test]
-fn two_phase_commit() -> Result<(), BoxError> {
+fn two_phase_commit_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_two_phase_commit"))
 }
 
 /// Ignores `ZK_TEST_SERVER`, because the example kills its embedded servers.
 #[test]
-fn ensemble() -> Result<(), BoxError> {
+fn ensemble_example_succeeds() -> Result<(), BoxError> {
     check_output(&mut Command::new(env!("CARGO_BIN_EXE_ensemble")))
 }
 
 #[test]
-fn leader_latch() -> Result<(), BoxError> {
+fn leader_latch_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_leader_latch"))
 }
 
 #[test]
-fn leader_selector() -> Result<(), BoxError> {
+fn leader_selector_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_leader_selector"))
 }
 
 #[test]
-fn barrier() -> Result<(), BoxError> {
+fn barrier_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_barrier"))
 }
 
 #[test]
-fn double_barrier() -> Result<(), BoxError> {
+fn double_barrier_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_double_barrier"))
 }

@@ -85,7 +85,7 @@ fn compiled(directory: &Path) -> Result<String, String> {
 
 #[tokio::test]
 #[ignore = "needs Curator"]
-async fn curator_and_rust_issue_unique_invoice_numbers() -> Result<(), BoxError> {
+async fn invoice_numbers_are_unique_across_curator_and_rust_programs() -> Result<(), BoxError> {
     const EACH: usize = 25;
     let directory = TempDir::new()?;
     let classes = directory.path().to_owned();
@@ -126,7 +126,7 @@ async fn curator_and_rust_issue_unique_invoice_numbers() -> Result<(), BoxError>
 
 #[tokio::test]
 #[ignore = "needs kazoo"]
-async fn kazoo_and_rust_share_the_restart_lock() -> Result<(), BoxError> {
+async fn kazoo_and_rust_workers_wait_for_the_same_lock() -> Result<(), BoxError> {
     let python = python::with_kazoo().unwrap();
     let server = Target::start_async(Options::default()).await?;
     let hosts = server.connect_string();

@@ -110,7 +110,8 @@ async fn next_replica_takes_over_after_sigkill() -> Result<(), BoxError> {
 }
 
 #[tokio::test]
-async fn replica_without_server_reports_disconnected_and_shuts_down() -> Result<(), BoxError> {
+async fn replica_reports_disconnected_and_can_shut_down_if_no_server_is_reachable()
+-> Result<(), BoxError> {
     let directory = TempDir::new()?;
     // Nothing listens on this port.
     let replica = Replica::start("127.0.0.1:1", directory.path(), "ada")?;
@@ -135,7 +136,7 @@ async fn exit_status_distinguishes_usage_errors_from_failures() -> Result<(), Bo
 }
 
 #[test]
-fn crate_docs_match_serve_function() {
+fn serve_function_matches_its_copy_in_recipes_docs() {
     let docs: String = include_str!("../../../zk-recipes/src/lib.rs")
         .lines()
         .filter_map(|line| line.strip_prefix("//!"))

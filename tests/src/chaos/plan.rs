@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plans_cover_every_fault_and_end_healthy() {
+    fn plans_include_every_fault_and_end_with_no_active_faults() {
         let mut seen = std::collections::HashSet::new();
         for seed in 0..100 {
             let steps = generate(seed, Duration::from_secs(60));

@@ -61,7 +61,7 @@ fn recv_connect_response(world: &mut World, conn: ClientConnId) -> Option<Connec
 /// report a session as expired while the new leader considers it live, even if the session has
 /// timed out locally or is unknown to it.
 #[test]
-fn fs_k2_deposed_leader_does_not_report_live_session_expired() {
+fn fs_k2_deposed_leader_does_not_report_live_session_as_expired() {
     for seed in 0..20 {
         let mut world = World::new(seed, 3, 0);
         let old_leader = wait_for(&mut world, "a leader", |world| world.leader());
@@ -150,7 +150,7 @@ fn lose_disk_and_power(scenario: &mut Scenario, steps: u64) -> Result<(), String
 
 /// Random runs rarely keep a partition for as long as the staleness bound of I14.
 #[test]
-fn long_partition_serves_no_stale_reads() {
+fn isolated_members_do_not_serve_stale_reads_during_long_partition() {
     // A follower, an observer, the leader, and the leader with the observer.
     for (seed, group) in (0..).zip([&[0][..], &[3], &[2], &[2, 3]]) {
         let mut scenario = Scenario::new(&mut Rng::with_seed(seed), 3, 1);

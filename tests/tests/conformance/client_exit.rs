@@ -191,7 +191,7 @@ async fn parent_main() {
 }
 
 #[tokio::test]
-async fn fs_c16_runtime_shutdown_without_close_releases_lock() {
+async fn fs_c16_lock_is_released_if_runtime_shuts_down_with_client_open() {
     let target = Target::start_async(Options::default()).await.unwrap();
     let address = target.addr().to_string();
     for flavor in RUNTIMES {

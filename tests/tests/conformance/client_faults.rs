@@ -23,7 +23,7 @@ async fn poll_event(watch: &mut OneshotWatch) -> Option<WatchedEvent> {
 }
 
 #[tokio::test]
-async fn fs_c2_protected_create_with_lost_reply_creates_one_node() {
+async fn fs_c2_protected_create_makes_one_node_if_reply_is_lost() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     let client = retrying(&fixture.client);
     for then_disconnect in [true, false] {
@@ -136,7 +136,7 @@ async fn fs_c7_client_uses_negotiated_session_timeout() {
 }
 
 #[tokio::test]
-async fn fs_c9_watch_with_lost_reply_is_registered_at_most_once() {
+async fn fs_c9_watch_is_registered_at_most_once_if_reply_is_lost() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     // The server registers the watch, then discards it when the connection closes before the reply.
     fixture.proxy.drop_next_reply(OpCode::GET_DATA, true);
@@ -191,7 +191,7 @@ async fn fs_c10_watch_event_arrives_before_change_is_visible() {
 }
 
 #[tokio::test]
-async fn fs_c11_cancelled_requests_do_not_mismatch_replies() {
+async fn fs_c11_replies_still_match_requests_after_cancellation() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     for number in 0..10 {
         let path = format!("/a/{number}");
@@ -218,7 +218,7 @@ async fn fs_c11_cancelled_requests_do_not_mismatch_replies() {
 }
 
 #[tokio::test]
-async fn fs_c18_interrupted_pipeline_applies_only_prefix() {
+async fn fs_c18_applied_writes_form_a_prefix_if_pipeline_is_interrupted() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     const PIPELINE_LEN: usize = 8;
     let mut lengths = Vec::new();
@@ -281,7 +281,7 @@ async fn fs_c18_interrupted_pipeline_applies_only_prefix() {
 }
 
 #[tokio::test]
-async fn fs_k3_delayed_reply_shortens_healthy_for() {
+async fn fs_k3_healthy_period_is_shorter_if_reply_is_delayed() {
     let timeout = Duration::from_secs(8);
     let fixture = SessionFixture::start(timeout).await;
     let delay = Duration::from_secs(3);
@@ -312,7 +312,7 @@ enum Interruption {
 
 /// Covers both reads that were in flight and reads issued during the outage.
 #[tokio::test]
-async fn fs_c1_default_client_reads_survive_network_outage() {
+async fn fs_c1_reads_succeed_after_network_outage_with_default_settings() {
     const READS: usize = 100;
     for interruption in [
         Interruption::Resets,

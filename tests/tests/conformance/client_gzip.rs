@@ -11,7 +11,7 @@ fn is_bad_gzip(error: &Error, path: &str) -> bool {
 }
 
 #[tokio::test]
-async fn writes_are_compressed_and_reads_decompressed() {
+async fn data_is_compressed_on_write_and_decompressed_on_read() {
     let fixture = RecipeFixture::new("gzip").await;
     let (plain, proxy) = fixture.proxied(LONG_SESSION).await;
     let gzip = plain.with_gzip();

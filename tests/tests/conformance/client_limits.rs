@@ -78,7 +78,7 @@ async fn oversized_request_fails_without_disconnect() {
 }
 
 #[tokio::test]
-async fn oversized_reply_fails_only_its_request() {
+async fn oversized_reply_does_not_affect_other_requests() {
     let target = Target::start_async(Options::default()).await.unwrap();
     // Create 2 MB of child names, split across several transactions.
     let writer = builder(&target).connect().await.unwrap();
@@ -125,7 +125,7 @@ async fn oversized_reply_fails_only_its_request() {
 }
 
 #[tokio::test]
-async fn disconnect_after_large_request_hints_at_jute_maxbuffer() {
+async fn error_mentions_jute_maxbuffer_if_large_request_causes_disconnect() {
     let options = Options::default().set("jute.maxbuffer", 100_000);
     let target = Target::start_async(options).await.unwrap();
     let client = builder(&target).connect().await.unwrap();

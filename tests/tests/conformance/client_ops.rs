@@ -222,7 +222,7 @@ async fn all_operations_behave_as_expected_on_apache() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Apache ZooKeeper"]
-async fn server_errors_suggest_fix() {
+async fn server_error_messages_suggest_a_fix() {
     let options = Options::default().set("extendedTypesEnabled", false);
     let apache_server = start(&options);
     let client = connect(&apache_server).await;

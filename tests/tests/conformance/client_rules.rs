@@ -16,7 +16,7 @@ async fn fixture(test: &str) -> RecipeFixture {
 
 /// Regression test for CURATOR-719.
 #[tokio::test]
-async fn or_set_data_writes_once_despite_lost_request_or_reply() {
+async fn or_set_data_writes_once_if_request_or_reply_is_lost() {
     let fixture = fixture("or-set-data").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let path = format!("{}/a", fixture.path);
@@ -118,7 +118,7 @@ async fn or_set_data_completes_under_write_contention() {
 }
 
 #[tokio::test]
-async fn acl_by_path_applies_to_parents_multi_and_recipes() {
+async fn path_based_acl_is_used_for_parents_multi_and_recipes() {
     let fixture = fixture("acl").await;
     let client = fixture.client().await;
     client.add_auth("digest", "bob:secret").await.unwrap();
@@ -175,7 +175,7 @@ fn violation(error: &Error) -> &SchemaViolation {
 }
 
 #[tokio::test]
-async fn schema_violations_fail_without_sending_request() {
+async fn request_is_rejected_locally_if_it_violates_schema() {
     let fixture = fixture("schemas").await;
     let (plain, proxy) = fixture.proxied(LONG_SESSION).await;
     let schema = |name: &str, path: &str| Schema::new(name, &[&fixture.path, path].concat());

@@ -9,7 +9,7 @@ use tests::session_fixture::{SessionFixture, subscribe_state, wait_connected, wa
 use zk_client::{EventKind, Outcome, SessionState};
 
 #[tokio::test]
-async fn fs_c1_disconnect_mid_frame_reports_correct_or_unknown_outcome() {
+async fn fs_c1_outcome_is_correct_or_unknown_after_mid_frame_disconnect() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     let (mut known, mut unknown) = (0, 0);
     // This setData request is 37 bytes and its reply is 88. Disconnect before, during and after
@@ -65,7 +65,7 @@ async fn fs_c1_disconnect_mid_frame_reports_correct_or_unknown_outcome() {
 }
 
 #[tokio::test]
-async fn fs_c5_stalled_connection_suspends_then_resumes_session() {
+async fn fs_c5_session_is_suspended_during_stall_and_resumes_afterwards() {
     let fixture = SessionFixture::start(Duration::from_secs(3)).await;
     let session = fixture.client.session_id();
     let mut events = subscribe_state(&fixture.client).await;
@@ -117,7 +117,7 @@ async fn fs_c6_session_expiry_closes_watches_and_starts_new_session() {
 }
 
 #[tokio::test]
-async fn fs_c8_change_while_disconnected_fires_watch_once() {
+async fn fs_c8_watch_fires_once_if_node_changed_while_disconnected() {
     let fixture = SessionFixture::start(Duration::from_secs(20)).await;
     let (_, data_watch) = fixture.client.get_data("/a").watch().await.unwrap();
     let (_, children_watch) = fixture.client.get_children("/a").watch().await.unwrap();
@@ -139,7 +139,7 @@ async fn fs_c8_change_while_disconnected_fires_watch_once() {
 }
 
 #[tokio::test]
-async fn fs_c16_close_and_drop_both_close_connection() {
+async fn fs_c16_connection_closes_when_client_is_closed_or_dropped() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     let wait_disconnected = |what: &'static str| {
         eventually(what, WAIT_TIMEOUT, || async {

@@ -35,7 +35,7 @@ fn kind_and_path(event: &WatchedEvent) -> (EventKind, &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fs_c8_disconnect_during_watch_restore_loses_no_event() {
+async fn fs_c8_no_event_is_lost_if_connection_drops_while_restoring_watches() {
     // More watches than fit in one setWatches request.
     const WATCHES: usize = 900;
     // Wire sizes of the connect response and of one setWatches reply.
@@ -123,7 +123,7 @@ async fn fs_c8_ten_thousand_watches_are_restored_in_batches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn session_watches_and_ephemerals_survive_server_restart() {
+async fn server_restart_preserves_session_and_its_watches_and_ephemerals() {
     let mut target = Target::start_async(Options::default()).await.unwrap();
     let client = connect(target.addr()).await;
     client
@@ -158,7 +158,7 @@ async fn session_watches_and_ephemerals_survive_server_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn credentials_apply_to_every_connection() {
+async fn credentials_are_resent_on_every_connection() {
     let target = Target::start_async(Options::default()).await.unwrap();
     let proxy = Proxy::start(target.addr()).await.unwrap();
     let client = Client::builder(proxy.addr().to_string())

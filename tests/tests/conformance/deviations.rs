@@ -146,7 +146,7 @@ fn create2_in_multi_returns_stat_since_3_9() {
 }
 
 #[test]
-fn bad_create_flags_in_multi_are_marshalling_error_only_on_apache_3_9() {
+fn bad_create_flags_in_multi_cause_marshalling_error_only_on_apache_3_9() {
     let mut fixture = Fixture::start();
     let reply = fixture.multi(vec![MultiOp::Create(create("/a", Acl::open_unsafe(), 7))]);
     if fixture.target.kind() == Kind::Apache39 {
@@ -250,7 +250,7 @@ fn persistent_watcher_types_are_supported_since_3_9() {
 }
 
 #[test]
-fn removing_data_watch_ignores_persistent_watch_since_3_9() {
+fn data_watch_removal_does_not_match_persistent_watch_since_3_9() {
     let mut fixture = Fixture::start();
     let body = AddWatchRequest {
         path: "/a".into(),
@@ -295,7 +295,7 @@ fn check_watches_ignores_other_connections_since_3_9() {
 /// A create with container flags makes a container on every server. On 3.8.0 the flags also decide
 /// for createContainer, which makes a regular node when they are 0.
 #[test]
-fn flagless_create_container_in_multi_returns_stat_since_3_9() {
+fn create_container_with_zero_flags_returns_stat_in_multi_since_3_9() {
     let mut fixture = Fixture::start();
     let reply = fixture.multi(vec![
         MultiOp::Create(create("/a", Acl::open_unsafe(), 4)),
@@ -310,7 +310,7 @@ fn flagless_create_container_in_multi_returns_stat_since_3_9() {
 }
 
 #[test]
-fn check_outside_multi_is_unimplemented_since_3_9() {
+fn check_request_outside_multi_fails_with_unimplemented_since_3_9() {
     let mut fixture = Fixture::start();
     let body = CheckVersionRequest {
         path: "/".into(),
@@ -466,7 +466,7 @@ fn create_session_from_client_is_rejected() {
 }
 
 #[test]
-fn wrong_session_password_disconnects_owner_only_on_apache() {
+fn only_apache_disconnects_session_owner_after_wrong_password() {
     let mut fixture = Fixture::start();
     let request = ConnectRequest {
         timeout: 60_000,

@@ -22,7 +22,7 @@ use zk_recipes::{
 
 #[test]
 #[ignore = "needs kazoo"]
-fn kazoo_checks_pass() {
+fn kazoo_test_script_passes() {
     let python = python::with_kazoo().unwrap();
     let target = Target::start(Options::default()).unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/kazoo_judge.py");

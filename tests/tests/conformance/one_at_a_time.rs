@@ -46,7 +46,7 @@ macro_rules! check {
             cancelled_waiter_is_skipped
             curator_604_waiter_requeues_at_back_after_session_expiry
             waiter_keeps_position_across_reconnects
-            curator_527_predecessor_deleted_before_watch_does_not_block
+            curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_set
         ]);
         check!(@each $recipe, "multi_thread", [
             curator_376_shared_instance_is_exclusive_across_tasks
@@ -54,13 +54,13 @@ macro_rules! check {
     };
     (@guarded $recipe:ty) => {
         check!(@each $recipe, "current_thread", [
-            acquire_timeout_expires_and_removes_node
-            zero_timeout_acquires_free_lock
+            timed_out_acquire_deletes_its_node
+            acquire_with_zero_timeout_succeeds_if_lock_is_free
             concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes
-            closing_client_fails_holder_and_waiters
-            curator_206_partition_longer_than_session_timeout_loses_lock
+            holder_and_waiters_fail_when_their_client_is_closed
+            curator_206_lock_is_lost_if_partition_outlasts_session_timeout
             fs_k3_partitioned_holder_stops_work_before_next_holder_starts
-            fs_r7_one_release_wakes_one_of_two_hundred
+            fs_r7_each_release_wakes_one_of_200_waiters
         ]);
         check!(@each $recipe, "multi_thread", [
             random_schedules_preserve_mutual_exclusion
@@ -86,7 +86,7 @@ check! {
 }
 
 /// Also checks that fencing tokens increase with each grant.
-async fn grants_are_fifo<R: ExclusiveRecipe>() {
+async fn contenders_acquire_in_fifo_order<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("fifo").await;
     let observer = fixture.client().await;
     let mut clients = Vec::new();
@@ -127,7 +127,7 @@ async fn grants_are_fifo<R: ExclusiveRecipe>() {
     wait_clean::<R>(&fixture, &observer).await;
 }
 
-async fn acquire_timeout_expires_and_removes_node<R: ExclusiveRecipe + TimedRecipe>() {
+async fn timed_out_acquire_deletes_its_node<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("timeout").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -152,7 +152,7 @@ async fn acquire_timeout_expires_and_removes_node<R: ExclusiveRecipe + TimedReci
 
 /// The timeout limits only the wait for other contenders, not the requests needed to find that the
 /// lock is free.
-async fn zero_timeout_acquires_free_lock<R: ExclusiveRecipe + TimedRecipe>() {
+async fn acquire_with_zero_timeout_succeeds_if_lock_is_free<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("no-time").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -234,7 +234,7 @@ async fn cancelled_waiter_is_skipped<R: ExclusiveRecipe>() {
     wait_clean::<R>(&fixture, &client).await;
 }
 
-async fn closing_client_fails_holder_and_waiters<R: ExclusiveRecipe + TimedRecipe>() {
+async fn holder_and_waiters_fail_when_their_client_is_closed<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("closed").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -328,7 +328,7 @@ async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRe
 
 /// CURATOR-206 (fs K3): the partitioned holder must detect the loss by its own clock, before
 /// another client acquires the lock.
-async fn curator_206_partition_longer_than_session_timeout_loses_lock<
+async fn curator_206_lock_is_lost_if_partition_outlasts_session_timeout<
     R: ExclusiveRecipe + TimedRecipe,
 >() {
     let fixture = fixture::<R>("partition").await;
@@ -492,7 +492,7 @@ async fn waiter_keeps_position_across_reconnects<R: ExclusiveRecipe>() {
 }
 
 /// Checks that a release does not cause a herd effect among the waiters (fs R7).
-pub(super) async fn fs_r7_one_release_wakes_one_of_two_hundred<R: TimedRecipe>() {
+pub(super) async fn fs_r7_each_release_wakes_one_of_200_waiters<R: TimedRecipe>() {
     for use_timeout in [false, true] {
         one_release_wakes_one::<R>(use_timeout).await;
     }
@@ -560,7 +560,9 @@ async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
 
 /// CURATOR-527, CURATOR-641 (fs R7): the predecessor is in the getChildren reply, but is deleted
 /// before that reply arrives.
-async fn curator_527_predecessor_deleted_before_watch_does_not_block<R: ExclusiveRecipe>() {
+async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_set<
+    R: ExclusiveRecipe,
+>() {
     let fixture = fixture::<R>("gone").await;
     let holder = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

@@ -29,7 +29,7 @@ async fn proxied_session() -> (Target, Proxy, RawConnection) {
 }
 
 #[tokio::test]
-async fn drop_next_reply_loses_reply_but_applies_request() {
+async fn request_is_applied_when_its_reply_is_dropped() {
     let (target, proxy, mut connection) = proxied_session().await;
     proxy.drop_next_reply(OpCode::CREATE, false);
     let received = blocking(move || {
@@ -50,7 +50,7 @@ async fn drop_next_reply_loses_reply_but_applies_request() {
 }
 
 #[tokio::test]
-async fn stall_at_request_holds_request_until_healed() {
+async fn stalled_request_is_held_until_proxy_is_healed() {
     let (target, proxy, mut connection) = proxied_session().await;
     proxy.stall_at_request(&[OpCode::DELETE, OpCode::CREATE]);
     let (mut connection, received) = blocking(move || {
@@ -112,7 +112,7 @@ async fn disconnect_after_bytes_closes_connection_mid_reply() {
 }
 
 #[tokio::test]
-async fn stalled_bytes_arrive_after_heal() {
+async fn stalled_bytes_arrive_after_proxy_is_healed() {
     let (_target, proxy, mut connection) = proxied_session().await;
     proxy.stall(Direction::ToClient, true);
     let (stalled, mut connection) = blocking(move || {
@@ -144,7 +144,7 @@ async fn delayed_bytes_arrive_late() {
 }
 
 #[tokio::test]
-async fn disconnect_reset_and_refuse_close_connections() {
+async fn proxy_can_close_reset_and_refuse_connections() {
     let (_target, proxy, mut connection) = proxied_session().await;
     proxy.disconnect_all();
     assert_eq!(

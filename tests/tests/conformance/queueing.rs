@@ -53,21 +53,21 @@ macro_rules! check {
         ]);
         check!(@each $recipe, "multi_thread", [
             curator_161_repeated_use_leaks_no_watches
-            fs_r20_reaped_container_path_is_recreated
+            fs_r20_container_path_is_recreated_after_server_deletes_it
         ]);
     };
     (@guarded $recipe:ty) => {
         check!(@each $recipe, "current_thread", [
-            curator_678_try_acquire_waits_for_dropped_guard_cleanup
+            curator_678_try_acquire_succeeds_right_after_guard_is_dropped
             try_acquire_cancelled_at_any_await_point_leaks_nothing
-            fs_r2_disconnect_suspends_hold_until_node_is_verified
-            fs_r4_session_expiry_during_release_reports_loss
-            fs_r4_session_expiry_loses_hold_and_reacquire_uses_new_session
+            fs_r2_lock_is_suspended_after_disconnect_until_node_is_verified
+            fs_r4_release_reports_lost_lock_if_session_expires
+            fs_r4_lock_is_lost_on_expiry_and_can_be_reacquired_in_new_session
             curator_678_guard_dropped_while_disconnected_is_cleaned_up
             kazoo_732_try_acquire_cancelled_while_suspended_leaks_nothing
         ]);
         check!(@each $recipe, "multi_thread", [
-            concurrent_reentrant_releases_delete_node_before_returning
+            node_is_deleted_when_reentrant_guards_are_released_concurrently
         ]);
     };
     (@each $recipe:ty, $flavor:literal, [$($test:ident)*]) => {
@@ -109,7 +109,7 @@ async fn guard_can_be_released_from_another_task_or_thread<R: LockRecipe>() {
 
 /// When guards are released concurrently, the last release must not return before the node is
 /// deleted (fs R9).
-async fn concurrent_reentrant_releases_delete_node_before_returning<R: TimedRecipe>() {
+async fn node_is_deleted_when_reentrant_guards_are_released_concurrently<R: TimedRecipe>() {
     let fixture = fixture::<R>("reenter-race").await;
     let client = fixture.client().await;
     let recipe = R::on(&client, &fixture.path);
@@ -142,7 +142,7 @@ async fn concurrent_reentrant_releases_delete_node_before_returning<R: TimedReci
 }
 
 /// CURATOR-678 without a fault: a dropped guard's node must not make the next `try_acquire` fail.
-async fn curator_678_try_acquire_waits_for_dropped_guard_cleanup<R: TimedRecipe>() {
+async fn curator_678_try_acquire_succeeds_right_after_guard_is_dropped<R: TimedRecipe>() {
     let fixture = fixture::<R>("drop-try").await;
     let client = fixture.client().await;
     let recipe = R::on(&client, &fixture.path);
@@ -322,7 +322,7 @@ async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>()
 
 /// A disconnect suspends the hold immediately. It resumes only after the node has been read again
 /// (fs R2).
-async fn fs_r2_disconnect_suspends_hold_until_node_is_verified<R: TimedRecipe>() {
+async fn fs_r2_lock_is_suspended_after_disconnect_until_node_is_verified<R: TimedRecipe>() {
     let fixture = fixture::<R>("suspended").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let guard = with_timeout(R::on(&client, &fixture.path).acquire())
@@ -360,7 +360,7 @@ async fn fs_r2_disconnect_suspends_hold_until_node_is_verified<R: TimedRecipe>()
     guard.release().await.unwrap();
 }
 
-async fn fs_r4_session_expiry_loses_hold_and_reacquire_uses_new_session<R: TimedRecipe>() {
+async fn fs_r4_lock_is_lost_on_expiry_and_can_be_reacquired_in_new_session<R: TimedRecipe>() {
     let fixture = fixture::<R>("expired-holder").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -549,7 +549,7 @@ async fn curator_498_node_of_previous_session_is_not_adopted<R: LockRecipe>() {
 
 /// CURATOR-724 (fs R20): the server may delete the empty container path at any point between two
 /// uses.
-async fn fs_r20_reaped_container_path_is_recreated<R: LockRecipe>() {
+async fn fs_r20_container_path_is_recreated_after_server_deletes_it<R: LockRecipe>() {
     let options = Options::default()
         .set("znode.container.checkIntervalMs", 10)
         .set("znode.container.maxPerMinute", 60_000_000);
@@ -575,7 +575,7 @@ async fn fs_r20_reaped_container_path_is_recreated<R: LockRecipe>() {
 
 /// The client cannot know whether the delete or the expiry came first, but the release must not
 /// hang (fs R4).
-async fn fs_r4_session_expiry_during_release_reports_loss<R: TimedRecipe>() {
+async fn fs_r4_release_reports_lost_lock_if_session_expires<R: TimedRecipe>() {
     let fixture = fixture::<R>("expired-release").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

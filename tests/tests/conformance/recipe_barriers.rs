@@ -153,7 +153,7 @@ async fn fs_r21_slow_member_enters_after_others_have_left() {
 }
 
 #[tokio::test]
-async fn fs_r13_expired_member_does_not_block_leave() {
+async fn fs_r13_members_can_leave_after_another_members_session_expires() {
     let fixture = fixture("dies").await;
     let (client, doomed) = (fixture.client().await, fixture.client().await);
     let entering = tokio::spawn({
@@ -224,7 +224,7 @@ async fn late_member_keeps_barrier_open() {
 /// CURATOR-318: members must agree on the outcome. One member times out, but the other counts it
 /// before its delete reaches the server.
 #[tokio::test]
-async fn curator_318_counted_member_enters_despite_timeout() {
+async fn curator_318_timed_out_member_enters_if_it_was_already_counted() {
     let fixture = fixture("agree").await;
     let (client, (impatient, proxy)) =
         (fixture.client().await, fixture.proxied(LONG_SESSION).await);
@@ -276,7 +276,7 @@ async fn curator_318_counted_member_enters_despite_timeout() {
 }
 
 #[tokio::test]
-async fn leave_timeout_leaves_even_if_others_remain() {
+async fn member_is_removed_even_if_leave_times_out() {
     let fixture = fixture("leave").await;
     let client = fixture.client().await;
     let barrier = double_barrier(&fixture, &client, 3);

@@ -28,7 +28,7 @@ fn request_count(proxy: &Proxy) -> usize {
 
 /// The change must have taken effect by the time `set` or `remove` returns (fs R3).
 #[tokio::test]
-async fn fs_r3_set_and_remove_survive_lost_replies() {
+async fn fs_r3_barrier_can_be_set_and_removed_when_replies_are_lost() {
     let fixture = fixture("replies").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -51,7 +51,7 @@ async fn fs_r3_set_and_remove_survive_lost_replies() {
 
 /// Also covers the session expiring during the disconnect (fs R16, R17).
 #[tokio::test]
-async fn fs_r16_barrier_removed_during_disconnect_releases_waiter() {
+async fn fs_r16_waiter_proceeds_if_barrier_was_removed_while_disconnected() {
     let fixture = fixture("removed").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -117,7 +117,7 @@ async fn fs_r3_enter_and_leave_survive_lost_replies() {
 }
 
 #[tokio::test]
-async fn fs_r16_member_enters_barrier_opened_during_disconnect() {
+async fn fs_r16_member_enters_if_barrier_opened_while_disconnected() {
     let fixture = fixture("let-in").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -195,7 +195,7 @@ async fn curator_233_waiting_member_does_not_poll() {
 /// CURATOR-318: if one member times out just as the other arrives, either both enter or neither
 /// does.
 #[tokio::test]
-async fn curator_318_members_agree_on_entry_when_timeouts_race() {
+async fn curator_318_both_members_or_neither_enter_when_timeout_races_arrival() {
     let fixture = fixture("agree").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let seed = testkit::seed();
@@ -232,7 +232,7 @@ async fn curator_318_members_agree_on_entry_when_timeouts_race() {
 }
 
 #[tokio::test]
-async fn netflix_99_extra_members_enter_and_leave() {
+async fn netflix_99_members_beyond_barrier_size_can_enter_and_leave() {
     let fixture = fixture("beyond").await;
     let client = fixture.client().await;
     let barrier = double_barrier(&fixture, &client, 2);

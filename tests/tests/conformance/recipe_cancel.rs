@@ -161,7 +161,7 @@ async fn cancelled_close_and_leave_complete_in_background() {
 
 /// One poll is enough for the write to complete in the background.
 #[tokio::test]
-async fn cancelled_set_data_still_writes() {
+async fn set_data_takes_effect_even_if_cancelled() {
     let fixture = fixture("data").await;
     let client = fixture.client().await;
     let path = &format!("{}/ada", fixture.path);
@@ -246,7 +246,7 @@ async fn cancelled_double_barrier_member_does_not_block_others() {
 }
 
 #[tokio::test]
-async fn change_streams_lose_nothing_when_next_is_cancelled() {
+async fn no_change_is_lost_when_stream_next_is_cancelled() {
     let fixture = fixture("changes").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let path = format!("{}/group", fixture.path);

@@ -47,7 +47,7 @@ async fn set_perms(client: &Client, path: &str, perms: Perms) {
 }
 
 #[tokio::test]
-async fn cancelled_flush_keeps_the_error_of_a_put() {
+async fn put_error_is_not_lost_if_flush_is_cancelled() {
     let fixture = fixture("flush").await;
     let client = fixture.client().await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
@@ -63,7 +63,7 @@ async fn cancelled_flush_keeps_the_error_of_a_put() {
 }
 
 #[tokio::test]
-async fn flush_cancelled_while_waiting_for_an_ack_keeps_both_errors() {
+async fn put_and_ack_errors_are_not_lost_if_flush_is_cancelled_during_ack() {
     let fixture = fixture("flush-ack").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
@@ -86,7 +86,7 @@ async fn flush_cancelled_while_waiting_for_an_ack_keeps_both_errors() {
 }
 
 #[tokio::test]
-async fn flush_of_one_clone_does_not_hide_an_error_from_another() {
+async fn put_error_is_reported_by_flush_on_every_clone() {
     let fixture = fixture("clones").await;
     let client = fixture.client().await;
     let one = DistributedIdQueue::new(&client, &fixture.path).unwrap();
@@ -130,7 +130,7 @@ async fn at_most_once_consumer_removes_nothing_without_a_waiting_caller() {
 }
 
 #[tokio::test]
-async fn item_removed_for_a_cancelled_call_is_not_lost() {
+async fn item_is_not_lost_if_next_is_cancelled_during_its_removal() {
     let fixture = fixture("in-flight").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -166,7 +166,7 @@ async fn item_removed_for_a_cancelled_call_is_not_lost() {
 }
 
 #[tokio::test]
-async fn close_returns_an_item_whose_removal_is_in_doubt() {
+async fn close_returns_item_in_error_if_removal_outcome_is_unknown() {
     let fixture = fixture("in-doubt").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -184,7 +184,7 @@ async fn close_returns_an_item_whose_removal_is_in_doubt() {
 }
 
 #[tokio::test]
-async fn close_releases_prefetched_claims() {
+async fn prefetched_items_are_released_when_consumer_is_closed() {
     let fixture = fixture("prefetched").await;
     let client = fixture.client().await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -197,7 +197,7 @@ async fn close_releases_prefetched_claims() {
 }
 
 #[tokio::test]
-async fn cancelled_requeue_of_a_removed_item_completes() {
+async fn at_most_once_requeue_completes_even_if_cancelled() {
     let fixture = fixture("requeue").await;
     let client = fixture.client().await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -216,7 +216,7 @@ async fn cancelled_requeue_of_a_removed_item_completes() {
 }
 
 #[tokio::test]
-async fn cancelled_take_leaves_its_item_to_the_next_call() {
+async fn next_take_returns_item_removed_by_cancelled_take() {
     let fixture = fixture("take").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = SimpleDistributedQueue::new(&client, &fixture.path).unwrap();

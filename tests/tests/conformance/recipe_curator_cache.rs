@@ -82,7 +82,7 @@ async fn curator_388_cache_tracks_server_and_reports_each_change() {
 
 /// Covers the equivalents of Curator's `NodeCache` and `PathChildrenCache`, in a namespace.
 #[tokio::test]
-async fn max_depth_and_without_data_limit_cache_contents() {
+async fn cache_honors_max_depth_and_without_data_options() {
     let fixture = fixture("depth").await;
     let writer = fixture.client().await;
     let path = |suffix: &str| format!("{}/top{suffix}", fixture.path);
@@ -276,7 +276,7 @@ async fn slow_reader_receives_coalesced_changes() {
 
 /// CURATOR-476: a stopped cache must also leave no watches behind.
 #[tokio::test]
-async fn curator_476_cache_stops_on_last_drop_or_client_close() {
+async fn curator_476_cache_stops_when_last_handle_is_dropped_or_client_closes() {
     let fixture = fixture("end").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     writer.create(&fixture.path, "on").await.unwrap();

@@ -23,7 +23,7 @@ async fn proxied_client(fixture: &RecipeFixture, is_pre_3_6: bool) -> (Client, P
 /// CURATOR-391. Comparing versions and child counts is not enough, because a node that was deleted
 /// and recreated can have the same values as before.
 #[tokio::test]
-async fn fs_r16_reconnect_reports_exactly_the_missed_changes() {
+async fn fs_r16_cache_reports_exactly_the_missed_changes_after_reconnect() {
     let fixture = fixture("gap").await;
     let writer = fixture.client().await;
     let root = &fixture.path;
@@ -205,7 +205,7 @@ async fn caches_sharing_session_are_independent() {
 }
 
 #[tokio::test]
-async fn cancelled_waits_lose_no_changes() {
+async fn no_change_is_lost_when_cache_calls_are_cancelled() {
     let fixture = fixture("dropped").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     let root = &fixture.path;

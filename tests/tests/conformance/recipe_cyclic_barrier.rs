@@ -68,7 +68,7 @@ async fn wait_empty(fixture: &RecipeFixture, client: &Client) {
 
 /// Foreign nodes under `members` neither take a slot nor block the barrier.
 #[tokio::test]
-async fn foreign_children_are_not_members() {
+async fn unrelated_child_nodes_are_not_counted_as_members() {
     let fixture = fixture("foreign-nodes").await;
     let client = fixture.client().await;
     let barrier = barrier(&fixture, &client, 2);
@@ -161,7 +161,7 @@ async fn generation_costs_three_requests_per_member() {
 
 /// The remaining members wait for a replacement, and the lost member cannot take part again.
 #[tokio::test]
-async fn lost_member_is_replaced() {
+async fn member_is_replaced_after_its_session_expires() {
     let fixture = fixture("replaced").await;
     let (client, victim_client) = (fixture.client().await, fixture.client().await);
     let barrier = barrier(&fixture, &client, 3);
@@ -204,7 +204,7 @@ async fn lost_member_is_replaced() {
 /// Both waiting members and later arrivals get `BarrierBroken`. The next generation starts once a
 /// replacement joins.
 #[tokio::test]
-async fn break_on_loss_fails_generation_for_all_members() {
+async fn all_members_fail_if_one_is_lost_and_break_on_loss_is_set() {
     let fixture = fixture("broken").await;
     let (client, victim_client) = (fixture.client().await, fixture.client().await);
     let barrier = |client: &Client| {
@@ -297,7 +297,7 @@ async fn wait_fails_when_barrier_node_is_overwritten() {
 }
 
 #[tokio::test]
-async fn participants_show_which_member_is_awaited() {
+async fn participant_list_shows_which_member_has_not_arrived() {
     let fixture = fixture("participants").await;
     let client = fixture.client().await;
     let barrier = barrier(&fixture, &client, 2);
@@ -317,7 +317,7 @@ async fn participants_show_which_member_is_awaited() {
 }
 
 #[tokio::test]
-async fn cancelled_join_or_wait_leaves_no_member_or_arrival() {
+async fn join_and_wait_are_rolled_back_when_cancelled() {
     let fixture = fixture("dropped").await;
     let client = fixture.client().await;
     let barrier = barrier(&fixture, &client, 2);
@@ -364,7 +364,7 @@ async fn cancelled_join_or_wait_leaves_no_member_or_arrival() {
 /// A member cancels its wait, but the generation completes before its arrival is withdrawn. Its
 /// next `wait` must return that generation immediately so that it does not fall behind.
 #[tokio::test]
-async fn next_wait_returns_generation_passed_during_cancellation() {
+async fn wait_after_cancellation_returns_missed_generation() {
     let fixture = fixture("behind").await;
     let (client, (slow, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
     let barrier = barrier(&fixture, &client, 2);

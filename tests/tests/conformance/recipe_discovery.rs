@@ -50,7 +50,7 @@ async fn next_change(changes: &mut ServiceChanges<String>) -> ServiceChange<Stri
 }
 
 #[tokio::test]
-async fn register_lookup_update_and_unregister() {
+async fn instance_can_be_registered_found_updated_and_unregistered() {
     let fixture = fixture("life").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let (ours, theirs) = (discovery(&fixture, &client), discovery(&fixture, &other));
@@ -104,7 +104,7 @@ async fn register_lookup_update_and_unregister() {
 
 /// A permanent instance must not be unregistered when the registering process exits.
 #[tokio::test]
-async fn curator_94_instance_lifetime_follows_service_type() {
+async fn curator_94_instance_lifetime_depends_on_service_type() {
     let fixture = fixture("types").await;
     let observer = fixture.client().await;
     let observer_discovery = discovery(&fixture, &observer);
@@ -186,7 +186,7 @@ async fn check_takeover(
 
 /// A restarted process takes over its predecessor's node with identical data.
 #[tokio::test]
-async fn identical_reregistration_emits_no_change() {
+async fn no_change_is_reported_if_instance_reregisters_with_same_data() {
     let fixture = fixture("same").await;
     let (old_client, client) = (fixture.client().await, fixture.client().await);
     let _old_registration = register(&discovery(&fixture, &old_client), instance("ada")).await;
@@ -339,7 +339,7 @@ async fn curator_705_first_lookup_waits_for_initial_load() {
 }
 
 #[tokio::test]
-async fn provider_round_robins_over_many_instances() {
+async fn provider_selects_many_instances_evenly_by_default() {
     const CLIENTS: usize = 5;
     const INSTANCES_PER_CLIENT: usize = 60;
     let fixture = fixture("many").await;

@@ -111,7 +111,7 @@ async fn curator_181_fs_r19_latest_data_is_reregistered_after_expiry() {
 }
 
 #[tokio::test]
-async fn curator_175_register_while_disconnected_completes_on_reconnect() {
+async fn curator_175_registration_started_while_disconnected_completes_after_reconnect() {
     let fixture = fixture("offline").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -137,7 +137,7 @@ async fn curator_175_register_while_disconnected_completes_on_reconnect() {
 
 /// Also covers CURATOR-617.
 #[tokio::test]
-async fn curator_164_unregister_during_connection_loss_is_final() {
+async fn curator_164_instance_stays_unregistered_after_connection_loss() {
     let fixture = fixture("unregister").await;
     let observer = fixture.client().await;
     for op in [OpCode::CREATE2, OpCode::EXISTS, OpCode::DELETE] {
@@ -201,7 +201,7 @@ async fn fs_r16_disconnected_provider_serves_cached_instances() {
 
 /// Also covers CURATOR-453. The initial load races with registrations, updates and removals.
 #[tokio::test]
-async fn curator_452_cache_starts_during_concurrent_changes() {
+async fn curator_452_cache_loads_correctly_while_instances_change() {
     let fixture = fixture("race").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let (ours, theirs) = (discovery(&fixture, &client), discovery(&fixture, &other));

@@ -51,7 +51,7 @@ async fn replay_until(
 }
 
 #[tokio::test]
-async fn join_update_and_leave_are_reported() {
+async fn group_reports_when_members_join_update_and_leave() {
     let fixture = fixture("life").await;
     let (client, observer) = (fixture.client().await, fixture.client().await);
     let group = Group::new(&observer, &fixture.path).unwrap();
@@ -96,7 +96,7 @@ async fn join_update_and_leave_are_reported() {
 }
 
 #[tokio::test]
-async fn restarted_member_is_reported_as_changed_not_left() {
+async fn member_restart_is_reported_as_a_change_instead_of_a_leave() {
     let fixture = fixture("restart").await;
     let (client, observer) = (fixture.client().await, fixture.client().await);
     let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
@@ -160,7 +160,7 @@ async fn curator_320_member_survives_reconnect_and_rejoins_after_expiry() {
 
 /// The displaced member must not take the node back when it rechecks it after a reconnect.
 #[tokio::test]
-async fn displaced_member_does_not_reclaim_duplicate_id() {
+async fn member_does_not_reclaim_its_id_after_takeover() {
     let fixture = fixture("one-id").await;
     let (early, proxy) = fixture.proxied(LONG_SESSION).await;
     let late = fixture.client().await;
@@ -206,7 +206,7 @@ async fn new_member_sees_all_members_on_first_read() {
 
 /// Servers before 3.9 drop the group's watch when another watch on the same path fires.
 #[tokio::test]
-async fn other_watches_on_group_path_do_not_stop_change_stream() {
+async fn change_stream_is_unaffected_by_other_watches_on_group_path() {
     let fixture = fixture("watches").await;
     let (client, observer) = (fixture.client().await, fixture.client().await);
     client.create(&fixture.path, "").await.unwrap();
@@ -260,7 +260,7 @@ async fn fs_r16_changes_missed_while_disconnected_are_reported() {
 
 /// The cost of a change must not grow with the size of the group.
 #[tokio::test]
-async fn fs_r15_one_change_reads_one_member() {
+async fn fs_r15_group_rereads_only_the_member_that_changed() {
     let fixture = fixture("large").await;
     let client = fixture.client().await;
     let (observer, proxy) = fixture.proxied(LONG_SESSION).await;

@@ -78,7 +78,7 @@ fn fails_with<T: std::fmt::Debug>(
 }
 
 #[tokio::test]
-async fn successor_leads_and_skipped_latches_requeue() {
+async fn successor_becomes_leader_and_skipped_latches_are_requeued() {
     let fixture = RecipeFixture::new("hand-over").await;
     let [(_a, first), (_b, second), (_c, third), (_d, successor)] =
         start_latches(&fixture, ["first", "second", "third", "named"]).await;
@@ -265,7 +265,7 @@ async fn rejected_hand_over_leaves_queue_unchanged() {
 
 /// A mutex that shares a path with selectors may be configured to fail if it loses its node.
 #[tokio::test]
-async fn set_successor_refuses_to_move_waiting_mutex() {
+async fn set_successor_fails_if_it_would_skip_a_waiting_mutex() {
     let fixture = RecipeFixture::new("hand-over-mutex").await;
     let client = fixture.client().await;
     let guard = with_timeout(fixture.mutex(&client).acquire())
@@ -376,7 +376,7 @@ async fn only_one_of_two_concurrent_hand_overs_succeeds() {
 }
 
 #[tokio::test]
-async fn cancelled_hand_over_keeps_leader_and_all_participants() {
+async fn election_has_a_leader_and_all_participants_after_cancelled_hand_over() {
     let fixture = RecipeFixture::new("hand-over-dropped").await;
     let latches = start_latches(&fixture, ["0", "1", "2", "3"]).await;
     let mut last = None;

@@ -145,7 +145,7 @@ async fn curator_171_leader_steps_down_when_its_node_is_deleted() {
 }
 
 #[tokio::test]
-async fn lost_state_reports_loss_reason() {
+async fn lost_state_includes_why_leadership_was_lost() {
     let fixture = RecipeFixture::new("leader-reasons").await;
     let watcher = fixture.client().await;
     for loss in [
@@ -211,7 +211,7 @@ async fn curator_696_new_session_starts_new_term() {
 
 /// Also covers CURATOR-620. Reconnects must not create nodes or change the fencing token.
 #[tokio::test]
-async fn curator_504_flapping_connection_keeps_term_and_queue_position() {
+async fn curator_504_term_and_queue_position_survive_repeated_reconnects() {
     let fixture = RecipeFixture::new("leader-flapping").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -281,7 +281,7 @@ async fn curator_724_deleted_election_path_is_recreated() {
 }
 
 #[tokio::test]
-async fn latch_on_lock_path_fails_with_recipe_conflict() {
+async fn latch_fails_with_recipe_conflict_if_path_is_used_by_lock() {
     let fixture = RecipeFixture::new("leader-lock").await;
     let client = fixture.client().await;
     let mutex = InterProcessMutex::new(&client, &fixture.path).unwrap();
@@ -302,7 +302,7 @@ async fn latch_on_lock_path_fails_with_recipe_conflict() {
 
 /// The child listing that every acquire performs already reveals the latch.
 #[tokio::test]
-async fn lock_on_latch_path_detects_conflict_without_extra_request() {
+async fn lock_detects_conflicting_latch_without_extra_request() {
     let fixture = RecipeFixture::new("leader-then-lock").await;
     let client = fixture.client().await;
     let (other, proxy) = fixture.proxied(LONG_SESSION).await;

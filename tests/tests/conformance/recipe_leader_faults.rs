@@ -160,7 +160,7 @@ async fn leader_lookup_finds_leader_that_joined_after_listing() {
 
 /// Also covers CURATOR-337. The next leader must not have to wait for a session to expire.
 #[tokio::test]
-async fn curator_468_closing_while_leading_succeeds() {
+async fn curator_468_latch_can_be_closed_while_it_is_leader() {
     let fixture = fixture("end").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     for _ in 0..10 {
@@ -331,7 +331,7 @@ async fn fs_r4_session_expiry_cancels_selector_work() {
 
 /// The session expires after the work has finished, while the selector is releasing leadership.
 #[tokio::test]
-async fn fs_r4_session_expiry_during_release_keeps_work_result() {
+async fn fs_r4_selector_returns_result_if_session_expires_during_release() {
     let fixture = fixture("done").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

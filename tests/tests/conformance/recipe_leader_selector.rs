@@ -120,7 +120,7 @@ async fn curator_518_interrupt_ends_only_current_term() {
 }
 
 #[tokio::test]
-async fn requeue_request_does_not_outlive_cancelled_run() {
+async fn pending_requeue_is_discarded_when_run_is_cancelled() {
     let fixture = RecipeFixture::new("selector-asked").await;
     let selector = selector(&fixture.client().await, &fixture, "one");
     let (sender, mut terms) = mpsc::unbounded_channel();
@@ -222,7 +222,7 @@ async fn cancelled_run_timeout_leaks_nothing() {
 }
 
 #[tokio::test]
-async fn fs_r9_failing_or_panicking_work_releases_leadership() {
+async fn fs_r9_leadership_is_released_if_work_fails_or_panics() {
     let fixture = RecipeFixture::new("selector-panic").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let first = requeuing_selector(&client, &fixture);
@@ -245,7 +245,7 @@ async fn fs_r9_failing_or_panicking_work_releases_leadership() {
 
 /// CURATOR-171. An operator ends a term by deleting the leader's node.
 #[tokio::test]
-async fn deleting_leader_node_cancels_work() {
+async fn work_is_cancelled_when_leader_node_is_deleted() {
     let fixture = RecipeFixture::new("selector-deleted").await;
     let (client, operator) = (fixture.client().await, fixture.client().await);
     let selector = requeuing_selector(&client, &fixture);
@@ -291,7 +291,7 @@ async fn deleting_leader_node_cancels_work() {
 
 /// CURATOR-460. The old leader also requeues once the partition heals.
 #[tokio::test]
-async fn partition_cancels_work_before_successor_leads() {
+async fn partitioned_leader_cancels_its_work_before_next_leader_starts() {
     let fixture = RecipeFixture::new("selector-partition").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
@@ -337,7 +337,7 @@ async fn partition_cancels_work_before_successor_leads() {
 }
 
 #[tokio::test]
-async fn selector_on_latch_path_fails_with_recipe_conflict() {
+async fn selector_fails_with_recipe_conflict_if_path_is_used_by_latch() {
     let fixture = RecipeFixture::new("selector-latch").await;
     let client = fixture.client().await;
     let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
@@ -355,7 +355,7 @@ async fn selector_on_latch_path_fails_with_recipe_conflict() {
 }
 
 #[tokio::test]
-async fn observer_reports_changes_to_leader_data() {
+async fn observer_is_notified_when_leader_data_changes() {
     let fixture = RecipeFixture::new("selector-data").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let mut leaders = LeaderObserver::new(&other, &fixture.path)
@@ -441,7 +441,7 @@ async fn observer_tracks_leaders_without_participating() {
 
 /// Curator does requeue after an error, so the difference is logged.
 #[tokio::test]
-async fn auto_requeue_selector_warns_when_work_error_stops_it() {
+async fn selector_with_auto_requeue_logs_warning_if_work_fails() {
     let (log, _guard) = LogCapture::start(Level::WARN);
     let fixture = RecipeFixture::new("selector-error").await;
     let client = fixture.client().await;

@@ -21,7 +21,7 @@ fn mutex(fixture: &RecipeFixture, client: &Client, name: &str) -> InterProcessMu
 }
 
 #[tokio::test]
-async fn mutex_read_lock_and_semaphore_are_acquired_together() {
+async fn multi_lock_can_combine_mutex_with_read_lock_and_semaphore() {
     let fixture = fixture("kinds").await;
     let client = fixture.client().await;
     let mutex = mutex(&fixture, &client, "mutex");
@@ -72,7 +72,7 @@ async fn mutex_read_lock_and_semaphore_are_acquired_together() {
 }
 
 #[tokio::test]
-async fn empty_duplicate_or_cross_namespace_locks_are_rejected() {
+async fn build_rejects_empty_list_duplicate_locks_and_mixed_namespaces() {
     let fixture = fixture("refused").await;
     let client = fixture.client().await;
     let lock = mutex(&fixture, &client, "a");

@@ -72,7 +72,7 @@ async fn netflix_29_parents_are_containers() {
 }
 
 #[tokio::test]
-async fn reenter_keeps_lock_until_last_guard_is_released() {
+async fn reentered_lock_is_held_until_last_guard_is_released() {
     let fixture = RecipeFixture::new("reenter").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -95,7 +95,7 @@ async fn reenter_keeps_lock_until_last_guard_is_released() {
 }
 
 #[tokio::test]
-async fn owner_reentrancy_is_per_mutex_instance() {
+async fn owner_can_reenter_only_on_same_mutex_instance() {
     let fixture = RecipeFixture::new("owner").await;
     let client = fixture.client().await;
     let (mutex, other_instance) = (fixture.mutex(&client), fixture.mutex(&client));
@@ -149,7 +149,7 @@ async fn concurrent_acquires_by_same_owner_share_one_node() {
 }
 
 #[tokio::test]
-async fn try_acquire_on_held_lock_sends_no_writes() {
+async fn try_acquire_sends_no_writes_if_lock_is_held() {
     let fixture = RecipeFixture::new("try").await;
     let client = fixture.client().await;
     let (other, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;
@@ -175,7 +175,7 @@ async fn try_acquire_on_held_lock_sends_no_writes() {
 
 /// Also covers Netflix 281.
 #[tokio::test]
-async fn curator_43_stray_child_neither_blocks_nor_breaks_exclusion() {
+async fn curator_43_mutex_ignores_unrelated_child_nodes() {
     let fixture = RecipeFixture::new("stray").await;
     let client = fixture.client().await;
     for stray in ["0", "README", "lock-", "zzz", "batch-0000000000"] {
@@ -266,7 +266,7 @@ async fn curator_211_waiter_requeues_when_its_node_is_deleted() {
 }
 
 #[tokio::test]
-async fn deleting_holder_node_loses_lock_and_cancels_work() {
+async fn lock_is_lost_and_work_is_cancelled_when_holder_node_is_deleted() {
     let fixture = RecipeFixture::new("stolen").await;
     let client = fixture.client().await;
     let mutex = fixture.mutex(&client);
@@ -450,7 +450,7 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
 /// A waiter with one predecessor acquires the lock as soon as that node is deleted. With two
 /// predecessors it must list the queue again.
 #[tokio::test]
-async fn next_in_line_acquires_without_listing_again() {
+async fn next_waiter_acquires_lock_without_relisting_queue() {
     let fixture = RecipeFixture::new("first-in-line").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;

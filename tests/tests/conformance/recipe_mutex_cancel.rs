@@ -132,7 +132,7 @@ async fn acquire_cancelled_while_creating_parents_leaks_nothing() {
 }
 
 #[tokio::test]
-async fn cancelled_contended_acquire_leaks_nothing() {
+async fn acquire_cancelled_while_waiting_for_holder_leaks_nothing() {
     let scenario = Scenario::new("hand-over").await;
     let mutex = scenario.mutex();
     for polls in 1.. {
@@ -166,7 +166,7 @@ async fn cancelled_contended_acquire_leaks_nothing() {
 }
 
 #[tokio::test]
-async fn cancelled_or_expired_acquire_timeout_leaks_nothing() {
+async fn acquire_timeout_leaks_nothing_if_cancelled_or_timed_out() {
     let scenario = Scenario::new("limited").await;
     let mutex = scenario.mutex();
     let acquire = async || mutex.acquire_timeout(WAIT_TIMEOUT).await.unwrap().unwrap();
@@ -186,7 +186,7 @@ async fn cancelled_or_expired_acquire_timeout_leaks_nothing() {
 }
 
 #[tokio::test]
-async fn cancelled_acquire_as_does_not_block_owner() {
+async fn owner_can_acquire_again_after_cancelled_acquire() {
     let scenario = Scenario::new("owner").await;
     let mutex = scenario.mutex();
     let owner = Owner::new();
@@ -241,7 +241,7 @@ async fn try_acquire_cancelled_after_losing_race_leaks_nothing() {
 }
 
 #[tokio::test]
-async fn cancelled_release_still_releases_lock() {
+async fn lock_is_released_even_if_release_is_cancelled() {
     let scenario = Scenario::new("release").await;
     let mutex = scenario.mutex();
     for polls in 1.. {
@@ -255,7 +255,7 @@ async fn cancelled_release_still_releases_lock() {
 }
 
 #[tokio::test]
-async fn cancelled_queries_leave_lock_held() {
+async fn lock_stays_held_when_queries_are_cancelled() {
     let scenario = Scenario::new("looks").await;
     let mutex = scenario.mutex();
     let guard = with_timeout(mutex.acquire()).await.unwrap();

@@ -82,7 +82,7 @@ async fn namespaced_mutex_uses_paths_relative_to_namespace() {
 
 /// Creating the chroot is the administrator's job, so the mutex must not create it as a parent.
 #[tokio::test]
-async fn missing_chroot_fails_with_no_node() {
+async fn acquire_fails_with_no_node_if_chroot_is_missing() {
     let fixture = RecipeFixture::real("chroot").await;
     let admin = fixture.client().await;
     let client = Client::connect(format!("{}{}", fixture.server.addr(), fixture.path))
@@ -117,7 +117,7 @@ async fn missing_chroot_fails_with_no_node() {
 /// Many tasks share one mutex and two owners. Every acquire must be releasable, and no task may
 /// starve.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn curator_376_owners_shared_by_many_tasks_always_release() {
+async fn curator_376_lock_is_always_released_when_tasks_share_owners() {
     let fixture = RecipeFixture::new("hammer").await;
     let client = fixture.client().await;
     let mutex = fixture.mutex(&client);
@@ -166,7 +166,7 @@ async fn curator_376_owners_shared_by_many_tasks_always_release() {
 }
 
 #[tokio::test]
-async fn panicking_work_keeps_lock_until_guard_is_dropped() {
+async fn lock_stays_held_after_panic_until_guard_is_dropped() {
     let fixture = RecipeFixture::new("panic").await;
     let client = fixture.client().await;
     let guard = with_timeout(fixture.mutex(&client).acquire())
@@ -196,7 +196,7 @@ async fn panicking_work_keeps_lock_until_guard_is_dropped() {
 /// Models `main` returning while a task is busy computing. The runtime drops every other task, but
 /// the busy one keeps running and still relies on the lock.
 #[tokio::test]
-async fn runtime_shutdown_keeps_lock_while_blocking_work_runs() {
+async fn lock_stays_held_after_runtime_shutdown_until_blocking_work_ends() {
     let fixture = RecipeFixture::real("computing").await;
     let other = fixture.mutex(&fixture.client().await);
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -235,7 +235,7 @@ async fn runtime_shutdown_keeps_lock_while_blocking_work_runs() {
 
 /// Nothing may panic, and no node or watch may leak.
 #[tokio::test]
-async fn runtime_shutdown_marks_guards_lost_and_fails_waiters() {
+async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
     let fixture = RecipeFixture::real("shutdown").await;
     let watcher = fixture.client().await;
     let outside = fixture.client().await;
@@ -524,7 +524,7 @@ async fn queue_order_survives_sequence_counter_overflow() {
 // --- Foreign children
 
 #[tokio::test]
-async fn malformed_child_names_neither_block_nor_break_exclusion() {
+async fn mutex_ignores_children_with_malformed_names() {
     let fixture = RecipeFixture::new("garbage").await;
     let client = fixture.client().await;
     for name in [
@@ -582,7 +582,7 @@ async fn malformed_child_names_neither_block_nor_break_exclusion() {
 /// As in Curator, a manually created node counts as a contender. It belongs to no session, so it
 /// blocks the lock until it is deleted manually.
 #[tokio::test]
-async fn manually_created_predecessor_blocks_until_deleted() {
+async fn acquire_waits_until_manually_created_node_is_deleted() {
     let fixture = RecipeFixture::new("by-hand").await;
     let client = fixture.client().await;
     let stale = format!("{}/stale-lock-0000000000", fixture.path);
@@ -619,7 +619,7 @@ async fn authenticated_client(fixture: &RecipeFixture, user: &str) -> Client {
 
 /// Clients with the same identity contend normally, while other identities get `NoAuth`.
 #[tokio::test]
-async fn creator_only_acl_limits_contention_to_one_identity() {
+async fn only_same_identity_can_wait_for_lock_with_creator_only_acl() {
     let fixture = RecipeFixture::new("creator-only").await;
     let watcher = fixture.client().await;
     // Create the parent here; otherwise it would get the first contender's ACL and lock out the
@@ -669,7 +669,7 @@ async fn creator_only_acl_limits_contention_to_one_identity() {
 /// The holder's node becomes unreadable. The lock stays held while the connection lasts, but after
 /// a reconnect it cannot be verified and remains suspended.
 #[tokio::test]
-async fn unreadable_lock_node_stays_suspended_after_reconnect() {
+async fn lock_stays_suspended_after_reconnect_if_its_node_is_unreadable() {
     let fixture = RecipeFixture::new("unreadable").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

@@ -78,7 +78,7 @@ async fn curator_190_retried_create_adds_protection_prefix_once() {
 
 /// The session stays alive, so an orphaned node would block the lock indefinitely.
 #[tokio::test]
-async fn curator_45_cancelled_create_with_lost_reply_leaves_no_orphan() {
+async fn curator_45_cancelled_acquire_leaks_no_node_if_create_reply_is_lost() {
     let fixture = RecipeFixture::new("abandoned").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -112,7 +112,7 @@ async fn curator_45_cancelled_create_with_lost_reply_leaves_no_orphan() {
 /// client must still close its session so that the node does not linger until the session times
 /// out.
 #[tokio::test]
-async fn curator_45_cancelled_create_of_dropped_client_leaves_no_orphan() {
+async fn curator_45_cancelled_acquire_leaks_no_node_if_client_is_dropped() {
     let fixture = RecipeFixture::new("abandoned-gone").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -144,7 +144,7 @@ async fn curator_45_cancelled_create_of_dropped_client_leaves_no_orphan() {
 }
 
 #[tokio::test]
-async fn node_deleted_while_disconnected_is_reported_lost_on_reconnect() {
+async fn lock_is_lost_on_reconnect_if_node_was_deleted_while_disconnected() {
     let fixture = RecipeFixture::new("gone-meanwhile").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -285,7 +285,7 @@ async fn lock_stays_suspended_on_read_only_server() {
 }
 
 #[tokio::test]
-async fn curator_604_expiry_at_head_of_queue_does_not_grant_lock() {
+async fn curator_604_first_contender_requeues_if_session_expires_before_create_reply() {
     let fixture = RecipeFixture::new("expired-in-front").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let watcher = fixture.client().await;
@@ -368,7 +368,7 @@ async fn curator_604_node_from_previous_session_does_not_grant_lock() {
 }
 
 #[tokio::test]
-async fn fail_on_session_loss_fails_waiter_on_expiry() {
+async fn waiter_fails_on_expiry_if_fail_on_session_loss_is_set() {
     let fixture = RecipeFixture::new("fail-with-session").await;
     let client = fixture.client().await;
     let holder = fixture.client().await;

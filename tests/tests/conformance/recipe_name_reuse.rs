@@ -91,7 +91,7 @@ async fn put(client: &Client, path: &str, item: &str) {
 }
 
 #[tokio::test]
-async fn curator_605_delivery_fence_fails_in_later_session() {
+async fn curator_605_fenced_write_of_old_delivery_fails_in_new_session() {
     let fixture = fixture("fence").await;
     let (a, b) = (fixture.client().await, fixture.client().await);
     put(&b, &fixture.path, "1").await;
@@ -116,7 +116,7 @@ async fn curator_605_delivery_fence_fails_in_later_session() {
 }
 
 #[tokio::test]
-async fn lock_fence_fails_in_later_session() {
+async fn fenced_write_of_old_guard_fails_in_new_session() {
     let fixture = fixture("lock").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let guard = with_timeout(fixture.mutex(&client).acquire())
@@ -134,7 +134,7 @@ async fn lock_fence_fails_in_later_session() {
 }
 
 #[tokio::test]
-async fn stale_delivery_cannot_affect_next_claim() {
+async fn stale_delivery_cannot_affect_newer_claim_on_same_item() {
     let fixture = fixture("claim").await;
     let (a, proxy) = fixture.proxied(LONG_SESSION).await;
     let b = fixture.client().await;
@@ -184,7 +184,7 @@ async fn stale_delivery_cannot_affect_next_claim() {
 
 /// Reading the claim before deleting it would not be enough here.
 #[tokio::test]
-async fn claim_replaced_while_its_release_is_in_flight_survives() {
+async fn in_flight_release_does_not_delete_newer_claim() {
     let fixture = fixture("release").await;
     let (a, proxy) = fixture.proxied(LONG_SESSION).await;
     let b = fixture.client().await;
@@ -203,7 +203,7 @@ async fn claim_replaced_while_its_release_is_in_flight_survives() {
 }
 
 #[tokio::test]
-async fn claim_is_released_after_its_auxiliary_nodes_are_deleted() {
+async fn claim_is_released_even_if_its_auxiliary_nodes_were_deleted() {
     let fixture = fixture("other-nodes").await;
     let client = fixture.client().await;
     put(&client, &fixture.path, "1").await;
@@ -220,7 +220,7 @@ async fn claim_is_released_after_its_auxiliary_nodes_are_deleted() {
 }
 
 #[tokio::test]
-async fn stale_ack_keeps_same_named_item_in_recreated_queue() {
+async fn stale_ack_does_not_delete_new_item_with_same_name() {
     let fixture = fixture("item").await;
     let client = fixture.client().await;
     put(&client, &fixture.path, "old").await;
@@ -234,7 +234,7 @@ async fn stale_ack_keeps_same_named_item_in_recreated_queue() {
 }
 
 #[tokio::test]
-async fn retried_delete_keeps_recreated_node() {
+async fn retried_delete_does_not_remove_recreated_node() {
     let fixture = fixture("delete").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -259,7 +259,7 @@ async fn retried_delete_keeps_recreated_node() {
 }
 
 #[tokio::test]
-async fn background_delete_pinned_to_expired_session_is_skipped() {
+async fn background_delete_is_skipped_if_its_session_has_expired() {
     let fixture = fixture("pinned").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let session = client.session_id();
@@ -276,7 +276,7 @@ async fn background_delete_pinned_to_expired_session_is_skipped() {
 }
 
 #[tokio::test]
-async fn retried_barrier_removal_keeps_recreated_barrier() {
+async fn retried_removal_does_not_delete_recreated_barrier() {
     let fixture = fixture("barrier").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -288,7 +288,7 @@ async fn retried_barrier_removal_keeps_recreated_barrier() {
 }
 
 #[tokio::test]
-async fn slow_leave_keeps_ready_node_of_next_round() {
+async fn slow_member_does_not_delete_ready_node_of_next_round() {
     let fixture = fixture("ready").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -322,7 +322,7 @@ async fn slow_leave_keeps_ready_node_of_next_round() {
 }
 
 #[tokio::test]
-async fn stale_ready_node_cleanup_keeps_its_replacement() {
+async fn cleanup_of_stale_ready_node_does_not_delete_new_one() {
     let fixture = fixture("stale-ready").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -337,7 +337,7 @@ async fn stale_ready_node_cleanup_keeps_its_replacement() {
 }
 
 #[tokio::test]
-async fn cyclic_barrier_recreated_during_join_assigns_unique_indexes() {
+async fn member_indexes_are_unique_if_cyclic_barrier_is_recreated_during_join() {
     let fixture = fixture("cyclic").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -367,7 +367,7 @@ async fn cyclic_barrier_recreated_during_join_assigns_unique_indexes() {
 }
 
 #[tokio::test]
-async fn replaced_persistent_node_neither_writes_nor_deletes_its_successor() {
+async fn persistent_node_does_not_modify_or_delete_node_after_takeover() {
     let fixture = fixture("ephemeral").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -397,7 +397,7 @@ async fn replaced_persistent_node_neither_writes_nor_deletes_its_successor() {
 }
 
 #[tokio::test]
-async fn dropping_persistent_node_keeps_its_replacement() {
+async fn dropped_persistent_node_does_not_delete_recreated_node() {
     let fixture = fixture("persistent").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -460,7 +460,7 @@ async fn try_set_fails_after_value_is_recreated() {
 }
 
 #[tokio::test]
-async fn atomic_update_restarts_when_value_is_recreated() {
+async fn atomic_update_is_retried_if_value_is_recreated() {
     let fixture = fixture("atomic").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -487,7 +487,7 @@ async fn atomic_update_restarts_when_value_is_recreated() {
 }
 
 #[tokio::test]
-async fn configuration_update_restarts_when_tree_is_recreated() {
+async fn configuration_update_is_retried_if_tree_is_recreated() {
     type Limits = std::collections::BTreeMap<String, u32>;
     let fixture = fixture("configuration").await;
     let other = fixture.client().await;
@@ -505,7 +505,7 @@ async fn configuration_update_restarts_when_tree_is_recreated() {
 }
 
 #[tokio::test]
-async fn late_vote_and_finish_do_not_affect_reused_transaction_id() {
+async fn late_vote_or_finish_does_not_affect_new_transaction_with_same_id() {
     let fixture = fixture("transaction").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

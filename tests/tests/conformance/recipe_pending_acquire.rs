@@ -144,7 +144,7 @@ async fn guard_watcher_tracks_state_without_holding_lock() {
 }
 
 #[tokio::test]
-async fn read_and_downgraded_guards_receive_revocations() {
+async fn revocation_requests_reach_readers_and_downgraded_writers() {
     let fixture = fixture("revoked").await;
     let client = fixture.client().await;
     let lock = InterProcessReadWriteLock::builder(&client, &fixture.path)

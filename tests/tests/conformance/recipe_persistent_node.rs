@@ -85,7 +85,7 @@ async fn deleted_node_is_recreated() {
 
 /// CURATOR-258: the watch that detects deletion must be restored after every other event.
 #[tokio::test]
-async fn curator_258_node_is_recreated_after_external_writes_and_delete() {
+async fn curator_258_node_is_recreated_after_another_client_updates_and_deletes_it() {
     let fixture = fixture("written").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let path = &format!("{}/a", fixture.path);
@@ -165,7 +165,7 @@ async fn fs_r19_node_from_previous_session_is_replaced_atomically() {
 }
 
 #[tokio::test]
-async fn later_client_takes_over_node_until_it_closes() {
+async fn second_client_takes_over_node_and_first_regains_it_after_close() {
     let fixture = fixture("two").await;
     let (early, late) = (fixture.client().await, fixture.client().await);
     let path = &format!("{}/a", fixture.path);
@@ -180,7 +180,7 @@ async fn later_client_takes_over_node_until_it_closes() {
 }
 
 #[tokio::test]
-async fn set_data_updates_in_place_and_survives_session_expiry() {
+async fn data_is_updated_in_place_and_restored_after_session_expiry() {
     let fixture = fixture("data").await;
     let (client, path) = (fixture.client().await, &format!("{}/a", fixture.path));
     let node = start_node(&client, path).await;
@@ -244,7 +244,7 @@ async fn create_and_close_survive_lost_requests_and_replies() {
 }
 
 #[tokio::test]
-async fn drop_at_any_point_leaks_no_node_or_watch() {
+async fn no_node_or_watch_leaks_if_recipe_is_dropped_at_any_point() {
     let fixture = fixture("dropped").await;
     let client = fixture.client().await;
     for drop_point in drop_points(8) {
@@ -261,7 +261,7 @@ async fn drop_at_any_point_leaks_no_node_or_watch() {
 }
 
 #[tokio::test]
-async fn node_kind_conflict_and_no_auth_are_reported() {
+async fn wait_created_fails_on_node_kind_conflict_or_no_auth() {
     let fixture = fixture("refused").await;
     let client = fixture.client().await;
     let path = &format!("{}/a", fixture.path);
@@ -312,7 +312,7 @@ async fn node_kind_conflict_and_no_auth_are_reported() {
 }
 
 #[tokio::test]
-async fn ttl_node_is_touched_periodically_and_recreated() {
+async fn ttl_node_is_refreshed_periodically_and_recreated_if_deleted() {
     let fixture = fixture("ttl").await;
     let (client, path) = (fixture.client().await, &format!("{}/a", fixture.path));
     let ttl = Duration::from_millis(50);

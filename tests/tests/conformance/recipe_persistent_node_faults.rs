@@ -35,7 +35,7 @@ fn request_count(proxy: &Proxy) -> usize {
 
 /// CURATOR-297: this includes closing while the create is in flight.
 #[tokio::test]
-async fn curator_297_close_at_any_point_deletes_node() {
+async fn curator_297_node_is_deleted_if_recipe_is_closed_at_any_point() {
     let fixture = fixture("closed").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -169,7 +169,7 @@ async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
 
 /// The later client wins even if it takes over before the earlier one receives its create reply.
 #[tokio::test]
-async fn node_taken_over_before_create_reply_is_not_reclaimed() {
+async fn node_is_not_reclaimed_if_taken_over_before_create_reply_arrives() {
     let fixture = fixture("overtaken").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

@@ -33,7 +33,7 @@ async fn assert_events(watcher: &mut PersistentWatcher, events: &[(EventKind, &s
 
 /// GitHub 1259: under a namespace, event paths must be relative to the namespace.
 #[tokio::test]
-async fn github_1259_watch_survives_create_and_delete_of_path() {
+async fn github_1259_watcher_keeps_working_when_path_is_created_and_deleted() {
     let fixture = fixture("life").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     let app = client.with_namespace(&fixture.path).unwrap();
@@ -73,7 +73,7 @@ async fn github_1259_watch_survives_create_and_delete_of_path() {
 }
 
 #[tokio::test]
-async fn fs_r17_reconnect_and_session_expiry_report_gap() {
+async fn fs_r17_watcher_emits_gap_after_reconnect_or_session_expiry() {
     let fixture = fixture("gaps").await;
     let writer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -167,7 +167,7 @@ async fn fs_r17_reader_converges_under_random_faults() {
 }
 
 #[tokio::test]
-async fn buffer_overflow_reports_gap_to_slow_reader_only() {
+async fn only_slow_reader_receives_gap_when_its_buffer_overflows() {
     let fixture = fixture("slow").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     writer.create(&fixture.path, "").await.unwrap();
@@ -190,7 +190,7 @@ async fn buffer_overflow_reports_gap_to_slow_reader_only() {
 }
 
 #[tokio::test]
-async fn dropping_watcher_keeps_other_watches_on_same_path() {
+async fn dropping_watcher_does_not_affect_others_on_same_path() {
     let fixture = fixture("several").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     writer.create(&fixture.path, "").await.unwrap();
@@ -211,7 +211,7 @@ async fn dropping_watcher_keeps_other_watches_on_same_path() {
 
 /// GitHub 1292: the watch must not leak even if the client cannot send the removal request.
 #[tokio::test]
-async fn github_1292_drop_while_disconnected_leaks_no_watch() {
+async fn github_1292_no_watch_leaks_if_watcher_is_dropped_while_disconnected() {
     let fixture = fixture("cut-off").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let node = PersistentWatcher::start(&client, &fixture.path).await;
@@ -228,7 +228,7 @@ async fn github_1292_drop_while_disconnected_leaks_no_watch() {
 
 /// CURATOR-729: retries must back off, and must stop when the client is closed.
 #[tokio::test]
-async fn curator_729_closing_client_stops_add_watch_retries() {
+async fn curator_729_add_watch_is_not_retried_after_client_is_closed() {
     let fake = FakeServer::start().await;
     let client = Client::connect(fake.addr.to_string()).await.unwrap();
     let mut watcher = with_timeout(PersistentWatcher::start(&client, "/a"))
@@ -262,7 +262,7 @@ async fn cancelled_start_leaks_no_watch() {
 }
 
 #[tokio::test]
-async fn cancelled_next_loses_no_event() {
+async fn no_event_is_lost_when_next_is_cancelled() {
     let fixture = fixture("waits").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     writer.create(&fixture.path, "").await.unwrap();

@@ -222,7 +222,7 @@ async fn items_can_be_acked_out_of_order() {
 
 /// `flush` waits for all background acks and reports any that failed.
 #[tokio::test]
-async fn flush_completes_background_acks_and_reports_failure() {
+async fn flush_waits_for_background_acks_and_reports_failures() {
     let fixture = fixture("background-ack").await;
     let client = fixture.client().await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -422,7 +422,7 @@ async fn malformed_item_does_not_block_queue() {
 const THREE_ITEM_NODE: &[u8] = b"\0\x01\0\x01\x01\0\0\0\x01x\x01\0\0\0\x01y\x01\0\0\0\x01z\x02";
 
 #[tokio::test]
-async fn multi_item_node_redelivers_only_unacked_items() {
+async fn only_unacked_items_of_multi_item_node_are_redelivered() {
     let fixture = fixture("several").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -566,7 +566,7 @@ async fn full_queue_applies_backpressure_to_producers() {
 
 /// Background puts must not wait for the whole batch to fit, because it may never fit.
 #[tokio::test]
-async fn background_puts_progress_when_queue_is_partly_full() {
+async fn background_puts_make_progress_when_queue_is_partly_full() {
     let fixture = fixture("full-background").await;
     let client = fixture.client().await;
     let queue = DistributedQueue::builder(&client, &fixture.path)
@@ -715,7 +715,7 @@ async fn concurrent_consumers_receive_each_item_once() {
 }
 
 #[tokio::test]
-async fn closing_client_ends_stream_and_releases_claims() {
+async fn stream_ends_and_claims_are_released_when_client_is_closed() {
     let fixture = fixture("closed").await;
     let other = fixture.client().await;
     let client = fixture.client().await;

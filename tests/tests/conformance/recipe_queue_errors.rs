@@ -17,7 +17,7 @@ use super::recipe_queue::{child_names, drain, fixture, next_delivery, next_error
 
 /// Operations that do not list the items, such as `put_all` and `len`, must keep working.
 #[tokio::test]
-async fn fs_r15_oversized_child_list_reports_reply_too_large() {
+async fn fs_r15_consume_and_peek_fail_if_child_list_is_too_large() {
     let fixture = fixture("long-list").await;
     let client = fixture.client().await;
     let limited = fixture.server.builder(LONG_SESSION);
@@ -52,7 +52,7 @@ async fn fs_r15_oversized_child_list_reports_reply_too_large() {
 }
 
 #[tokio::test]
-async fn unreadable_item_reports_no_auth_without_blocking_queue() {
+async fn consumer_continues_after_no_auth_error_on_unreadable_item() {
     let fixture = fixture("forbidden").await;
     let client = fixture.client().await;
     let create_unreadable = async |name: &str| {
@@ -119,7 +119,7 @@ async fn maximum_size_items_can_be_requeued_and_acked() {
 /// With equal paths, an item would be its own claim, or a malformed item would be dead-lettered
 /// back to the same consumer forever.
 #[tokio::test]
-async fn builder_rejects_equal_queue_lock_or_dead_letter_paths() {
+async fn builder_requires_distinct_queue_lock_and_dead_letter_paths() {
     let fixture = fixture("paths").await;
     let client = fixture.client().await;
     let builder = || DistributedQueue::builder(&client, "/jobs");
@@ -139,7 +139,7 @@ async fn builder_rejects_equal_queue_lock_or_dead_letter_paths() {
 /// The session ends with a take in flight. The error carries the item's data, and the consumer
 /// continues.
 #[tokio::test]
-async fn session_expiry_during_take_reports_unknown_outcome() {
+async fn take_reports_unknown_outcome_if_session_expires() {
     let fixture = fixture("doubt").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -170,7 +170,7 @@ async fn session_expiry_during_take_reports_unknown_outcome() {
 /// The ack request is lost and an operator deletes the claim. The item is still queued, so the
 /// retried ack must not report success.
 #[tokio::test]
-async fn deleted_claim_is_not_mistaken_for_successful_ack() {
+async fn retried_ack_fails_if_claim_was_deleted() {
     let fixture = fixture("no-proof").await;
     let operator = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

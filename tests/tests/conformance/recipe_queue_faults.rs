@@ -88,7 +88,7 @@ async fn operations_apply_once_despite_disconnect_at_any_request() {
 /// The consumers share a session, so the ephemeral owner does not identify which of them holds a
 /// claim.
 #[tokio::test]
-async fn consumers_on_same_client_do_not_share_claim() {
+async fn consumers_sharing_a_client_do_not_claim_the_same_item() {
     let fixture = fixture("one-client").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

@@ -325,7 +325,7 @@ async fn downgrade_fails_after_session_expiry() {
 
 /// Upgrading from read to write would deadlock, so it fails instead.
 #[tokio::test]
-async fn write_owner_can_acquire_read_lock_but_reader_cannot_upgrade() {
+async fn writer_can_acquire_read_lock_but_reader_cannot_upgrade() {
     let fixture = fixture("owner").await;
     let client = fixture.client().await;
     let lock = lock(&fixture, &client);
@@ -496,7 +496,7 @@ async fn downgrade_rejects_guard_from_another_client() {
 }
 
 #[tokio::test]
-async fn downgrade_keeps_fencing_token_despite_newer_node() {
+async fn downgraded_guard_keeps_original_fencing_token() {
     let fixture = fixture("token").await;
     let client = fixture.client().await;
     let lock = lock(&fixture, &client);

@@ -184,7 +184,7 @@ async fn curator_75_limit_can_change_while_leases_are_held() {
 
 /// The semaphore must keep tracking the limit after the caller drops its `SharedCount`.
 #[tokio::test]
-async fn non_positive_limit_blocks_acquire_until_raised() {
+async fn acquire_waits_until_lease_limit_is_positive() {
     let fixture = fixture("none").await;
     let client = fixture.client().await;
     let other = fixture.client().await;
@@ -299,14 +299,14 @@ async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
 
 #[tokio::test]
 async fn fs_r7_release_wakes_one_of_200_waiters() {
-    super::one_at_a_time::fs_r7_one_release_wakes_one_of_two_hundred::<InterProcessSemaphoreV2>()
+    super::one_at_a_time::fs_r7_each_release_wakes_one_of_200_waiters::<InterProcessSemaphoreV2>()
         .await;
 }
 
 /// The session expires after the internal lock is acquired but before the lease is created. The new
 /// session must reacquire that lock first.
 #[tokio::test]
-async fn acquire_restarts_when_session_expires_before_lease_create() {
+async fn acquire_restarts_if_session_expires_before_lease_is_created() {
     let fixture = fixture("expired").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -340,7 +340,7 @@ async fn acquire_restarts_when_session_expires_before_lease_create() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lease_limit_holds_under_random_schedules() {
+async fn lease_limit_is_never_exceeded_under_random_schedules() {
     const LEASES: usize = 3;
     let fixture = fixture("random").await;
     let observer = fixture.client().await;
@@ -442,7 +442,7 @@ async fn fs_r18_try_set_reports_unknown_outcome_when_reply_is_lost() {
 /// CURATOR-311, CURATOR-329: subscribers must see the stored value rather than their seed,
 /// including changes made while they were disconnected.
 #[tokio::test]
-async fn curator_311_count_changes_survive_reconnect_and_expiry() {
+async fn curator_311_count_subscription_survives_reconnect_and_expiry() {
     let fixture = fixture("follow").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -475,7 +475,7 @@ async fn curator_311_count_changes_survive_reconnect_and_expiry() {
 }
 
 #[tokio::test]
-async fn count_changes_use_one_watch_and_remove_it_on_drop() {
+async fn count_subscription_uses_one_watch_and_removes_it_on_drop() {
     let fixture = fixture("followed").await;
     let client = fixture.client().await;
     let count = SharedCount::new(&client, format!("{}/count", fixture.path), 0).unwrap();
@@ -493,7 +493,7 @@ async fn count_changes_use_one_watch_and_remove_it_on_drop() {
 }
 
 #[tokio::test]
-async fn semaphore_mutex_excludes_single_lease_semaphore() {
+async fn single_lease_semaphore_is_unavailable_while_semaphore_mutex_is_held() {
     let fixture = fixture("mutex").await;
     let client = fixture.client().await;
     let mutex = InterProcessSemaphoreMutex::new(&client, &fixture.path).unwrap();

@@ -39,7 +39,7 @@ async fn items_are_taken_in_fifo_order() {
 }
 
 #[tokio::test]
-async fn blocked_take_receives_next_item() {
+async fn take_on_empty_queue_waits_for_next_item() {
     let fixture = RecipeFixture::new("simple-wait").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let queue = simple_queue(&fixture, &client);
@@ -128,7 +128,7 @@ async fn put_and_take_apply_once_despite_connection_loss() {
 }
 
 #[tokio::test]
-async fn session_expiry_during_take_returns_item_data_in_error() {
+async fn take_error_contains_item_data_if_session_expires() {
     let fixture = RecipeFixture::new("simple-doubt").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

@@ -187,7 +187,7 @@ async fn transaction_commits_only_if_all_participants_vote_yes() {
 /// The coordinator enforces the timeout, or a waiting participant does if the coordinator is
 /// absent.
 #[tokio::test]
-async fn missing_vote_aborts_transaction_after_timeout() {
+async fn transaction_aborts_after_timeout_if_vote_is_missing() {
     let fixture = fixture("late").await;
     let client = fixture.client().await;
     let coordinator = coordinator(&fixture, &client);

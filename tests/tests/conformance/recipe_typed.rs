@@ -125,7 +125,7 @@ async fn curator_609_delete_succeeds_regardless_of_node_data() {
 }
 
 #[tokio::test]
-async fn fs_r16_node_changes_include_writes_during_outage() {
+async fn fs_r16_node_subscriber_sees_writes_made_during_outage() {
     let fixture = fixture("node-changes").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let other = fixture.client().await;
@@ -165,7 +165,7 @@ async fn wait_for_value(changes: &mut ConfigurationChanges<Range>, expected: &Ra
 /// CURATOR-675: a caller waiting for a value must receive the error that explains why there is
 /// none.
 #[tokio::test]
-async fn curator_675_invalid_key_is_reported_and_last_good_value_kept() {
+async fn curator_675_invalid_key_is_reported_and_last_good_value_is_kept() {
     let fixture = fixture("bad-value").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let path = format!("{}/config", fixture.path);
@@ -442,7 +442,7 @@ async fn create_unreadable(client: &Client, path: &str) {
 /// GitHub 1246, GitHub 1256: the first value must include keys at every depth, each in the right
 /// place.
 #[tokio::test]
-async fn github_1246_first_value_includes_nested_keys() {
+async fn github_1246_initial_value_includes_nested_keys() {
     let fixture = fixture("deep").await;
     let client = fixture.client().await;
     for (key, data) in [

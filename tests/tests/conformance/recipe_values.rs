@@ -192,7 +192,7 @@ async fn fs_r18_concurrent_increments_apply_once_despite_lost_replies() {
 /// The session expires before the client can look up the outcome. An increment that was definitely
 /// not applied is retried, and one that may have been applied reports an unknown outcome.
 #[tokio::test]
-async fn fs_r18_increment_succeeds_or_reports_unknown_after_expiry() {
+async fn fs_r18_increment_succeeds_or_reports_unknown_outcome_after_expiry() {
     let fixture = fixture("session-ends").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -252,7 +252,7 @@ async fn cancelled_increment_applies_at_most_once() {
 /// After three failed optimistic attempts, the client acquires the lock, and releases it once the
 /// write succeeds.
 #[tokio::test]
-async fn contended_update_is_promoted_to_lock() {
+async fn contended_update_falls_back_to_locking() {
     let fixture = fixture("promoted").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -349,7 +349,7 @@ async fn curator_688_updates_stay_safe_across_version_overflow() {
 
 /// Each block of numbers must cost only one write.
 #[tokio::test]
-async fn cached_atomics_hand_out_each_number_once() {
+async fn cached_atomics_return_each_number_once() {
     const BLOCK: NonZeroU32 = NonZeroU32::new(10).unwrap();
     let fixture = fixture("blocks").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

@@ -186,7 +186,7 @@ async fn cyclic_barrier_replaces_lost_members_under_chaos() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cyclic_barrier_breaks_on_loss_under_chaos() {
+async fn cyclic_barrier_breaks_when_member_is_lost_under_chaos() {
     run_cyclic_barrier_chaos(true).await;
 }
 

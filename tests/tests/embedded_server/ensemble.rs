@@ -67,7 +67,7 @@ async fn writes_resume_after_leader_is_killed() {
 }
 
 #[tokio::test]
-async fn paused_leader_is_replaced_and_catches_up_on_resume() {
+async fn paused_leader_is_replaced_and_catches_up_when_resumed() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     client.create("/before", "").await.unwrap();
@@ -89,7 +89,7 @@ async fn paused_leader_is_replaced_and_catches_up_on_resume() {
 }
 
 #[tokio::test]
-async fn partitioned_leader_is_replaced_and_catches_up_after_heal() {
+async fn isolated_leader_is_replaced_and_catches_up_when_partition_heals() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let old = with_timeout(ensemble.wait_for_leader()).await;
     let others: Vec<_> = (0..3).filter(|member| *member != old).collect();
@@ -174,7 +174,7 @@ async fn session_and_ephemerals_survive_member_failover() {
 
 /// Covers both expiry, triggered on each member in turn, and an explicit close.
 #[tokio::test]
-async fn session_end_deletes_ephemerals_on_all_members() {
+async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let mut readers = Vec::new();
     for member in 0..3 {
@@ -216,7 +216,7 @@ async fn session_end_deletes_ephemerals_on_all_members() {
 /// The client disconnects without waiting for the reply, so its member must resend closeSession to
 /// the new leader.
 #[tokio::test]
-async fn close_session_survives_leader_change() {
+async fn session_is_closed_despite_leader_change() {
     let ensemble =
         ZkEnsemble::builder().configure(|config| config.max_session_timeout = Some(600_000));
     let ensemble = ensemble.start().await.unwrap();
@@ -352,7 +352,7 @@ async fn ensemble_fails_over_while_time_is_paused() {
 
 /// Elections take real time. If the paused clock auto-advanced meanwhile, the session would expire.
 #[tokio::test(start_paused = true)]
-async fn paused_clock_waits_for_elections() {
+async fn paused_clock_does_not_advance_during_election() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     for round in 0..10 {
         let path = format!("/{round}");
@@ -379,7 +379,7 @@ async fn paused_clock_waits_for_elections() {
 }
 
 #[tokio::test]
-async fn members_support_standalone_fault_injection() {
+async fn members_support_same_fault_injection_as_standalone_server() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     for member in 0..3 {
         let server = ensemble.member(member).unwrap();
@@ -425,7 +425,7 @@ async fn members_support_standalone_fault_injection() {
 }
 
 #[tokio::test]
-async fn faults_on_one_member_do_not_affect_clients_of_others() {
+async fn faults_on_one_member_do_not_affect_clients_of_other_members() {
     const DELAY: Duration = Duration::from_millis(100);
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     for member in 0..3 {
@@ -491,7 +491,7 @@ async fn faults_on_one_member_do_not_affect_clients_of_others() {
 
 /// As on a standalone server, both get a reply and the later connection takes over the session.
 #[tokio::test]
-async fn concurrent_reattaches_to_one_session_both_get_replies() {
+async fn concurrent_reconnects_to_same_session_both_get_replies() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let leader = with_timeout(ensemble.wait_for_leader()).await;
     let addr = ensemble.member((leader + 1) % 3).unwrap().addr().unwrap();
@@ -564,7 +564,7 @@ async fn leader_churn_is_invisible_to_clients_of_surviving_members() {
 }
 
 #[tokio::test]
-async fn restart_fails_after_canceled_restart() {
+async fn restart_fails_if_previous_restart_was_canceled() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     loop {
         ensemble.kill(0).await;
@@ -580,7 +580,7 @@ async fn restart_fails_after_canceled_restart() {
 }
 
 #[tokio::test]
-async fn shared_data_log_dir_is_rejected() {
+async fn start_fails_if_members_share_data_log_dir() {
     let log = tempfile::tempdir().unwrap();
     let log_dir = log.path().to_owned();
     let builder = ZkEnsemble::builder().configure(|config| config.data_log_dir = Some(log_dir));

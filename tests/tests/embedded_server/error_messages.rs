@@ -28,7 +28,7 @@ fn error_message<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
 }
 
 #[tokio::test]
-async fn node_errors_name_cause_and_fix() {
+async fn node_errors_explain_cause_and_fix() {
     let (_server, client) = start().await;
     client.create("/a", "").await.unwrap();
     client.create("/a/b", "").await.unwrap();
@@ -100,7 +100,7 @@ async fn node_errors_name_cause_and_fix() {
 }
 
 #[tokio::test]
-async fn multi_error_names_failed_operation_and_cause() {
+async fn multi_error_identifies_failed_operation_and_cause() {
     let (_server, client) = start().await;
     client.create("/a/b", "").with_parents().await.unwrap();
     let mut multi = client.multi();
@@ -121,7 +121,7 @@ async fn multi_error_names_failed_operation_and_cause() {
 }
 
 #[tokio::test]
-async fn auth_and_acl_errors_name_cause_and_fix() {
+async fn auth_and_acl_errors_explain_cause_and_fix() {
     let (_server, client) = start().await;
     let read_only_acl = vec![Acl::read_unsafe()];
     client.create("/shut", "").acl(read_only_acl).await.unwrap();
@@ -166,7 +166,7 @@ async fn auth_and_acl_errors_name_cause_and_fix() {
 }
 
 #[tokio::test]
-async fn quota_and_disabled_feature_errors_name_cause_and_fix() {
+async fn quota_and_disabled_feature_errors_explain_cause_and_fix() {
     let (_server, client) = start().await;
     client.create("/q", "").await.unwrap();
     let limits = "count=-1,bytes=-1=;byteHardLimit=-1;countHardLimit=2";
@@ -216,7 +216,7 @@ async fn read_only_server_error_suggests_retry() {
 
 /// This includes errors from recipes. `exists` still succeeds and returns `None`.
 #[tokio::test]
-async fn missing_chroot_is_named_in_every_error() {
+async fn every_error_mentions_missing_chroot() {
     let (server, client) = start().await;
     let hosts = format!("{}/not/there", server.connect_string());
     let chrooted = Client::connect(hosts).await.unwrap();

@@ -17,7 +17,7 @@ async fn delayed_write_does_not_commit_after_leader_change() {
 }
 
 #[tokio::test]
-async fn reconnected_client_sees_its_in_flight_write() {
+async fn in_flight_write_does_not_commit_after_client_has_reconnected() {
     let ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     for to in 0..2 {
         fencing::reconnect_with_write_in_flight(&ensemble, to).await;
@@ -25,7 +25,7 @@ async fn reconnected_client_sees_its_in_flight_write() {
 }
 
 #[tokio::test]
-async fn write_pipelined_on_abandoned_handshake_does_not_commit() {
+async fn pipelined_write_on_abandoned_connection_does_not_commit() {
     let ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     for to in 0..3 {
         fencing::delayed_handshake_with_pipelined_write(&ensemble, to).await;
@@ -39,7 +39,7 @@ async fn pipelined_write_is_rejected_by_member_that_missed_session_move() {
 }
 
 #[tokio::test]
-async fn pipelined_write_is_rejected_when_handshakes_share_one_session_move() {
+async fn stale_write_is_rejected_when_two_handshakes_race_on_one_member() {
     let ensemble = MixedEnsemble::start(None, &[Ours; 3], 0).await;
     fencing::delayed_handshake_overtaken_at_one_member(&ensemble).await;
 }
@@ -47,7 +47,7 @@ async fn pipelined_write_is_rejected_when_handshakes_share_one_session_move() {
 /// The partitioned member misses the session move and still has the requests buffered when it
 /// rejoins.
 #[tokio::test]
-async fn requests_at_partitioned_member_do_not_commit_after_session_move() {
+async fn requests_sent_to_partitioned_member_do_not_commit_after_session_moves() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
     let leader = with_timeout(ensemble.wait_for_leader()).await;
     let (stale, other) = ((leader + 1) % 3, (leader + 2) % 3);

@@ -110,7 +110,7 @@ async fn fs_k3_guard_reports_loss_immediately_after_process_pause() {
 
 /// Watchers must see the loss even if the guard is dropped before its hold task has processed it.
 #[tokio::test(start_paused = true)]
-async fn lost_state_is_kept_when_guard_is_dropped() {
+async fn watcher_still_reports_lost_lock_after_guard_is_dropped() {
     let server = server().await;
     let holder = paused_client(&server, SHORT_SESSION).await;
     let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
@@ -149,7 +149,7 @@ async fn stall(pause: Duration) {
 
 /// A paused server expires no sessions, so the client must detect the loss with its own clock.
 #[tokio::test(start_paused = true)]
-async fn paused_server_suspends_then_loses_lock() {
+async fn lock_is_suspended_then_lost_when_server_is_paused() {
     let server = server().await;
     let holder = paused_client(&server, SHORT_SESSION).await;
     let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
@@ -170,7 +170,7 @@ async fn paused_server_suspends_then_loses_lock() {
 /// Acquiring costs one write and two reads, one of which is pipelined with the write. Releasing
 /// costs one write.
 #[tokio::test]
-async fn uncontended_acquire_and_release_cost_four_requests() {
+async fn uncontended_acquire_and_release_send_four_requests() {
     let server = server().await;
     let proxy = testkit::proxy::Proxy::start(server.addr().unwrap())
         .await
@@ -209,7 +209,7 @@ async fn uncontended_acquire_and_release_cost_four_requests() {
 /// A finer-grained version of fs R6. Delayed replies arrive one at a time, so the future can be
 /// dropped between any two of them.
 #[tokio::test]
-async fn curator_79_cancel_between_delayed_replies_leaks_no_node() {
+async fn curator_79_no_node_is_leaked_if_acquire_is_canceled_between_replies() {
     let server = server().await;
     let observer = client(&server, LONG_SESSION).await;
     let client = client(&server, LONG_SESSION).await;
@@ -252,7 +252,7 @@ struct History {
 /// Clients contend while sessions expire, connections drop and replies are lost. A grant may
 /// overlap an earlier hold only if the server has already expired that holder's session (T10).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn random_faults_never_grant_lock_to_two_live_sessions() {
+async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
     let seed = seed();
     let server = Arc::new(server().await);
     let history = Arc::new(Mutex::new(History::default()));
@@ -370,7 +370,7 @@ fn record_release(history: &Mutex<History>, token: u64, state: HoldState) -> boo
 }
 
 #[tokio::test(start_paused = true)]
-async fn error_names_blocked_runtime_as_cause() {
+async fn error_suggests_spawn_blocking_if_work_blocks_the_runtime() {
     let server = server().await;
     let client = paused_client(&server, SHORT_SESSION).await;
     let guard = mutex(&client).acquire().await.unwrap();

@@ -23,7 +23,7 @@ async fn client(server: &ZkServer) -> Client {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replies_and_events_take_no_time_and_idle_sessions_survive() {
+async fn requests_do_not_advance_clock_and_idle_sessions_do_not_expire() {
     let server = ZkServer::start().await.unwrap();
     let started = Instant::now();
     let (one, two) = (client(&server).await, client(&server).await);
@@ -148,7 +148,7 @@ async fn double_barrier_waits_for_read_write_server() {
 /// Regression test: the client's watchdog thread compared the system clock with deadlines on the
 /// paused clock.
 #[tokio::test(start_paused = true)]
-async fn real_time_does_not_expire_session_on_paused_clock() {
+async fn session_does_not_expire_in_real_time_while_clock_is_paused() {
     let session_timeout = Duration::from_millis(50);
     let server = SimulatedServer::start(Duration::from_millis(10));
     let builder = server.proxy().builder(session_timeout);

@@ -24,7 +24,7 @@ async fn paused_leader_is_replaced() {
 }
 
 #[tokio::test]
-async fn wiped_member_does_not_form_quorum() {
+async fn wiped_member_does_not_form_quorum_with_lagging_member() {
     guarantees::wiped_member_does_not_form_quorum(None, &THREE_PROCESSES).await;
 }
 

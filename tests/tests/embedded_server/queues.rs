@@ -206,7 +206,7 @@ fn leave_read_only(proxy: &Proxy, client: &Client) {
 /// The request that releases an item is lost, and the client reconnects to a read-only server,
 /// which can neither confirm the request nor execute it.
 #[tokio::test(start_paused = true)]
-async fn lost_release_is_retried_after_read_only_period() {
+async fn lost_release_request_is_retried_after_read_only_period() {
     let (server, proxy, client) = setup().await;
     let queue = DistributedQueue::new(&client, PATH).unwrap();
     queue.put("1").await.unwrap();

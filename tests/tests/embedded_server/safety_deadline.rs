@@ -20,13 +20,13 @@ fn heartbeats(proxy: &testkit::proxy::Proxy) -> usize {
 }
 
 #[tokio::test]
-async fn holders_stop_in_time_when_partitioned_with_their_server() {
+async fn lock_holders_stop_in_time_when_their_server_is_partitioned() {
     partitions::isolated_holders_stop_in_time(None, Ours, 200).await;
 }
 
 #[tokio::test]
 #[ignore = "slow: waits for real timeouts"]
-async fn holders_stop_in_time_with_long_tick() {
+async fn partitioned_lock_holders_stop_in_time_when_tick_is_long() {
     partitions::isolated_holders_stop_in_time(None, Ours, 1000).await;
 }
 
@@ -37,7 +37,7 @@ async fn work_survives_rolling_restart_but_not_quorum_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn short_holds_need_heartbeat_only_after_idle_period() {
+async fn briefly_held_lock_needs_heartbeat_only_after_idle_period() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
@@ -57,7 +57,7 @@ async fn short_holds_need_heartbeat_only_after_idle_period() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn holds_share_one_heartbeat_until_last_release() {
+async fn leases_share_one_heartbeat_until_all_are_released() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
@@ -74,7 +74,7 @@ async fn holds_share_one_heartbeat_until_last_release() {
 
 /// Each is granted after a wait long enough for the session's safety deadline to have passed.
 #[tokio::test(start_paused = true)]
-async fn leadership_and_deliveries_are_safe_after_long_wait() {
+async fn consumer_and_leader_can_run_work_after_long_wait() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let other = server.proxy().client(TIMEOUT).await;
     let client = server.proxy().client(TIMEOUT).await;
@@ -139,7 +139,7 @@ async fn work_survives_silent_connection_failure() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_guard_is_safe_for_third_of_timeout_after_any_idle_time() {
+async fn new_guard_is_safe_for_a_third_of_session_timeout_after_idling() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     proxy.latency(Duration::from_millis(1));
@@ -154,7 +154,7 @@ async fn new_guard_is_safe_for_third_of_timeout_after_any_idle_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn view_of_expired_session_stays_unsafe_in_next_session() {
+async fn safe_for_stays_zero_on_handle_bound_to_expired_session() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;

@@ -137,7 +137,7 @@ fn mutex_is_granted_in_fifo_order_across_libraries() {
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn curator_acquire_timeout_leaves_no_contender_node() {
+fn curator_leaves_no_lock_node_when_acquire_times_out() {
     on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;

@@ -12,7 +12,7 @@ const PATH: &str = "/interop/cache";
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn cache_observes_curator_writes() {
+fn cache_observes_writes_made_by_curator() {
     on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;

@@ -277,7 +277,7 @@ fn exclusion_checker_detects_conflicting_holders() {
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn mixed_contenders_acquire_in_arrival_order() {
+fn contenders_from_both_libraries_acquire_in_arrival_order() {
     const TURNS: usize = 30;
     on_both_servers(async |curator, target| {
         let watcher = client(&target).await;

@@ -46,7 +46,7 @@ fn group_lists_members_from_both_libraries() {
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn mixed_members_enter_and_leave_double_barrier_together() {
+fn members_from_both_libraries_enter_and_leave_double_barrier_together() {
     on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let [one, two] = [
@@ -82,7 +82,7 @@ fn mixed_members_enter_and_leave_double_barrier_together() {
 /// Curator's member could hang, as in the next test.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn enter_timeouts_do_not_block_other_barrier_members() {
+fn member_that_times_out_entering_barrier_does_not_block_others() {
     on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let barrier = DistributedDoubleBarrier::new(&ours, PATH, 3).unwrap();

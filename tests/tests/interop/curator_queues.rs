@@ -116,7 +116,7 @@ fn queue_item_format_matches_curator() {
 /// Curator must be able to read the remainder.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn put_multi_items_are_acknowledged_individually() {
+fn items_from_put_multi_can_be_acknowledged_individually() {
     on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;
@@ -152,7 +152,7 @@ fn put_multi_items_are_acknowledged_individually() {
 /// Both libraries use the same lock path to claim items.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn mixed_consumers_receive_each_item_once() {
+fn consumers_from_both_libraries_receive_each_item_once() {
     const ITEMS: usize = 300;
     on_both_servers(async |curator, target| {
         let ours = client(&target).await;
@@ -256,7 +256,7 @@ fn items_requeued_by_curator_can_be_consumed() {
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn id_queue_remove_works_across_libraries() {
+fn removing_items_by_id_works_across_libraries() {
     on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;

@@ -20,7 +20,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn read_write_lock_excludes_across_libraries() {
+fn read_write_lock_is_enforced_across_libraries() {
     on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let lock = InterProcessReadWriteLock::new(&ours, PATH).unwrap();
@@ -155,7 +155,7 @@ async fn wait_position(latch: &LeaderLatch, position: usize) {
 /// a single leader throughout.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn mixed_leader_latches_elect_single_leader() {
+fn latches_from_both_libraries_elect_single_leader() {
     on_both_servers(async |curator, target| {
         let (ours, watcher) = (client(&target).await, client(&target).await);
         let theirs = Arc::new(curator.connect(target.addr()).await);
@@ -228,7 +228,7 @@ fn mixed_leader_latches_elect_single_leader() {
 /// leaves it alone if it is queued after the successor, and can make it the leader.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn handover_never_moves_curator_latch() {
+fn handover_never_requeues_curator_latch() {
     on_both_servers(async |curator, target| {
         let mut latches = Vec::new();
         for (index, id) in ["first", "second", "third"].into_iter().enumerate() {
@@ -290,7 +290,7 @@ fn handover_never_moves_curator_latch() {
 /// Each library waits for the other's term to end, and Curator sees both participant ids.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn mixed_leader_selectors_take_turns() {
+fn leader_selectors_from_both_libraries_take_turns() {
     on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = Arc::new(curator.connect(target.addr()).await);

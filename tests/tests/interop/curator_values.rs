@@ -35,7 +35,7 @@ fn shared_and_atomic_values_are_compatible_with_curator() {
 /// Both libraries fall back to the same lock when their optimistic updates keep failing.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn concurrent_adds_from_both_libraries_lose_no_updates() {
+fn no_updates_are_lost_when_both_libraries_add_concurrently() {
     const ADDS: u32 = 50;
     on_both_servers(async |curator, target| {
         let ours = client(&target).await;

@@ -483,7 +483,7 @@ fn fuzzy_snapshot_without_log_is_portable_between_servers() {
 /// would be exhausted.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn zxid_counter_overflow_is_portable_between_servers() {
+fn data_is_portable_between_servers_after_zxid_counter_overflows() {
     for (first, second) in [
         (Kind::Embedded, Kind::Apache),
         (Kind::Apache, Kind::Embedded),

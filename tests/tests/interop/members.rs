@@ -72,19 +72,19 @@ async fn check_mixed_ensemble_serves(kinds: &[Kind], observers: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn our_follower_and_observer_serve_under_apache_leader() {
+async fn our_follower_and_observer_serve_clients_with_apache_leader() {
     check_mixed_ensemble_serves(&[Ours, Apache, Apache], 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn apache_followers_serve_under_our_leader() {
+async fn apache_followers_serve_clients_with_our_leader() {
     check_mixed_ensemble_serves(&[Apache, Apache, Ours], 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn our_two_followers_serve_under_apache_leader() {
+async fn our_two_followers_serve_clients_with_apache_leader() {
     check_mixed_ensemble_serves(&[Ours, Ours, Apache], 0).await;
 }
 
@@ -107,7 +107,7 @@ async fn our_paused_leader_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn our_wiped_member_does_not_form_quorum_with_apache() {
+async fn our_wiped_member_does_not_form_quorum_with_lagging_apache_member() {
     let apache = Distribution::from_env().unwrap();
     guarantees::wiped_member_does_not_form_quorum(Some(&apache), &[Apache, Ours, Ours]).await;
 }
@@ -369,13 +369,13 @@ async fn check_uncommitted_tail_is_truncated(former_leader: Kind, others: Kind) 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn our_member_truncates_uncommitted_tail_under_apache_leader() {
+async fn our_member_truncates_uncommitted_txn_when_following_apache_leader() {
     check_uncommitted_tail_is_truncated(Ours, Apache).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
-async fn apache_member_truncates_uncommitted_tail_under_our_leader() {
+async fn apache_member_truncates_uncommitted_txn_when_following_our_leader() {
     check_uncommitted_tail_is_truncated(Apache, Ours).await;
 }
 
@@ -447,7 +447,7 @@ async fn rolling_migration_from_apache_and_back_loses_no_writes() {
 /// Apache ZooKeeper sends these rejections ahead of the replies to earlier requests.
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
-async fn out_of_order_rejections_do_not_break_connection() {
+async fn out_of_order_error_replies_do_not_break_connection() {
     let apache = Distribution::from_env().unwrap();
     let settings = "enableEagerACLCheck=true\nreadonlymode.enabled=true\nlocalSessionsEnabled=true";
     let mut ensemble = MixedEnsemble::prepare(settings, Some(&apache), 2, 0);
@@ -485,7 +485,7 @@ async fn out_of_order_rejections_do_not_break_connection() {
 /// ownership it cannot verify.
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
-async fn old_connections_are_fenced_under_apache_leader() {
+async fn stale_connections_are_fenced_when_leader_is_apache() {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::start(Some(&apache), &[Ours, Ours, Apache], 0).await;
     for to in 0..2 {
@@ -499,7 +499,7 @@ async fn old_connections_are_fenced_under_apache_leader() {
 
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
-async fn old_connections_are_fenced_after_move_to_apache_follower() {
+async fn stale_connections_are_fenced_after_session_moves_to_apache_follower() {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::start(Some(&apache), &[Ours, Apache, Ours], 0).await;
     fencing::delayed_handshake_with_pipelined_write(&ensemble, 1).await;
@@ -508,7 +508,7 @@ async fn old_connections_are_fenced_after_move_to_apache_follower() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Apache ZooKeeper"]
-async fn lock_holders_stop_in_time_when_partitioned_with_apache_server() {
+async fn lock_holders_stop_in_time_when_their_apache_server_is_partitioned() {
     let apache = Distribution::from_env().unwrap();
     for tick_ms in [400, 1000] {
         partitions::isolated_holders_stop_in_time(Some(&apache), Apache, tick_ms).await;

@@ -164,7 +164,7 @@ fn members_inherit_workspace_versions_and_lints() {
 /// The workspace profile applies to `zk-server`. Applications that embed the library use their own
 /// profile.
 #[test]
-fn fs_m16_release_builds_check_for_overflow() {
+fn fs_m16_overflow_checks_are_enabled_in_release_builds() {
     let manifest = read("Cargo.toml");
     let release = manifest.split("[profile.release]").nth(1).unwrap();
     let release = release.split("\n[").next().unwrap();

@@ -4,7 +4,7 @@ use super::{assert_no_violations, find_files, read};
 
 /// Covers session faults and client-side clock faults.
 #[test]
-fn every_session_fault_scenario_has_test() {
+fn every_session_fault_scenario_is_tested() {
     let scenarios = (1..=18)
         .map(|number| format!("c{number}"))
         .chain(["k1", "k3"].map(str::to_owned));
@@ -14,7 +14,7 @@ fn every_session_fault_scenario_has_test() {
 /// Covers disk faults, server-side clock faults and malicious clients. Scenarios that involve peers
 /// or an admin port are out of scope.
 #[test]
-fn every_standalone_server_fault_scenario_has_test() {
+fn every_standalone_server_fault_scenario_is_tested() {
     let disk = (1..=13).map(|number| format!("d{number}"));
     let hostile = (1..=11).chain([15, 16]).map(|number| format!("m{number}"));
     let scenarios = disk.chain(hostile).chain(["k2".to_owned()]);

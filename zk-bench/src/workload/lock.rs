@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn predecessor_has_next_lower_sequence_number() {
+    fn predecessor_is_child_with_next_lower_sequence_number() {
         let body = children_reply(&["lock-0000000007", "lock-0000000003", "lock-0000000005"]);
         let before = find_predecessor(&mut Cursor::new(&body), "lock-0000000007").unwrap();
         assert_eq!(before.as_deref(), Some("lock-0000000005"));
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_order_grant_fails_run() {
+    fn run_fails_if_lock_is_granted_out_of_order() {
         let mut shared = SharedState {
             parent: "/l".into(),
             create_request: Vec::new(),

@@ -371,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn workload_names_round_trip() {
+    fn every_workload_can_be_looked_up_by_its_name() {
         for (name, workload, _) in ALL {
             assert_eq!(by_name(name), Some(workload));
             assert_eq!(workload.name(), name);

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn create_reply_with_wrong_path_is_rejected() {
+    fn reply_to_create_is_rejected_if_path_is_wrong() {
         let mut source = CreateRequests::new("/p", 1);
         let mut out = Vec::new();
         source.put_request(1, &mut out);
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn set_reply_with_skipped_version_is_rejected() {
+    fn set_data_reply_is_rejected_if_it_skips_a_version() {
         let paths = vec!["/n/0".to_owned()];
         let gets = Rc::new(vec![wire::get_data(&paths[0], false)]);
         let mut source = DataRequests::new(&paths, &gets, 0, 1, 10, true);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn get_reply_with_stale_content_is_rejected() {
+    fn get_data_reply_is_rejected_if_data_is_from_wrong_version() {
         let paths = vec!["/n/0".to_owned()];
         let gets = Rc::new(vec![wire::get_data(&paths[0], false)]);
         let mut source = DataRequests::new(&paths, &gets, 0, 1, 0, true);

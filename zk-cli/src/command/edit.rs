@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn only_editor_added_newline_is_stripped() {
+    fn trailing_newline_is_stripped_only_if_editor_added_it() {
         for (before, after, expected) in [
             ("5", "6\n", "6"),
             ("5\n", "6\n", "6\n"),

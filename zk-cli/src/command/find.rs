@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn glob_matches_like_shell() {
+    fn glob_patterns_follow_shell_rules() {
         for (pattern, matching, non_matching) in [
             ("*", "", "\0"),
             ("web-*", "web-1", "a-web-1"),

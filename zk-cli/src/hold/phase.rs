@@ -105,7 +105,7 @@ mod tests {
     const SUSPENDED: HoldState = HoldState::Suspended;
 
     #[test]
-    fn connection_loss_stops_work_before_session_can_expire() {
+    fn work_is_stopped_before_disconnected_session_can_expire() {
         let mut tracker = PhaseTracker::new(ms(6_000));
         assert_eq!(
             tracker.update(HELD, ms(6_000)),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn reconnect_while_terminating_keeps_phase_and_postpones_kill() {
+    fn reconnecting_after_sigterm_postpones_sigkill_but_keeps_phase() {
         let mut tracker = PhaseTracker::new(ms(6_000));
         tracker.update(HELD, ms(6_000));
         tracker.update(SUSPENDED, ms(500));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn sudden_loss_kills_work_immediately() {
+    fn work_is_killed_immediately_after_sudden_loss() {
         let mut tracker = PhaseTracker::new(ms(6_000));
         tracker.update(HELD, ms(6_000));
         let lost = HoldState::Lost(LossReason::NodeDeleted);

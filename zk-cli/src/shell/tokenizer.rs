@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn split_partial_ends_with_token_to_complete() {
+    fn split_partial_returns_incomplete_token_last() {
         for (line, start, last) in [
             ("", 0, ""),
             ("ge", 0, "ge"),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn quote_round_trips_through_split() {
+    fn split_restores_quoted_token() {
         for token in ["/a", "/a b", "", "it's", "\"q\"", "a \"q\" b", "{\"x\":1}"] {
             assert_eq!(split(&quote(token)), Ok(vec![token.to_owned()]), "{token}");
         }

@@ -95,7 +95,7 @@ fn double_barrier_members_enter_and_leave_together() {
 }
 
 #[test]
-fn signal_interrupts_wait_to_leave_double_barrier() {
+fn double_barrier_member_stops_waiting_to_leave_when_signaled() {
     let fixture = Fixture::start();
     let args = ["double-barrier", "/a", "--members", "2", "-o", "json"];
     let mut members = [fixture.spawn_zk(&args), fixture.spawn_zk(&args)];

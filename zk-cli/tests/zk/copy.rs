@@ -220,7 +220,7 @@ fn failed_cp_reports_number_of_nodes_written() {
 }
 
 #[test]
-fn target_ensemble_accepts_separate_credentials() {
+fn cp_accepts_separate_credentials_for_target_ensemble() {
     let (source, target) = (Fixture::start(), Fixture::start());
     source.zk_ok(&["create", "/app", "x"]);
     target.zk_ok(&["create", "/eve"]);

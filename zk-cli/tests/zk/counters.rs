@@ -56,7 +56,7 @@ fn atomic_long_supports_get_set_add_and_cas() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Curator"]
-async fn atomic_long_is_shared_with_curator() {
+async fn atomic_long_interoperates_with_curator() {
     let fixture = Fixture::start();
     let atomic = |args: &[&str]| fixture.zk(&[&["atomic-long", "/a"], args].concat());
     let curator = Curator::shared().unwrap();

@@ -5,7 +5,7 @@ use zk_client::{Acl, Client, Id, Perms};
 use crate::support::Fixture;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn diff_reports_missing_nodes_and_data_and_acl_changes() {
+async fn diff_reports_differences_in_nodes_data_and_acls() {
     let fixture = Fixture::start();
     let client = Client::connect(fixture.addr.to_string()).await.unwrap();
     client.create("/one", "").await.unwrap();

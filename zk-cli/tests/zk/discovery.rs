@@ -3,7 +3,7 @@
 use crate::support::Fixture;
 
 #[test]
-fn discover_registers_queries_and_watches_instances() {
+fn discover_supports_register_query_and_watch() {
     let fixture = Fixture::start();
     let query = ["discover", "/services", "query", "--name", "web"];
     assert_eq!(fixture.zk_ok(&query), "");

@@ -95,7 +95,7 @@ fn edit_does_not_overwrite_recreated_node() {
 }
 
 #[test]
-fn edit_keeps_draft_after_conflict_or_editor_failure() {
+fn edit_keeps_temp_file_after_conflict_or_editor_failure() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/config", "mine"]);
     let zk = env!("CARGO_BIN_EXE_zk");
@@ -140,7 +140,7 @@ fn ctrl_c_reaches_editor_without_aborting_edit() {
 }
 
 #[test]
-fn edit_keeps_draft_when_node_is_deleted() {
+fn edit_keeps_temp_file_when_node_is_deleted() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/my file", "x"]);
     let zk = env!("CARGO_BIN_EXE_zk");

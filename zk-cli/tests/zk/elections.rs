@@ -52,7 +52,7 @@ fn leader_runs_command_and_propagates_exit_status() {
 }
 
 #[test]
-fn leader_without_command_leads_until_eof_or_signal() {
+fn leadership_without_command_is_held_until_eof_or_signal() {
     let fixture = Fixture::start();
     for command in COMMANDS {
         for release_by in ["input", "TERM"] {
@@ -85,7 +85,7 @@ fn leader_without_command_leads_until_eof_or_signal() {
 }
 
 #[test]
-fn leader_next_option_selects_successor() {
+fn successor_can_be_chosen_with_next_option() {
     let fixture = Fixture::start();
     for command in COMMANDS {
         let start = |id: &str| fixture.spawn_zk(&[command, "/a", "--id", id]);
@@ -135,7 +135,7 @@ fn next_candidate_takes_over_when_leader_is_killed() {
 }
 
 #[test]
-fn deleting_leader_node_reports_loss_and_stops_command() {
+fn leader_reports_loss_and_stops_command_when_its_node_is_deleted() {
     let fixture = Fixture::start();
     for command in COMMANDS {
         let args = [command, "/a", "--id", "one"];
@@ -159,7 +159,7 @@ fn deleting_leader_node_reports_loss_and_stops_command() {
 }
 
 #[test]
-fn auto_requeue_rejoins_after_command_exit_or_leadership_loss() {
+fn auto_requeue_rejoins_election_after_command_exits_or_leadership_is_lost() {
     let fixture = Fixture::start();
     let args = ["elect", "/a", "--id", "one", "--auto-requeue"];
     let script = "echo ready; read line; echo $line; test $line = done";
@@ -208,7 +208,7 @@ fn auto_requeue_rejoins_after_command_exit_or_leadership_loss() {
 }
 
 #[test]
-fn signal_cancels_wait_with_or_without_auto_requeue() {
+fn waiting_candidate_exits_on_signal_with_or_without_auto_requeue() {
     let fixture = Fixture::start();
     let mut leader = fixture.spawn_zk(&["elect", "/a", "--id", "one"]);
     expect_leader(&leader.read_line(), "one");
@@ -223,7 +223,7 @@ fn signal_cancels_wait_with_or_without_auto_requeue() {
 }
 
 #[test]
-fn leader_watch_reports_leadership_changes() {
+fn leader_changes_are_printed_with_watch_option() {
     let fixture = Fixture::start();
     let no_leader = fixture.zk(&["leader", "/a"]);
     let expected = "zk: /a: the election has no leader; use --watch to wait for one\n";

@@ -46,7 +46,7 @@ fn closed_stderr_does_not_change_exit_status() {
 }
 
 #[test]
-fn unreachable_servers_honor_timeout_and_exit_69() {
+fn lock_exits_with_status_69_after_timeout_if_servers_are_unreachable() {
     let unreachable_addr = reserve_loopback_port().unwrap();
     let start = |timeout_args: &[&str]| {
         let args = [&["lock", "/a"], timeout_args, &["--", "true"]].concat();

@@ -19,7 +19,7 @@ fn without_session(line: &str) -> String {
 }
 
 #[test]
-fn group_members_reports_joins_changes_and_leaves() {
+fn group_reports_members_that_join_change_or_leave() {
     let fixture = Fixture::start();
     assert_eq!(fixture.zk_ok(&["group", "/a", "members"]), "");
     assert_eq!(
@@ -161,7 +161,7 @@ fn persistent_node_is_recreated_and_yields_to_newer_owner() {
 /// Unlike a lock, the node does not pass to another client on session expiry, so the command can
 /// keep running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn persistent_node_command_survives_session_expiry() {
+async fn persistent_node_keeps_command_running_after_session_expires() {
     let fixture = Fixture::start();
     let proxy = Proxy::start(fixture.addr).await.unwrap();
     let script = "echo ready; read line; echo $line";

@@ -6,7 +6,7 @@ use crate::support::{Fixture, expect_acquired, zk};
 use crate::terminal::Terminal;
 
 #[test]
-fn holder_data_defaults_to_host_and_pid() {
+fn lock_node_contains_host_and_pid_by_default() {
     let fixture = Fixture::start();
     let holder_data = |args: &[&str]| {
         let mut holder = fixture.spawn_zk(args);
@@ -117,7 +117,7 @@ fn terminal_shows_holder_while_waiting_for_lock() {
 }
 
 #[test]
-fn nested_acquire_that_would_deadlock_is_rejected() {
+fn nested_lock_is_rejected_if_it_would_deadlock() {
     let fixture = Fixture::start();
     let zk = env!("CARGO_BIN_EXE_zk");
     let nested = |outer: &[&str], inner: &[&str]| {

@@ -52,7 +52,7 @@ fn lock_without_command_is_held_until_eof_or_signal() {
 }
 
 #[test]
-fn signal_cancels_wait_for_lock() {
+fn lock_stops_waiting_when_signaled() {
     let fixture = Fixture::start();
     let mut holder = fixture.spawn_zk(&["lock", "/a"]);
     expect_acquired(&holder.read_line(), "/a");
@@ -66,7 +66,7 @@ fn signal_cancels_wait_for_lock() {
 
 /// A stopped holder would block the waiters indefinitely.
 #[test]
-fn lock_resumes_command_stopped_by_sigstop() {
+fn lock_resumes_its_command_after_sigstop() {
     let fixture = Fixture::start();
     let output = fixture.zk(&["lock", "/a", "--", "sh", "-c", "kill -STOP $$; echo on"]);
     assert_eq!(
@@ -78,7 +78,7 @@ fn lock_resumes_command_stopped_by_sigstop() {
 }
 
 #[test]
-fn lock_hands_terminal_to_command_and_restores_it() {
+fn lock_gives_terminal_to_its_command_and_takes_it_back() {
     let fixture = Fixture::start();
     let script = "\"$0\" lock /a -- sh -c 'read line; echo one-$line'; read line; echo two-$line";
     let mut command = Command::new("sh");
@@ -114,7 +114,7 @@ fn signals_are_forwarded_to_children_of_command() {
 /// Simulates running under `nohup`.
 #[cfg(target_os = "linux")]
 #[test]
-fn ignored_sighup_does_not_terminate_command() {
+fn command_survives_sighup_if_it_was_ignored_at_startup() {
     let fixture = Fixture::start();
     let mut ignoring = Command::new("sh");
     let script = "trap '' HUP; exec \"$0\" lock /a -- sh -c 'echo ready; read line; exit 3'";
@@ -150,7 +150,7 @@ fn deleting_lock_node_kills_command_and_its_children() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: waits for real timeouts"]
-async fn partitioned_holder_kills_command_before_lock_is_reacquired() {
+async fn partitioned_holder_kills_command_before_another_client_gets_lock() {
     const SESSION_TIMEOUT: &str = "12s";
     let fixture = Fixture::start();
     let proxy = Proxy::start(fixture.addr).await.unwrap();
@@ -249,7 +249,7 @@ fn read_lock_admits_readers_and_excludes_writers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lock_rejects_path_used_by_incompatible_recipe() {
+async fn lock_fails_if_incompatible_recipe_uses_same_path() {
     let fixture = Fixture::start();
     let client = Client::connect(fixture.addr.to_string()).await.unwrap();
     let mutex = InterProcessMutex::new(&client, "/a").unwrap();

@@ -10,7 +10,7 @@ use crate::support::{Fixture, zk};
 use crate::terminal::Terminal;
 
 #[test]
-fn binary_data_round_trips_unchanged() {
+fn binary_data_is_read_back_unchanged() {
     let fixture = Fixture::start();
     let data: Vec<u8> = (0..=255).chain([b'\n', 0]).collect();
     assert_eq!(
@@ -83,7 +83,7 @@ fn versions_are_checked_on_write_and_shown_by_stat() {
 }
 
 #[test]
-fn ls_and_tree_list_nodes_in_sorted_order() {
+fn ls_and_tree_print_nodes_in_sorted_order() {
     let fixture = Fixture::start();
     for path in ["/app", "/app/b", "/app/a", "/app/a/x", "/app/b/y"] {
         fixture.zk_ok(&["create", path]);
@@ -241,7 +241,7 @@ fn watch_reports_gap_after_server_restart() {
 }
 
 #[test]
-fn four_letter_word_prints_response_or_whitelist_hint() {
+fn four_letter_word_prints_reply_or_suggests_whitelisting() {
     let fixture = Fixture::start();
     let response = fixture.zk_ok(&["4lw", "srvr"]);
     let modes = ["standalone", "leader", "follower"].map(|mode| format!("\nMode: {mode}\n"));
@@ -319,7 +319,7 @@ fn errors_are_single_lines_with_hints() {
 }
 
 #[test]
-fn missing_chroot_is_reported_as_cause() {
+fn error_mentions_chroot_if_it_does_not_exist() {
     let fixture = Fixture::start();
     let servers = format!("{}/app", fixture.addr);
     for command in [
@@ -343,7 +343,7 @@ fn missing_chroot_is_reported_as_cause() {
 }
 
 #[test]
-fn closed_stdout_exits_silently_with_sigpipe_status() {
+fn zk_exits_silently_with_sigpipe_status_when_stdout_is_closed() {
     let fixture = Fixture::start();
     let mut watch = fixture.spawn_zk(&["watch", "/a"]);
     assert_eq!(watch.read_line(), "watching /a");
@@ -359,7 +359,7 @@ fn closed_stdout_exits_silently_with_sigpipe_status() {
 }
 
 #[test]
-fn acls_round_trip_through_set_acl_and_get_acl() {
+fn output_of_get_acl_is_accepted_by_set_acl() {
     let fixture = Fixture::start();
     assert_eq!(fixture.zk_ok(&["create", "/a", ""]), "/a\n");
     assert_eq!(fixture.zk_ok(&["create", "/a/b", ""]), "/a/b\n");

@@ -95,7 +95,7 @@ async fn kazoo_readers_are_shown_as_concurrent_holders() {
 
 #[test]
 #[ignore = "needs kazoo"]
-fn lock_held_by_kazoo_is_listed_and_respected() {
+fn kazoo_lock_holder_is_listed_and_excludes_zk_lock() {
     const HOLDER_SCRIPT: &str = "import sys
 from kazoo.client import KazooClient
 client = KazooClient(hosts=sys.argv[1])

@@ -217,7 +217,7 @@ async fn large_tree_is_walked_in_order() {
 }
 
 #[test]
-fn output_is_colored_only_in_terminal_without_no_color() {
+fn output_is_colored_only_on_terminal_and_honors_no_color_variable() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/app", "on"]);
     assert_eq!(fixture.zk_ok(&["grep", "on", "/app"]), "/app:on\n");

@@ -229,7 +229,7 @@ fn zkcli_script_produces_expected_output() {
 }
 
 #[test]
-fn script_stops_at_first_error_only_with_e_flag() {
+fn script_stops_at_first_error_only_if_e_flag_is_set() {
     let fixture = Fixture::start();
     let script = b"get /a\ncreate /a\n";
     let output = fixture.zk_with_input(script, &["shell", "-e"]);
@@ -294,7 +294,7 @@ fn script_produces_same_tree_as_zkcli() {
 }
 
 #[test]
-fn rejected_addauth_keeps_session() {
+fn session_survives_when_addauth_is_rejected() {
     let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
     let mut terminal = start_shell(&fixture, &home);
@@ -334,7 +334,7 @@ fn session_stays_alive_while_stdout_is_blocked() {
 }
 
 #[test]
-fn sigterm_restores_terminal_settings() {
+fn shell_restores_terminal_settings_on_sigterm() {
     let fixture = Fixture::start();
     let home = TempDir::new().unwrap();
     let mut command = Command::new("sh");
@@ -383,7 +383,7 @@ fn script_stops_when_no_server_is_reachable() {
 }
 
 #[test]
-fn script_stops_on_closed_stdout_but_not_on_invalid_utf8() {
+fn script_stops_if_stdout_is_closed_but_continues_after_invalid_utf8() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/a", "x"]);
     let mut shell = fixture.spawn_zk(&["shell"]);

@@ -87,7 +87,7 @@ async fn shell_subprocess_inherits_tls_configuration() {
 
 #[test]
 #[ignore = "slow: waits for real timeouts"]
-fn tls_to_plaintext_port_fails_with_hint() {
+fn tls_connection_to_plaintext_port_fails_with_hint() {
     let (certificates, fixture) = (Certificates::generate(), Fixture::start());
     let (_dir, file) = write_config(&certificates, "zookeeper.ssl.protocol=TLSv1.2\n");
     let file = file.to_str().unwrap();
@@ -293,7 +293,7 @@ fn invalid_or_ineffective_properties_are_rejected() {
 
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
-fn connects_to_apache_secure_client_port() {
+fn zk_connects_to_secure_client_port_of_apache_server() {
     let apache = Distribution::from_env().unwrap().program();
     let certificates = Certificates::generate();
     let directory = TempDir::new().unwrap();
@@ -329,7 +329,7 @@ fn connects_to_apache_secure_client_port() {
 /// Java omits the public point from EC private keys, and `ring` requires it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs keytool and openssl"]
-async fn keytool_generated_keys_authenticate_client() {
+async fn client_authenticates_with_keys_generated_by_keytool() {
     let certificates = Certificates::generate();
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/a", "one"]);

@@ -27,7 +27,7 @@ fn top_prints_one_json_line_per_interval() {
 }
 
 #[test]
-fn top_reports_four_letter_words_missing_from_whitelist() {
+fn top_reports_which_four_letter_words_are_not_whitelisted() {
     let options = Options::default().set("4lw.commands.whitelist", "srvr");
     let fixture = Fixture::with_options(options);
     let text = fixture.zk_ok(&["top", "--interval", "50ms", "--count", "1"]);

@@ -17,7 +17,7 @@ fn secret_acl() -> Vec<Acl> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn export_round_trips_and_import_is_idempotent() {
+async fn import_restores_exported_tree_and_is_idempotent() {
     let fixture = Fixture::start();
     let client = Client::connect(fixture.addr.to_string()).await.unwrap();
     client.create("/app", "top").await.unwrap();
@@ -121,7 +121,7 @@ fn import_reports_line_number_of_invalid_record() {
 /// Importing the placeholder that the server returns in place of the password hash would make the
 /// node unusable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn export_fails_on_masked_acl() {
+async fn export_fails_if_server_masks_acl() {
     let fixture = Fixture::start();
     let client = Client::connect(fixture.addr.to_string()).await.unwrap();
     let perms = Perms::ALL;
@@ -141,7 +141,7 @@ async fn export_fails_on_masked_acl() {
 /// A device or FIFO cannot be replaced by renaming a file, and the export must not replace a
 /// symlink or loosen file permissions.
 #[test]
-fn export_writes_through_devices_fifos_and_symlinks() {
+fn export_supports_devices_fifos_and_symlinks() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/app", "on"]);
     let exported = fixture.zk_ok(&["export", "/app"]);
@@ -180,7 +180,7 @@ fn export_writes_through_devices_fifos_and_symlinks() {
 }
 
 #[test]
-fn export_file_is_private_even_when_replacing_public_file() {
+fn exported_file_is_private_even_if_it_replaces_readable_file() {
     let (fixture, dir) = (Fixture::start(), tempfile::tempdir().unwrap());
     let file = dir.path().join("export");
     for _ in 0..2 {
@@ -222,7 +222,7 @@ fn reimport_fails_when_existing_acl_is_masked() {
 }
 
 #[test]
-fn empty_import_reports_zero_created() {
+fn import_of_empty_input_reports_no_nodes_created() {
     assert_eq!(Fixture::start().zk_ok(&["import", "/a"]), "0 created\n");
 }
 

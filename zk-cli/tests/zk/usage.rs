@@ -78,7 +78,7 @@ fn usage_errors_suggest_correct_command() {
 }
 
 #[test]
-fn help_groups_commands_by_topic() {
+fn commands_are_grouped_by_topic_in_help() {
     let help = Fixture::start().zk_ok(&["--help"]);
     assert!(help.contains("\nLocks:\n  lock  "), "{help}");
     assert!(help.contains("--session-timeout"), "{help}");

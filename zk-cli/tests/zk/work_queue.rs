@@ -157,7 +157,7 @@ fn options_for_other_queue_kinds_are_rejected() {
 }
 
 #[test]
-fn put_batches_stdin_lines_and_preserves_order() {
+fn put_enqueues_stdin_lines_in_batches_and_in_order() {
     let fixture = Fixture::start();
     // A batch of 256 lines exceeds the size limit of one transaction.
     let padding = "x".repeat(50_000);
@@ -185,7 +185,7 @@ fn put_batches_stdin_lines_and_preserves_order() {
 }
 
 #[test]
-fn partial_put_reports_line_to_resume_from() {
+fn put_reports_where_to_resume_after_partial_failure() {
     let fixture = Fixture::start();
     let input = [&b"1\n2\n3\n"[..], &vec![b'x'; 1 << 20], b"\n5\n"].concat();
     let output = fixture.zk_with_input(&input, &["queue", "/a", "put"]);
@@ -261,7 +261,7 @@ fn wait_until_printing(mut consumer: Process) -> Process {
 }
 
 #[test]
-fn signal_releases_partially_printed_item() {
+fn item_stays_queued_if_signal_interrupts_blocked_write() {
     let fixture = Fixture::start();
     let item = vec![b'x'; LARGE_ITEM_BYTES];
     assert_exit(
@@ -289,7 +289,7 @@ fn signal_releases_partially_printed_item() {
 }
 
 #[test]
-fn signal_during_print_finishes_item_then_exits() {
+fn take_finishes_printing_current_item_when_signaled() {
     let fixture = Fixture::start();
     let item = vec![b'x'; LARGE_ITEM_BYTES];
     assert_exit(
@@ -310,7 +310,7 @@ fn signal_during_print_finishes_item_then_exits() {
 }
 
 #[test]
-fn take_reports_item_deleted_during_print() {
+fn take_fails_if_item_is_deleted_while_being_printed() {
     let fixture = Fixture::start();
     let item = vec![b'x'; LARGE_ITEM_BYTES];
     assert_exit(
@@ -361,7 +361,7 @@ async fn item_is_redelivered_when_consumer_is_partitioned() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn signal_during_delete_does_not_lose_simple_queue_item() {
+async fn simple_queue_item_is_not_lost_if_signal_arrives_during_delete() {
     let fixture = Fixture::start();
     let proxy = Proxy::start(fixture.addr).await.unwrap();
     fixture.zk_ok(&["queue", "/a", "--kind", "simple", "put", "one"]);

@@ -3,7 +3,7 @@
 use crate::support::Fixture;
 
 #[test]
-fn watch_flag_waits_for_next_change() {
+fn command_waits_for_next_change_if_watch_flag_is_set() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/a", "x\n"]);
     let mut data = fixture.spawn_zk(&["get", "-w", "/a"]);
@@ -43,7 +43,7 @@ fn data_can_be_written_and_read_in_base64() {
 }
 
 #[test]
-fn quotas_are_set_listed_and_removed() {
+fn quotas_can_be_set_listed_and_removed() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "-p", "/app/a/b", "12345"]);
     let no_quota = "zk: /app/a: the node has no quota; use `setquota` to set one\n";
@@ -128,7 +128,7 @@ fn zkcli_argument_syntax_is_accepted() {
 }
 
 #[test]
-fn reconfig_rejects_file_without_members_and_invalid_options() {
+fn reconfig_rejects_invalid_options_and_file_without_members() {
     let fixture = Fixture::start();
     let dir = tempfile::TempDir::new().unwrap();
     let file = dir.path().join("zoo.cfg");

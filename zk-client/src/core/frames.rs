@@ -125,8 +125,8 @@ impl<S: ReplyTo> SessionCore<S> {
         read_only && self.seen_writable
     }
 
-    fn on_frame(&mut self, now: Time, mut on_frame: Bytes) -> Result<(), ProtocolViolation> {
-        let mut reader = Reader::new(&on_frame, "ReplyHeader");
+    fn on_frame(&mut self, now: Time, mut frame: Bytes) -> Result<(), ProtocolViolation> {
+        let mut reader = Reader::new(&frame, "ReplyHeader");
         let header = ReplyHeader::decode(&mut reader)
             .map_err(|_| "received a reply with a truncated header")?;
         if header.xid == Xid::NOTIFICATION {
@@ -135,8 +135,8 @@ impl<S: ReplyTo> SessionCore<S> {
             return self.on_watch_event(header.zxid, &event);
         }
         let header_bytes = reader.position();
-        on_frame.advance(header_bytes);
-        self.on_response(now, header, Body::Complete(on_frame))
+        frame.advance(header_bytes);
+        self.on_response(now, header, Body::Complete(frame))
     }
 
     /// Handles any frame other than a watch event.

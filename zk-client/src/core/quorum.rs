@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn deadline_never_exceeds_expiry_on_leader() {
+    fn safety_deadline_is_never_later_than_expiry_on_leader() {
         for tick in [TIMEOUT / 20, TIMEOUT / 5, TIMEOUT / 2] {
             let counterexamples = (0..200).filter(|seed| run_model(*seed, tick)).count();
             assert!(

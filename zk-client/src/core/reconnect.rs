@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn fs_c13_jitter_spreads_out_mass_reconnect() {
+    fn fs_c13_jitter_keeps_clients_from_reconnecting_together() {
         let mut buckets = [0usize; 10];
         for seed in 0..1_000 {
             let mut rotation = HostRotation::new(3, 100, seed);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn backoff_resets_only_after_useful_or_long_lived_connection() {
+    fn backoff_is_reset_only_by_reply_or_long_lived_connection() {
         let mut rotation = HostRotation::new(1, 0, 3);
         let lost_after = |rotation: &mut HostRotation, ms| {
             rotation.on_attached(Time(0));
@@ -228,7 +228,7 @@ mod tests {
 
     /// Simulates 12,000 evenly spread clients while hosts are added and removed.
     #[test]
-    fn host_list_update_moves_fair_share_of_clients() {
+    fn clients_stay_evenly_spread_when_host_list_changes() {
         for (old_count, old_indices, must_move) in [
             // One added; two added; only reordered.
             (3, vec![Some(0), Some(1), Some(2), None], 0.25),

@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn full_queue_blocks_callers_in_fifo_order() {
+    async fn callers_wait_in_fifo_order_when_queue_is_full() {
         let (sender, mut receiver) = request_channel(1);
         let pending = submit_text(&sender, "a").unwrap();
         let mut reserving = Box::pin(sender.reserve());
@@ -620,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn abandoned_slots_are_freed_in_any_drop_order() {
+    fn abandoned_slots_are_freed_regardless_of_drop_order() {
         let (sender, mut receiver) = request_channel(10);
         drop(submit_text(&sender, "dropped while queued").unwrap());
         let dropped_before_reply = submit_text(&sender, "b").unwrap();
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dropping_receiver_resolves_all_waiters() {
+    async fn pending_requests_complete_when_receiver_is_dropped() {
         let (sender, mut receiver) = request_channel(3);
         let mut queued = Vec::new();
         for text in ["held", "taken", "queued"] {
@@ -670,7 +670,7 @@ mod tests {
     }
 
     #[test]
-    fn stalled_task_keeps_slots_it_has_dequeued() {
+    fn stalled_task_can_still_reply_to_dequeued_requests() {
         let (sender, mut receiver) = request_channel(3);
         let monitor = sender.monitor();
         assert_eq!(monitor.is_overdue(), Some(false));
@@ -708,7 +708,7 @@ mod tests {
     }
 
     #[test]
-    fn dropping_sender_closes_queue_after_pending_requests() {
+    fn queued_requests_are_still_received_after_sender_is_dropped() {
         let (sender, mut receiver) = request_channel(3);
         let pending = submit_text(&sender, "last").unwrap();
         // A `PendingReply` borrows the sender, so it must be dropped first.

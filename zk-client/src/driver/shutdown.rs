@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_closing_together_share_grace_period() {
+    fn grace_period_is_shared_by_connections_that_close_together() {
         let start = Instant::now() + Duration::from_secs(3600);
         let after = |ms| start + Duration::from_millis(ms);
         assert_eq!(shared_grace_deadline(start), after(100));

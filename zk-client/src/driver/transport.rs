@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn fs_c13_attempts_rotate_through_addresses_and_skip_dead_ones() {
+    async fn fs_c13_connect_rotates_through_addresses_and_skips_unreachable_ones() {
         let (_one, one) = listener(Ipv4Addr::LOCALHOST).await;
         let (_two, two) = listener(Ipv4Addr::LOCALHOST).await;
         let (closed, dead) = listener(Ipv4Addr::LOCALHOST).await;

@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn user_facing_opcodes_display_as_method_names() {
+    fn user_facing_opcodes_are_displayed_as_method_names() {
         for op in (-11..=107).map(OpCode) {
             let Some(name) = op.name() else { continue };
             // These opcodes have no corresponding client method.
@@ -329,7 +329,7 @@ mod tests {
 
     /// Cases follow the order of the match arms in `fmt_server_error`.
     #[test]
-    fn server_errors_suggest_fix() {
+    fn server_error_messages_include_suggested_fix() {
         use ErrorCode as E;
         for (op, code, text) in [
             (
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_version_names_expected_version() {
+    fn bad_version_error_includes_expected_version() {
         let error = |op| server_error(op, "/a", ErrorCode::BAD_VERSION);
         for (error, text) in [
             (
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn no_auth_lists_client_identities() {
+    fn no_auth_error_includes_client_identities() {
         let error = |op| server_error(op, "/a/b", ErrorCode::NO_AUTH);
         let bob = || vec!["digest:bob".to_owned(), "x509".to_owned()];
         for (error, text) in [
@@ -561,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn no_node_distinguishes_missing_namespace_and_chroot() {
+    fn no_node_error_identifies_missing_namespace_or_chroot() {
         let error = || server_error(OpCode::CREATE2, "/a", ErrorCode::NO_NODE);
         assert_eq!(
             error().to_string(),
@@ -578,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn multi_error_names_failed_operation() {
+    fn multi_error_identifies_which_operation_failed() {
         let error = |op, code| {
             server_error(op, "/a/b", code)
                 .with_multi_position(1, 3)
@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn cause_is_in_message_and_not_in_source() {
+    fn error_includes_cause_in_message_and_has_no_source() {
         let bad = || ZPath::new("a").unwrap_err();
         let chroot = crate::hosts::ConnectString::parse("host/a/").unwrap_err();
         for (error, text) in [

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn ttl_and_ttl_mode_require_each_other() {
+    fn ttl_is_required_for_ttl_modes_and_rejected_otherwise() {
         let container = CreateOptions::from(CreateMode::Container).ttl(MS);
         assert_eq!(
             opcode(&container),

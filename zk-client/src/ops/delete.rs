@@ -527,7 +527,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_are_bounded_and_delete_children_first() {
+    fn batches_respect_size_limits_and_list_children_first() {
         let paths: Vec<_> = (0..600).map(|number| format!("/top/{number}")).collect();
         let batches = batches(paths.clone(), DEFAULT_BATCH_NODES);
         assert_eq!(

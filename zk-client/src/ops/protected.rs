@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn unprotected_names_are_unchanged() {
+    fn normalize_leaves_unprotected_names_unchanged() {
         let braces = "_c_{870f69b4-5e3c-4dcb-94b0-278556d776}-x";
         let bare = &NAME[..PREFIX_LEN];
         let no_dash = NAME.replacen("1f-lock", "1f_lock", 1);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn find_returns_oldest_node_with_own_prefix() {
+    fn find_returns_oldest_node_with_matching_uuid() {
         let other = "_c_00000000-0000-4000-8000-000000000000-lock-0000000001";
         let later = NAME.replace("0003", "0009");
         assert_eq!(find(uuid(), [other, later.as_str(), NAME]), Some(NAME));

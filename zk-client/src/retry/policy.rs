@@ -285,7 +285,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn counted_policies_stop_after_max_retries() {
+    fn n_times_and_one_time_policies_stop_after_max_retries() {
         let n = RetryNTimes::new(3, MS);
         assert_eq!(
             (0..5).map(|a| n.delay(a, MS)).collect::<Vec<_>>(),
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_forever_never_gives_up_or_spins() {
+    fn retry_forever_always_returns_nonzero_delay() {
         let forever = RetryForever::new(Duration::ZERO);
         assert_eq!(
             forever.delay(u32::MAX, Duration::MAX),
@@ -307,14 +307,14 @@ mod tests {
     }
 
     #[test]
-    fn until_elapsed_ignores_attempt_count() {
+    fn retry_until_elapsed_ignores_number_of_attempts() {
         let policy = RetryUntilElapsed::new(MS * 100, MS * 40);
         assert_eq!(policy.delay(1000, MS * 99), Some(MS * 40));
         assert_eq!(policy.delay(0, MS * 100), None);
     }
 
     #[test]
-    fn delays_accepts_fixed_list() {
+    fn delays_can_come_from_fixed_list() {
         let policy = Delays::new(vec![MS, MS * 2].into_iter());
         assert_eq!(
             (0..3).map(|a| policy.delay(a, MS)).collect::<Vec<_>>(),
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn backon_supplies_delays() {
+    fn delays_can_come_from_backon_builder() {
         let policy = Delays::new(
             backon::ExponentialBuilder::default()
                 .with_min_delay(MS * 10)

@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn not_done_error_is_retried_per_policy() {
+    async fn error_is_retried_if_request_was_not_applied() {
         let retry = Retry::new(RetryNTimes::new(3, SECOND));
         let (attempts, elapsed, _) =
             run_failing(&retry, RetryWhen::IfNotDone, || lost(Outcome::NotDone)).await;
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn gives_up_when_backoff_would_pass_deadline() {
+    async fn retry_gives_up_if_backoff_would_exceed_deadline() {
         let retry = Retry::new(RetryForever::new(SECOND * 2)).deadline(SECOND * 5);
         let (attempts, elapsed, error) =
             run_failing(&retry, RetryWhen::Always, || lost(Outcome::NotDone)).await;
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn deadline_cancels_attempt_with_unknown_outcome() {
+    async fn outcome_is_unknown_if_deadline_interrupts_attempt() {
         let retry = Retry::new(RetryForever::new(SECOND)).deadline(SECOND * 5);
         let start = Instant::now();
         let error = retry
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn success_stops_retries() {
+    async fn retrying_stops_after_first_success() {
         let retry = Retry::new(RetryForever::new(SECOND));
         let remaining = Cell::new(2);
         let value = retry.run(|| {

@@ -73,7 +73,7 @@ async fn fs_r6_canceled_protected_create_leaves_no_orphan() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_r6_canceled_protected_create_with_lost_reply_leaves_no_orphan() {
+async fn fs_r6_canceled_protected_create_leaves_no_orphan_if_reply_is_lost() {
     let fake = FakeServer::start().await;
     let client = connect_retrying(&fake).await;
     client.create("/known", "known").await.unwrap();

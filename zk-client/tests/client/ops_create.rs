@@ -119,7 +119,7 @@ async fn missing_parents_are_created_with_requested_mode_and_acl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_r20_vanishing_parents_are_recreated_up_to_limit() {
+async fn fs_r20_deleted_parent_is_recreated_a_limited_number_of_times() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     // Simulate the server's container cleanup deleting the parent before the child is created.
@@ -241,7 +241,7 @@ async fn fs_c2_unprotected_create_reports_unknown_outcome_after_lost_reply() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c3_protected_create_ignores_node_of_expired_session() {
+async fn fs_c3_protected_create_does_not_reuse_node_from_expired_session() {
     let fake = FakeServer::start().await;
     let client = connect_retrying(&fake).await;
     fake.inject_fault(CREATE, Fault::ExpireAfter);
@@ -266,7 +266,7 @@ async fn fs_c3_protected_create_ignores_node_of_expired_session() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_protected_create_deletes_orphan_in_background() {
+async fn orphan_node_is_deleted_after_protected_create_fails() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     fake.inject_fault(CREATE, Fault::DisconnectAfter);
@@ -353,7 +353,7 @@ async fn view_acl_applies_to_created_nodes_and_parents() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_bound_view_fails_after_session_expires() {
+async fn requests_pinned_to_session_fail_after_it_expires() {
     let fake = FakeServer::start().await;
     let client = connect_retrying(&fake).await;
     let session = client.session_id();

@@ -45,7 +45,7 @@ async fn reads_return_written_data() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn errors_carry_operation_path_and_code() {
+async fn errors_include_opcode_path_and_error_code() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
@@ -316,7 +316,7 @@ async fn guaranteed_delete_does_not_retry_server_errors() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_idempotent_pipelined_write_is_retried_after_connection_loss() {
+async fn pipelined_write_is_retried_after_connection_loss_only_if_idempotent() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     fake.inject_fault(OpCode::CREATE2, Fault::DisconnectBefore);
@@ -334,7 +334,7 @@ async fn only_idempotent_pipelined_write_is_retried_after_connection_loss() {
 
 /// Another client may have created a node at the same path by then.
 #[tokio::test(start_paused = true)]
-async fn session_bound_guaranteed_delete_is_dropped_after_expiry() {
+async fn guaranteed_delete_is_abandoned_when_its_pinned_session_expires() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();
@@ -383,7 +383,7 @@ async fn background_delete_is_retried_while_server_is_read_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quiet_and_idempotent_deletes_treat_no_node_as_success() {
+async fn quiet_and_idempotent_deletes_succeed_if_node_is_missing() {
     let fake = FakeServer::start().await;
     let client = connect_retrying(&fake).await;
     client.delete("/x").quietly().await.unwrap();
@@ -462,7 +462,7 @@ async fn multi_returns_typed_result_for_each_handle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_multi_identifies_operation_and_changes_nothing() {
+async fn failed_multi_changes_nothing_and_reports_which_operation_failed() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let mut multi = client.multi();
@@ -516,7 +516,7 @@ async fn failed_multi_identifies_operation_and_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn multi_read_results_are_independent() {
+async fn multi_read_returns_other_results_when_one_read_fails() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "x").await.unwrap();
@@ -593,7 +593,7 @@ async fn namespace_is_stripped_from_all_returned_paths() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_deadline_fails_call_that_gets_no_reply() {
+async fn call_fails_at_retry_deadline_if_server_never_replies() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     fake.inject_fault(OpCode::GET_DATA, Fault::NoReply);
@@ -609,7 +609,7 @@ async fn retry_deadline_fails_call_that_gets_no_reply() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn builder_retry_policy_controls_read_retries() {
+async fn reads_are_retried_according_to_policy_set_on_builder() {
     let fake = FakeServer::start().await;
     let builder = || builder_via(fake.proxy());
     let policy = |retries| zk_client::retry::RetryNTimes::new(retries, Duration::from_millis(1));

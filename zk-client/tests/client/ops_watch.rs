@@ -17,7 +17,7 @@ fn create(tree: &mut testkit::fake::Tree, path: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_shot_watches_fire_for_each_read_type() {
+async fn one_shot_watches_fire_on_node_data_and_child_changes() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let (stat, created) = client.exists("/a").watch().await.unwrap();
@@ -78,7 +78,7 @@ async fn fs_c10_watch_event_is_delivered_before_write_reply() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_read_of_missing_node_sets_no_watch() {
+async fn watch_is_not_set_if_read_fails_with_no_node() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     assert!(client.get_data("/a").watch().await.is_err());
@@ -87,7 +87,7 @@ async fn failed_read_of_missing_node_sets_no_watch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c8_change_while_disconnected_fires_watch_once() {
+async fn fs_c8_watch_fires_once_if_node_changed_while_disconnected() {
     let fake = FakeServer::start().await;
     let client = connect_retrying(&fake).await;
     client.create("/a", "").await.unwrap();
@@ -133,7 +133,7 @@ async fn untriggered_watch_survives_reconnect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c9_retry_sets_watch_after_lost_reply() {
+async fn fs_c9_watch_is_set_when_read_is_retried_after_lost_reply() {
     let fake = FakeServer::start().await;
     let client = connect_retrying(&fake).await;
     client.create("/a", "").await.unwrap();
@@ -149,7 +149,7 @@ async fn fs_c9_retry_sets_watch_after_lost_reply() {
 /// While the consumer stalls for two session timeouts, pings must continue and no event may be
 /// lost.
 #[tokio::test(start_paused = true)]
-async fn fs_c12_unread_watch_does_not_block_session() {
+async fn fs_c12_unread_watch_events_do_not_block_session() {
     let fake = FakeServer::start().await;
     let timeout = Duration::from_secs(3);
     let client = builder_via(fake.proxy())

@@ -29,7 +29,7 @@ async fn wait_for_task_count(expected: usize) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c16_close_releases_session_watches_and_tasks() {
+async fn fs_c16_closing_client_ends_its_session_and_its_watches_and_tasks() {
     let fake = FakeServer::start().await;
     let before = alive_tasks();
     let client = connect(&fake).await;
@@ -97,7 +97,7 @@ async fn fs_c16_dropping_last_handle_closes_session() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c16_drop_while_disconnected_leaks_nothing() {
+async fn fs_c16_dropping_disconnected_client_leaks_nothing() {
     let fake = FakeServer::start().await;
     let before = alive_tasks();
     let client = connect(&fake).await;
@@ -131,7 +131,7 @@ async fn fs_c16_drop_while_disconnected_leaks_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c16_close_handles_in_flight_requests_lost_reply_and_reconnect() {
+async fn fs_c16_close_terminates_despite_pending_requests_or_connection_faults() {
     let fake = FakeServer::start().await;
     let before = alive_tasks();
     // In-flight requests complete before the session closes.
@@ -160,7 +160,7 @@ async fn fs_c16_close_handles_in_flight_requests_lost_reply_and_reconnect() {
 }
 
 #[tokio::test]
-async fn canceled_connect_add_auth_and_close_leak_no_tasks() {
+async fn no_tasks_leak_if_connect_or_add_auth_or_close_is_canceled() {
     let fake = FakeServer::start().await;
     let before = alive_tasks();
     let mut finished = 0;

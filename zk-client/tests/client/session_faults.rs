@@ -135,7 +135,7 @@ async fn fs_c1_session_survives_disconnect_at_every_handshake_byte() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c5_missing_reply_times_out_as_connection_loss() {
+async fn fs_c5_request_fails_with_connection_loss_if_server_stops_replying() {
     let fake = FakeServer::start().await;
     let client = builder_via(fake.proxy())
         .session_timeout(Duration::from_secs(3))
@@ -201,7 +201,7 @@ async fn locally_expired_session_is_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c6_expiry_policy_controls_session_replacement() {
+async fn fs_c6_expiry_policy_determines_whether_new_session_starts() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     let session = client.session_id();
@@ -407,7 +407,7 @@ async fn fs_c14_client_skips_server_that_sends_garbage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn credentials_are_resent_on_reconnect_and_redacted_in_debug() {
+async fn credentials_are_resent_on_reconnect_and_hidden_in_debug_output() {
     let fake = FakeServer::start().await;
     let builder = builder_via(fake.proxy()).auth("digest", "bob:hunter2");
     assert!(!format!("{builder:?}").contains("hunter2"));

@@ -9,7 +9,7 @@ use zk_client::{Client, Host};
 /// The runtime's timer may fire up to a millisecond late. The overdue connection attempt is then
 /// processed together with the update, and must not refer to the old list.
 #[tokio::test(start_paused = true)]
-async fn host_update_racing_with_overdue_attempt_uses_new_list() {
+async fn client_uses_new_hosts_if_update_races_with_connect_timeout() {
     let old: Vec<_> = (1..=10).map(|number| format!("old{number}")).collect();
     for seed in 0..10 {
         let tried = Arc::new(Mutex::new(Vec::new()));

@@ -49,7 +49,7 @@ async fn unreachable_hosts_are_logged_before_connection_timeout() {
 }
 
 #[tokio::test]
-async fn fs_c15_logs_trace_requests_without_secrets() {
+async fn fs_c15_request_logs_do_not_contain_secrets() {
     let (log, _guard) = LogCapture::start(Level::TRACE);
     let fake = FakeServer::start().await;
     let client = Client::builder(fake.addr.to_string())

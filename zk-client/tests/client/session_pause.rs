@@ -17,7 +17,7 @@ async fn stall(pause: Duration) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_k3_long_pause_reports_session_loss_before_any_new_reply() {
+async fn fs_k3_session_loss_is_reported_before_any_reply_after_long_pause() {
     let fake = FakeServer::start().await;
     let builder = builder_via(fake.proxy()).session_timeout(SESSION_TIMEOUT);
     let client = builder.connect().await.unwrap();
@@ -52,7 +52,7 @@ async fn fs_k3_long_pause_reports_session_loss_before_any_new_reply() {
 
 /// The session has not expired by the client's clock, but the client cannot rely on it either.
 #[tokio::test(start_paused = true)]
-async fn fs_k3_short_pause_leaves_session_unhealthy_until_next_reply() {
+async fn fs_k3_session_is_unhealthy_after_short_pause_until_next_reply() {
     let fake = FakeServer::start().await;
     let builder = builder_via(fake.proxy()).session_timeout(SESSION_TIMEOUT);
     let client = builder.connect().await.unwrap();

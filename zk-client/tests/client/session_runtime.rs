@@ -41,7 +41,7 @@ fn runtimes() -> [Runtime; 2] {
 }
 
 #[test]
-fn fs_c16_runtime_shutdown_closes_session_after_submitted_requests() {
+fn fs_c16_pending_requests_are_sent_before_runtime_shutdown_closes_session() {
     let (server_runtime, fake) = start_server();
     for runtime in runtimes() {
         let before = fake.requests().len();
@@ -111,7 +111,7 @@ fn call_after_runtime_shutdown_fails_with_explanation() {
 
 /// Models a `main` that blocks its only thread for a long time and then returns.
 #[test]
-fn fs_c16_stalled_runtime_still_closes_session_on_shutdown() {
+fn fs_c16_session_is_closed_when_stalled_runtime_shuts_down() {
     let (server_runtime, fake) = start_server();
     let (runtime, client) = connect_on_idle_runtime(fake.addr, |builder| {
         builder.session_timeout(Duration::from_secs(3))
@@ -233,7 +233,7 @@ fn custom_stream_builder(
 }
 
 #[test]
-fn fs_c16_shutdown_closes_session_over_custom_stream_and_survives_panic() {
+fn fs_c16_runtime_shutdown_closes_client_even_if_custom_stream_panics() {
     let (server_runtime, fake) = start_server();
     for runtime in runtimes() {
         let client =

@@ -207,7 +207,7 @@ fn start_outage(fake: &FakeServer, outage: &str) {
 }
 
 /// Returns a builder for a client that waits forever for a connection.
-fn patient_builder(fake: &FakeServer) -> ClientBuilder {
+fn builder_without_connection_timeout(fake: &FakeServer) -> ClientBuilder {
     builder_via(fake.proxy())
         .session_timeout(SESSION_TIMEOUT)
         .connection_timeout(Duration::MAX)
@@ -224,7 +224,10 @@ async fn start_outage_and_wait(fake: &FakeServer, client: &Client, outage: &str)
 async fn close_terminates_all_calls_and_streams() {
     for outage in OUTAGES {
         let fake = FakeServer::start().await;
-        let client = patient_builder(&fake).connect().await.unwrap();
+        let client = builder_without_connection_timeout(&fake)
+            .connect()
+            .await
+            .unwrap();
         let mut subscribers = Subscribers::watch_session(&client).await;
         subscribers.watch_client_state(&client);
         start_outage_and_wait(&fake, &client, outage).await;
@@ -258,7 +261,9 @@ fn runtime_shutdown_terminates_all_calls_and_streams() {
     for outage in OUTAGES {
         let (clients, callers): (Runtime, Runtime) = (new_runtime(), new_runtime());
         let fake = servers.block_on(FakeServer::start());
-        let client = clients.block_on(patient_builder(&fake).connect()).unwrap();
+        let client = clients
+            .block_on(builder_without_connection_timeout(&fake).connect())
+            .unwrap();
         let (plain_calls, retrying_calls, subscribers) = clients.block_on(async {
             let (_, watch) = client.exists("/w").watch().await.unwrap();
             start_outage_and_wait(&fake, &client, outage).await;
@@ -305,7 +310,7 @@ impl RuntimeExt for Runtime {
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_expiry_terminates_its_calls_and_streams() {
+async fn calls_and_streams_terminate_when_their_session_expires() {
     for outage in OUTAGES {
         for detected_by in ["a server", "the clock"] {
             if (outage, detected_by) == (OUTAGES[1], "the clock") {
@@ -314,7 +319,7 @@ async fn session_expiry_terminates_its_calls_and_streams() {
             }
             let context = format!("{outage}, expiry detected by {detected_by}");
             let fake = FakeServer::start().await;
-            let client = patient_builder(&fake);
+            let client = builder_without_connection_timeout(&fake);
             // A client that starts a new session would keep retrying, so the retrying calls use a
             // client that closes on expiry.
             let closing_client = client
@@ -322,7 +327,10 @@ async fn session_expiry_terminates_its_calls_and_streams() {
                 .connect()
                 .await
                 .unwrap();
-            let client = patient_builder(&fake).connect().await.unwrap();
+            let client = builder_without_connection_timeout(&fake)
+                .connect()
+                .await
+                .unwrap();
             let mut subscribers = Subscribers::watch_session(&closing_client).await;
             subscribers.watch_client_state(&closing_client);
             let session_subscribers = Subscribers::watch_session(&client).await;
@@ -366,7 +374,7 @@ async fn session_expiry_terminates_its_calls_and_streams() {
 async fn calls_blocked_on_full_queue_fail_on_close_or_expiry() {
     for closed in [true, false] {
         let fake = FakeServer::start().await;
-        let client = patient_builder(&fake)
+        let client = builder_without_connection_timeout(&fake)
             .max_in_flight(1)
             .connect()
             .await

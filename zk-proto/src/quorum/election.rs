@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn initial_message_decodes_only_when_complete() {
+    fn initial_message_is_decoded_only_when_complete() {
         let message = InitialMessage {
             version: ProtocolVersion::V2,
             sid: ServerId(3),
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn legacy_notifications_decode() {
+    fn notifications_from_older_releases_are_decoded() {
         let notification = Notification {
             state: PeerState::Leading,
             vote: Vote {

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn packet_decodes_only_when_complete() {
+    fn packet_is_decoded_only_when_complete() {
         let mut wire = BytesMut::new();
         packet().encode(&mut wire);
         let length = wire.len();

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn auth_packet_debug_hides_secret() {
+    fn auth_packet_debug_output_omits_credentials() {
         let packet = AuthPacket {
             auth_type: 0,
             scheme: "digest".into(),

@@ -349,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_range_locates_data_in_encoded_txn() {
+    fn data_range_returns_position_of_node_data_in_encoded_txn() {
         for data in [None, Some(Bytes::new()), Some(Bytes::from_static(b"data"))] {
             let create = CreateTxn {
                 path: "/a/b".into(),

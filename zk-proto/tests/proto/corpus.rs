@@ -27,7 +27,7 @@ fn load_corpus(entry_point: &str) -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn corpus_inputs_decode_or_fail_cleanly() {
+fn decoders_do_not_panic_on_corpus_inputs() {
     for (entry_point, run) in entry_points::ALL {
         for (name, input) in load_corpus(entry_point) {
             println!("{name}");
@@ -37,7 +37,7 @@ fn corpus_inputs_decode_or_fail_cleanly() {
 }
 
 #[test]
-fn truncated_corpus_inputs_decode_or_fail_cleanly() {
+fn decoders_do_not_panic_on_truncated_corpus_inputs() {
     for (entry_point, run) in entry_points::ALL {
         for (name, input) in load_corpus(entry_point) {
             println!("{name}");
@@ -47,7 +47,7 @@ fn truncated_corpus_inputs_decode_or_fail_cleanly() {
 }
 
 #[test]
-fn corrupted_corpus_inputs_decode_or_fail_cleanly() {
+fn decoders_do_not_panic_on_corrupted_corpus_inputs() {
     for (entry_point, run) in entry_points::ALL {
         for (name, input) in load_corpus(entry_point) {
             println!("{name}");

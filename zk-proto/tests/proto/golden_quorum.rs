@@ -200,7 +200,7 @@ fn check_snapshot(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
 /// The decoded records must not depend on how the input is chunked, and bytes after the snapshot
 /// must stay in the buffer.
 #[test]
-fn snapshot_decoder_finds_snapshot_end_at_any_chunk_size() {
+fn snapshot_decoder_detects_end_regardless_of_chunk_size() {
     let mut snapshots = 0;
     for line in FRAMES.lines() {
         let frame: Value = serde_json::from_str(line).unwrap();

@@ -343,7 +343,7 @@ proptest! {
 }
 
 #[test]
-fn fs_m2_oversized_vector_count_fails_at_end_of_frame() {
+fn fs_m2_decoding_fails_at_end_of_frame_if_vector_count_is_too_large() {
     // The frame declares 2^31-1 strings but contains only nine.
     let mut frame = vec![0x7f, 0xff, 0xff, 0xff];
     frame.extend([0; 36]);

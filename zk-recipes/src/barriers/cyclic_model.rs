@@ -425,7 +425,7 @@ fn explore(initial: World) -> usize {
 /// Covers two members and a spare passing one generation, and two members passing two generations.
 #[test]
 #[ignore = "slow: explores every interleaving"]
-fn no_interleaving_passes_early_or_deadlocks() {
+fn barrier_never_opens_early_or_deadlocks() {
     for (break_on_loss, actors, target_generations, fault_budget) in [
         (false, 3, 1, 1),
         (false, 2, 2, 1),
@@ -448,6 +448,6 @@ fn no_interleaving_passes_early_or_deadlocks() {
 
 #[test]
 #[ignore = "slow: explores a larger model"]
-fn no_interleaving_hides_member_loss_with_spare_member() {
+fn member_loss_is_always_reported_when_a_spare_is_waiting() {
     explore(World::new(true, 3, 1, 1));
 }

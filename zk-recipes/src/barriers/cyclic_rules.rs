@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_and_config_round_trip_and_reject_invalid_data() {
+    fn parsers_accept_serialized_values_and_reject_invalid_data() {
         let first = Progress::default();
         let passed = first.after_break().after_pass("0-a");
         for progress in [
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn join_requires_matching_config_and_free_index() {
+    fn join_requires_matching_config_and_a_free_slot() {
         let joins = |index, was_full, breaks_generation| JoinDecision::Join {
             index,
             config: BarrierConfig { was_full, ..CONFIG },
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn arrival_counts_once_and_only_in_its_generation() {
+    fn duplicate_and_stale_arrivals_do_not_complete_generation() {
         let members = names(&["0-a", "1-b"]);
         let all = |children: &[&str]| {
             let children = names(children);

@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_null_and_unknown_fields_are_accepted() {
+    fn parser_accepts_missing_or_null_or_unknown_fields() {
         let minimal = parse::<Value>("{}").unwrap();
         assert_eq!((&*minimal.name, &*minimal.id), ("web", "i-7"));
         assert_eq!(minimal.service_type, ServiceType::Dynamic);
@@ -448,7 +448,7 @@ mod tests {
 
     /// Uses the payloads that Curator wrote for an object, a boxed primitive and an `ArrayList`.
     #[test]
-    fn class_tagged_java_payloads_round_trip() {
+    fn java_payloads_with_class_names_survive_round_trip() {
         let with = |payload: &str| FULL.replace(r#""hello""#, payload);
         let object = with(r#"{"@class":"com.example.Details","version":"1.2","weight":3}"#);
         let version = "1.2".to_owned();
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_instance_error_names_path_and_cause() {
+    fn error_for_invalid_instance_includes_path_and_cause() {
         for (data, reason) in [
             ("on", "expected value at line 1 column 1"),
             (

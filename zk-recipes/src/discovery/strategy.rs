@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn random_strategy_reaches_every_instance() {
+    fn random_strategy_eventually_picks_every_instance() {
         let all = instances(&["a", "b", "c"]);
         let mut seen = BTreeSet::new();
         // The probability of missing an instance is about 3 * (2/3)^1000.

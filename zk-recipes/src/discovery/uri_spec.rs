@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spec_expands_variables_and_rejects_unbalanced_braces() {
+    fn uri_spec_expands_variables_and_rejects_unbalanced_braces() {
         let spec = UriSpec::new("{a}x{ b }{[}{]}{unknown}").unwrap();
         let value = |name: &str| ["a", "b"].contains(&name).then(|| name.to_uppercase());
         assert_eq!(spec.expand(value), "AxB{}");

@@ -100,8 +100,8 @@ impl HoldSet {
         for hold in &*self.0 {
             // Read the clock first. If the state then still refers to this session, so did the
             // clock.
-            let (doubt_in, safe_for) = hold.connection.time_left();
-            let remaining = when.time_until_stop(hold.state(), doubt_in, safe_for)?;
+            let (until_suspended, safe_for) = hold.connection.time_left();
+            let remaining = when.time_until_stop(hold.state(), until_suspended, safe_for)?;
             earliest = earliest.into_iter().chain(remaining).min();
         }
         Ok(earliest)

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn reconnect_stays_suspended_until_node_is_verified() {
+    fn state_stays_suspended_after_reconnect_until_node_is_verified() {
         let (down, up) = (
             HoldEvent::Connection(ConnectionState::Suspended(OWN_SESSION)),
             HoldEvent::Connection(ConnectionState::Connected(OWN_SESSION)),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn curator_206_session_change_always_loses_hold() {
+    fn curator_206_lock_is_lost_when_session_changes() {
         for connection in [
             ConnectionState::Connected(NEXT_SESSION),
             ConnectionState::Suspended(NEXT_SESSION),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn combined_state_is_worst_of_holds() {
+    fn worst_returns_more_severe_state() {
         let by_severity = [
             HoldState::Held,
             HoldState::Suspended,
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn loss_reason_displays_cause() {
+    fn loss_reason_message_describes_cause() {
         assert_eq!(LossReason::SessionEnded.to_string(), "the session ended");
         assert_eq!(LossReason::NodeDeleted.to_string(), "its node was deleted");
         assert_eq!(

@@ -761,7 +761,7 @@ mod tests {
     }
 
     #[test]
-    fn replaces_any_ephemeral_initially_then_only_own_nodes() {
+    fn other_clients_node_is_replaced_only_before_first_create() {
         let mut ownership = Ownership::default();
         let decide = |ownership: &Ownership, owner| {
             ownership.decide(
@@ -788,7 +788,7 @@ mod tests {
     }
 
     #[test]
-    fn node_of_other_kind_is_conflict() {
+    fn existing_node_of_different_kind_causes_conflict() {
         let (no_owner, ownership) = (SessionId(0), Ownership::default());
         for (kind, owner, expected) in [
             (NodeKind::Ephemeral, no_owner, Action::Conflict),

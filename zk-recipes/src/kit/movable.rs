@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_name_encodes_movability() {
+    fn is_movable_returns_flag_passed_to_new_id() {
         for _ in 0..100 {
             for movable in [true, false] {
                 let name = format!("_c_{}-latch-0000000007", new_id(movable));
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn name_without_v8_uuid_is_not_movable() {
+    fn is_movable_returns_false_without_v8_uuid() {
         for name in [
             // A name created by Curator.
             "_c_870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11-latch-0000000001",

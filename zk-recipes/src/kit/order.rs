@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn contenders_sort_by_sequence_not_protected_prefix() {
+    fn contenders_are_sorted_by_sequence_number_ignoring_uuid() {
         let children = [C, B, A];
         assert_eq!(mutex(&children, A).turn, Turn::Granted);
         assert_eq!(mutex(&children, B).turn, Turn::WaitFor(A));
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn curator_43_foreign_children_are_ignored() {
+    fn curator_43_non_contender_children_are_ignored() {
         for foreign in [
             "0",
             "aaa",
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn later_contender_conflicts_with_other_recipe_on_path() {
+    fn conflict_is_reported_if_other_recipe_joined_first() {
         let latches = QueueRules::new(Role::exclusive("latch-")).reject_other_recipes();
         let (first, second) = ("_c_a-latch-0000000000", "_c_a-latch-0000000002");
         for (own_name, found) in [(first, None), (second, Some(A))] {
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn curator_211_missing_own_node_is_never_granted() {
+    fn curator_211_lock_is_not_granted_if_own_node_is_missing() {
         assert_eq!(mutex(&[], A).turn, Turn::NodeGone);
         assert_eq!(mutex(&[B, C], A).turn, Turn::NodeGone);
         assert_eq!(mutex(&["stray"], "stray").turn, Turn::NodeGone);
@@ -480,7 +480,7 @@ mod tests {
     /// Both Apache ZooKeeper and `zk-server` repeat 2147483647 after the overflow, interspersed
     /// with wrapped negative numbers.
     #[test]
-    fn czxid_orders_contenders_after_sequence_overflow() {
+    fn contenders_are_sorted_by_czxid_after_sequence_overflow() {
         const SENIOR: &str = "_c_ffffffff-0000-4000-8000-000000000000-lock-2147483647";
         const JUNIOR: &str = "_c_00000000-0000-4000-8000-000000000000-lock-2147483647";
         const IN_FLIGHT: &str = "_c_88888888-0000-4000-8000-000000000000-lock--2147483648";
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_czxids_are_ordered_by_wrapped_sequence() {
+    fn contenders_with_equal_czxid_are_sorted_by_sequence_number() {
         let (one, two, three) = (
             "b-lock-2147483647",
             "a-lock--2147483648",
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_lock_names_share_one_queue() {
+    fn mutex_waits_for_kazoo_node_if_its_role_is_added() {
         let kazoo = "2f3c__lock__0000000001";
         let own_name = "_c_00000000-0000-4000-8000-000000000000-lock-0000000002";
         assert_eq!(mutex(&[kazoo, own_name], own_name).turn, Turn::Granted);
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_sequence_numbers_grant_one_holder() {
+    fn only_one_contender_wins_if_sequence_numbers_are_equal() {
         let (one, two) = ("a-lock-0000000001", "b-lock-0000000001");
         assert_eq!(mutex(&[two, one], one).turn, Turn::Granted);
         assert_eq!(mutex(&[two, one], two).turn, Turn::WaitFor(one));
@@ -576,7 +576,7 @@ mod tests {
 
     /// kazoo 649: a reader that waited for later writers would deadlock with them.
     #[test]
-    fn reader_waits_for_preceding_writer_and_writer_for_predecessor() {
+    fn readers_wait_only_for_earlier_writers() {
         let queue = [
             "r-__READ__0000000001",
             "w-__WRIT__0000000002",
@@ -634,7 +634,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(testkit::scaled(64, 256)))]
 
         #[test]
-        fn sorted_queue_agrees_with_each_contenders_assessment(numbers in proptest::collection::vec((0..20i32, any::<bool>()), 1..20)) {
+        fn sort_and_assess_agree_on_every_predecessor(numbers in proptest::collection::vec((0..20i32, any::<bool>()), 1..20)) {
             let names: Vec<_> = numbers.iter().enumerate().map(|(i, (number, is_reader))| {
                 format!("{i:02}-{}{number:010}", if *is_reader { "__READ__" } else { "__WRIT__" })
             }).collect();
@@ -654,7 +654,7 @@ mod tests {
         /// Simulates server-generated names from any counter value, and checks each contender's
         /// view.
         #[test]
-        fn first_contender_holds_and_others_watch_predecessor(
+        fn every_contender_except_first_waits_for_its_predecessor(
             start in prop_oneof![0..i32::MAX, i32::MAX - 50..=i32::MAX],
             gaps in proptest::collection::vec((1..1000i32, any::<bool>()), 1..40),
             seed: u64,

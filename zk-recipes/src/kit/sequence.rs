@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn max_and_overflowed_sequences_are_unordered() {
+    fn is_ordered_returns_false_for_max_and_negative_numbers() {
         for (number, expected) in [
             (0, true),
             (i32::MAX - 1, true),
@@ -162,7 +162,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn split_round_trips_any_sequence(number: i32, prefix in "[a-z_0-9-]{0,45}") {
+        fn split_recovers_any_prefix_and_sequence_number(number: i32, prefix in "[a-z_0-9-]{0,45}") {
             let name = format!("{prefix}lock-{number:010}");
             prop_assert_eq!(split(&name, "lock-"), Some((prefix.as_str(), Sequence(number))));
         }

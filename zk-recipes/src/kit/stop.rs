@@ -47,12 +47,12 @@ impl StopWhen {
     /// Returns how long work may continue if the server stays silent, or `None` if only a state
     /// change can stop it.
     ///
-    /// `doubt_in` and `safe_for` are the times until the session is in doubt and until its safety
+    /// `until_suspended` and `safe_for` are the times until the session is in doubt and until its safety
     /// deadline.
     pub(crate) fn time_until_stop(
         self,
         state: HoldState,
-        doubt_in: Duration,
+        until_suspended: Duration,
         safe_for: Duration,
     ) -> Result<Option<Duration>, StopReason> {
         match (state, self) {
@@ -61,7 +61,7 @@ impl StopWhen {
             _ if safe_for.is_zero() => Err(StopReason::MayHaveExpired),
             (_, Self::MayHaveExpired) => Ok(Some(safe_for)),
             (HoldState::Suspended, Self::Suspended) => Err(StopReason::Suspended),
-            (_, Self::Suspended) => Ok(Some(doubt_in)),
+            (_, Self::Suspended) => Ok(Some(until_suspended)),
         }
     }
 }
@@ -81,14 +81,14 @@ mod tests {
     /// Returns the result for each policy in [`ALL`].
     fn times_until_stop(
         state: HoldState,
-        doubt_in: Duration,
+        until_suspended: Duration,
         safe_for: Duration,
     ) -> [Result<Option<Duration>, StopReason>; 3] {
-        ALL.map(|when| when.time_until_stop(state, doubt_in, safe_for))
+        ALL.map(|when| when.time_until_stop(state, until_suspended, safe_for))
     }
 
     #[test]
-    fn each_policy_stops_at_its_threshold_and_all_later_ones() {
+    fn each_policy_stops_work_at_or_after_its_threshold() {
         let (held, suspended) = (HoldState::Held, HoldState::Suspended);
         let loss = LossReason::SessionEnded;
         assert_eq!(
@@ -115,7 +115,7 @@ mod tests {
 
     /// After a process pause, the deadline has passed but the state has not been updated yet.
     #[test]
-    fn safety_deadline_stops_work_while_state_is_still_held() {
+    fn work_stops_after_safety_deadline_even_if_state_is_held() {
         let unnoticed = times_until_stop(HoldState::Held, Duration::ZERO, Duration::ZERO);
         assert_eq!(
             unnoticed,

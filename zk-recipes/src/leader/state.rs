@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn curator_3_leadership_won_after_close_is_released() {
+    fn curator_3_leadership_is_released_if_elected_after_close() {
         let mut candidate = CandidateState::Enqueuing;
         assert!(candidate.apply(CandidateEvent::Closed(None)).is_none());
         let late = FakeTerm {

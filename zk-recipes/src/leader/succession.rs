@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn handover_keeps_tokens_increasing_for_every_event_order() {
+    fn fencing_tokens_increase_for_every_order_of_handover_events() {
         for java in [None, Some(1), Some(2), Some(3), Some(LEADER)] {
             let checked = check(&Model::new(java), &mut Vec::new(), 5);
             assert!(checked > 1000, "{checked}");
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn handover_fails_for_unmovable_predecessor_or_unknown_id() {
+    fn handover_fails_if_java_waiter_is_ahead_or_id_is_unknown() {
         let moved_count = |java, id: &str| {
             let model = Model::new(java);
             next_step(&model.nodes, None, id).map(|step| match step {

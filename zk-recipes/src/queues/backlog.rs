@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn single_consumer_reserves_items_once_and_in_order() {
+    fn items_are_reserved_once_and_in_order_without_contention() {
         let mut backlog = Backlog::new(Kind::Plain);
         let non_item = backlog.on_listed(&[name(2), name(1), "stray".to_owned()]);
         assert_eq!(non_item.as_deref(), Some("stray"));
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn contended_item_is_retried_after_its_claim_is_gone() {
+    fn item_is_retried_after_other_consumer_releases_it() {
         let mut backlog = Backlog::new(Kind::Plain);
         backlog.on_listed(&names(1..=2));
         for key in backlog.reserve(2, at(0), 0) {
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn released_item_backs_off_exponentially() {
+    fn backoff_doubles_each_time_item_is_released() {
         let mut backlog = Backlog::new(Kind::Plain);
         backlog.on_listed(&names(1..=1));
         let mut now = 0;
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn spread_never_skips_higher_priority_item() {
+    fn random_offset_never_skips_higher_priority_item() {
         let mut backlog = Backlog::new(Kind::Priority);
         backlog.spread = MAX_SPREAD;
         let mut items = vec!["queue-1000000010000000099".to_owned()];

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_envelope_reports_reason() {
+    fn decode_returns_reason_if_data_is_malformed() {
         for (bytes, reason) in [
             (&b""[..], "missing or unknown version header"),
             (b"plain text", "missing or unknown version header"),

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn priority_due_time_and_id_round_trip_through_name() {
+    fn item_name_preserves_priority_due_time_and_id() {
         for priority in [i32::MIN, -1, 0, 5, i32::MAX] {
             let name = format!("{}0000000007", priority_prefix(priority));
             let found = key(Kind::Priority, &name);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_with_item_prefix_parse() {
+    fn name_is_parsed_only_if_it_has_item_prefix() {
         for name in [
             "",
             "q",

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_item_waits_for_earlier_attempts() {
+    fn item_is_withheld_until_earlier_attempts_complete() {
         let keys: Vec<_> = (0..5)
             .map(|number| {
                 Kind::Plain

@@ -319,13 +319,13 @@ fn explore(fault_budget: usize) -> usize {
 }
 
 #[test]
-fn all_processes_reach_same_decision_with_one_fault() {
+fn all_processes_agree_on_decision_despite_one_fault() {
     let worlds = explore(1);
     assert!(worlds > 5_000, "{worlds}");
 }
 
 #[test]
 #[ignore = "slow: explores a larger model"]
-fn all_processes_reach_same_decision_with_two_faults() {
+fn all_processes_agree_on_decision_despite_two_faults() {
     explore(2);
 }

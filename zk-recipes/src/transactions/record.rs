@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn format_matches_module_doc_example() {
+    fn record_format_matches_example_in_module_docs() {
         let source = include_str!("record.rs");
         let example: String = source
             .lines()

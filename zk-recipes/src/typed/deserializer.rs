@@ -371,7 +371,7 @@ pub(super) mod tests {
     struct Limit(u32);
 
     #[test]
-    fn structs_and_maps_deserialize_from_child_nodes_or_json() {
+    fn structs_and_maps_are_read_from_child_nodes_or_json() {
         let limits = |limits: &[(u16, Option<u32>)]| {
             let limits = limits.iter();
             limits.map(|(id, limit)| (*id, limit.map(Limit))).collect()
@@ -407,7 +407,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn error_names_path_of_invalid_node() {
+    fn error_contains_path_of_invalid_node() {
         let red = ("/app/colour", r#""red""#);
         for (nodes, path, reason) in [
             (vec![], "/app", "missing field `colour`; create a node"),

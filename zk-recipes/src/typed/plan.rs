@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changed_keys_are_written_and_keep_their_layout() {
+    fn update_writes_only_changed_keys_and_preserves_layout() {
         let tree = tree(&[
             ("/app", ""),
             ("/app/colour", r#""red""#),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn key_must_be_valid_unoccupied_node_name() {
+    fn key_is_rejected_if_invalid_or_taken_by_ephemeral_node() {
         let tree = tree(&[("/app", ""), ("/app/receipt-1", "")]);
         for (name, expected) in [
             ("a/b", r#"BadName("a/b")"#),

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flood_is_limited_per_kind_and_suppressed_count_is_reported() {
+    fn excess_messages_are_suppressed_and_counted_per_kind() {
         let limiter = LogRateLimiter::default();
         let start = Time::from_millis(5);
         let logged = (0..1000).filter(|_| limiter.should_log("flood", start));

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wakeup_count_distinguishes_consecutive_sleeps() {
+    fn wakeup_count_changes_only_after_poller_wakes_up() {
         let poll = mio::Poll::new().unwrap();
         let poll_waker = PollWaker::new(mio::Waker::new(poll.registry(), mio::Token(0)).unwrap());
         let sleep = || poll_waker.wait_for_sleep(Duration::ZERO);

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn purge_runs_at_startup_and_every_interval_despite_panics() {
+    async fn purge_keeps_running_on_schedule_after_panic() {
         let hours = |hours: u64| Duration::from_secs(hours * 3600);
         let (sender, receiver) = channel();
         let start = tokio::time::Instant::now();

@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_thread_acquires_lock_before_releaser_reacquires() {
+    fn engine_lock_is_fair_to_waiting_thread() {
         let shared = shared();
         let acquired = AtomicBool::new(false);
         std::thread::scope(|scope| {

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_snapshot_is_deferred_until_log_reaches_its_size() {
+    fn snapshot_is_deferred_until_log_is_as_large_as_last_snapshot() {
         const MB: u64 = 1 << 20;
         let due = |transactions, bytes, limit, snapshot_bytes| {
             let since_snapshot = LogSize {

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn small_writes_share_one_fsync_and_large_writes_are_split() {
+    fn writes_are_batched_up_to_size_limit() {
         assert_eq!(
             batch_sizes((1..=1000).map(|n| append(n, 100)).collect()),
             [1000]

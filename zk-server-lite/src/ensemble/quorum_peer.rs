@@ -690,7 +690,7 @@ mod tests {
     /// Also checks the number of replayed transactions, which determines when the next snapshot is
     /// due.
     #[test]
-    fn member_recovery_honors_data_log_dir_and_trust_empty() {
+    fn member_recovery_respects_log_dir_and_trust_empty_settings() {
         let disk = Arc::new(MemoryDisk::new());
         let mut config = ServerConfig {
             data_log_dir: Some("/logs".into()),

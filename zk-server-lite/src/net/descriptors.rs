@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn highest_fds_are_reserved_up_to_quarter_of_limit() {
+    fn reserve_never_exceeds_a_quarter_of_the_fd_limit() {
         let limit = FdLimit::new(200);
         assert!(limit.allows(167) && !limit.allows(168));
         let low_limit = FdLimit::new(40);

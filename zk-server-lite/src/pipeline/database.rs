@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_one_txn_ahead_of_digest_is_not_mismatch() {
+    fn no_mismatch_is_reported_if_snapshot_is_one_txn_ahead_of_its_digest() {
         assert_eq!(mismatch_after_replay(&[Some(digest_after(2))]), None);
     }
 
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn mismatch_after_fuzzy_range_is_reported() {
+    fn digest_mismatch_in_later_txn_is_reported() {
         let digests = [Some(digest_after(2)), Some(0), Some(digest_after(4))];
         assert_eq!(mismatch_after_replay(&digests), Some(Zxid(3)));
     }

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn id_has_server_id_in_top_byte_and_seed_below() {
+    fn first_session_id_combines_server_id_and_seed() {
         let first_id = |server, seed| {
             SessionIdGenerator::new(server, seed, &BTreeSet::new())
                 .next_id()
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn known_ids_are_not_reused_with_same_seed() {
+    fn generator_skips_known_ids_when_seed_repeats() {
         let mut known = BTreeSet::new();
         for _ in 0..50 {
             let mut ids = SessionIdGenerator::new(1, 7, &known);

@@ -63,7 +63,7 @@ mod tests {
     ];
 
     #[test]
-    fn verify_requires_matching_secret_session_and_length() {
+    fn verification_fails_if_secret_session_or_length_is_wrong() {
         let (secret, other) = (Secret::from([1; 32]), Secret::from([2; 32]));
         let password = derive(Some(&secret), SessionId(7));
         assert!(verify(Some(&secret), SessionId(7), &password));
@@ -76,7 +76,7 @@ mod tests {
     /// The expected bytes come from `new java.util.Random(session ^ 0xB3415C00L).nextBytes(new
     /// byte[16])`.
     #[test]
-    fn password_without_secret_matches_apache_zookeeper() {
+    fn password_matches_apache_zookeeper_when_no_secret_is_set() {
         let password = derive(None, SessionId(0x1000_0000_0000_0000));
         assert_eq!(password, JAVA_PASSWORD);
         assert!(verify(

@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn touch_extends_deadline_and_closing_session_never_expires() {
+    fn session_does_not_expire_if_touched_or_closing() {
         let mut tracker = SessionTracker::new(Duration::from_millis(100));
         tracker.add(SessionId(1), 1000, Time::from_millis(0));
         assert_eq!(
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn stalled_server_grants_one_grace_tick_before_expiry() {
+    fn session_gets_one_extra_tick_after_server_stall() {
         let mut tracker = SessionTracker::new(Duration::from_millis(100));
         for id in [1, 2] {
             tracker.add(SessionId(id), 1000, Time::from_millis(0));
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_is_final_once_scanned_even_if_processing_is_delayed() {
+    fn expired_session_stays_expired_if_processing_is_delayed() {
         let mut tracker = SessionTracker::new(Duration::from_millis(100));
         let (due, later) = (Time::from_millis(1100), Time::from_millis(1150));
         for id in 1..=3 {

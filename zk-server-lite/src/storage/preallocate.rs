@@ -237,7 +237,7 @@ mod tests {
 
     /// A second fill would truncate the spare, possibly after the log has started writing to it.
     #[test]
-    fn request_racing_with_completed_fill_does_not_refill_spare() {
+    fn spare_segment_is_not_overwritten_by_concurrent_request() {
         for _ in 0..2_000 {
             let (disk, dir) = (Arc::new(MemoryDisk::new()), Path::new("/log"));
             disk.create_dir(dir).unwrap();

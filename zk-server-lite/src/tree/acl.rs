@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn ip_patterns_match_by_cidr_prefix() {
+    fn ip_pattern_matches_addresses_in_its_cidr_range() {
         for (pattern, valid, is_match) in [
             ("127.0.0.1", true, true),
             ("127.0.0.0/8", true, true),
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn fix_up_expands_auth_dedups_and_rejects_invalid_ids() {
+    fn client_acl_is_validated_deduplicated_and_expanded() {
         let bob = digest_identity(b"bob:pw");
         let acl = |perms, scheme: &'static str, id: &'static str| Acl {
             perms: Perms(perms),

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn incremental_digest_matches_recomputed_after_random_ops() {
+    fn incremental_digest_equals_full_recomputation_after_random_operations() {
         let paths = ["/a", "/a/b", "/c", "/c/d", "/zookeeper/quota/e", "/c/d/f"];
         let mut rng = fastrand::Rng::with_seed(7);
         let mut tree = DataTree::new(false);

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn covering_returns_deepest_quota_path() {
+    fn quota_lookup_returns_deepest_matching_path() {
         let mut quotas = Quotas::default();
         assert_eq!(quotas.covering("/a/b"), None);
         quotas.insert("/a");

@@ -205,7 +205,7 @@ mod tests {
     use crate::tree::acl;
 
     #[test]
-    fn node_with_missing_acl_denies_everyone_but_super() {
+    fn only_superuser_can_access_node_if_its_acl_is_missing() {
         let mut tree = DataTree::for_restore(true);
         tree.restore_acl(3, &[Acl::read_unsafe()]);
         let node = |path: &'static str, acl_id| NodeEntry {

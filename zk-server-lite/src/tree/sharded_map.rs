@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn insert_rehashes_only_one_small_shard() {
+    fn resize_moves_only_a_small_fraction_of_entries() {
         const COUNT: u64 = 200_000;
         let hash = |number: &u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut map = ShardedMap::default();

@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn one_shot_watch_fires_once_and_persistent_watch_stays() {
+    fn one_shot_watch_fires_once_but_persistent_watch_keeps_firing() {
         let mut watches = WatchManager::default();
         watches.add(ConnId(1), TableKind::Data, "/a", WatchModes::STANDARD);
         watches.add(ConnId(1), TableKind::Data, "/a", WatchModes::STANDARD);
@@ -551,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn remove_matches_only_given_watcher_type() {
+    fn watch_is_removed_only_if_watcher_type_matches() {
         let mut watches = WatchManager::default();
         watches.add_persistent(ConnId(1), "/a", false);
         assert!(!watches.remove(ConnId(1), "/a", WatcherType::DATA));

@@ -39,7 +39,7 @@ fn server_handles_basic_requests_over_tcp() {
 }
 
 #[test]
-fn session_reconnect_keeps_ephemerals_and_closes_old_connection() {
+fn reconnecting_keeps_ephemeral_nodes_and_closes_old_connection() {
     let server = runtime().block_on(ZkServer::start()).unwrap();
     let address = server.addr().unwrap();
     let (mut first, session) = RawConnection::session(address, 5000).unwrap();
@@ -65,7 +65,7 @@ fn session_reconnect_keeps_ephemerals_and_closes_old_connection() {
 }
 
 #[test]
-fn restart_reuses_port_and_keeps_memory_data_unless_crashed() {
+fn restarted_server_reuses_port_and_keeps_data_unless_it_crashed() {
     let runtime = runtime();
     let server = runtime.block_on(ZkServer::start()).unwrap();
     let address = server.addr().unwrap();
@@ -96,7 +96,7 @@ fn restart_reuses_port_and_keeps_memory_data_unless_crashed() {
 }
 
 #[test]
-fn servers_in_one_process_are_isolated_and_drop_frees_port() {
+fn servers_in_one_process_are_isolated_and_release_their_ports_on_drop() {
     let runtime = runtime();
     let servers: Vec<_> = (0..4)
         .map(|_| runtime.block_on(ZkServer::start()).unwrap())
@@ -121,7 +121,7 @@ fn servers_in_one_process_are_isolated_and_drop_frees_port() {
 }
 
 #[test]
-fn duplex_connection_works_without_port_under_paused_time() {
+fn duplex_connection_works_without_a_port_while_time_is_paused() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     // Pausing the caller's clock does not pause the server's.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -144,7 +144,7 @@ fn duplex_connection_works_without_port_under_paused_time() {
 /// This must hold even when the requests span several fsync batches, so that some replies are sent
 /// while later requests are still being persisted.
 #[test]
-fn duplex_write_under_paused_time_returns_once_all_replies_are_ready() {
+fn duplex_write_waits_for_all_replies_when_time_is_paused() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -194,7 +194,7 @@ fn duplex_write_under_paused_time_returns_once_all_replies_are_ready() {
 }
 
 #[test]
-fn replies_blocked_on_full_pipe_resume_when_client_reads() {
+fn server_resumes_replying_when_client_drains_full_pipe() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     runtime().block_on(async {
         let server = ZkServer::builder().no_port().start().await.unwrap();
@@ -235,7 +235,7 @@ fn replies_blocked_on_full_pipe_resume_when_client_reads() {
 }
 
 #[test]
-fn replies_blocked_on_full_socket_resume_when_client_reads() {
+fn server_resumes_replying_when_client_drains_full_socket() {
     const REQUESTS: i32 = 400;
     let server = runtime().block_on(ZkServer::start()).unwrap();
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 5000).unwrap();
@@ -259,7 +259,7 @@ fn replies_blocked_on_full_socket_resume_when_client_reads() {
 }
 
 #[test]
-fn fault_hooks_inject_documented_faults() {
+fn injected_faults_behave_as_documented() {
     let server = runtime().block_on(ZkServer::start()).unwrap();
     let address = server.addr().unwrap();
     let (mut client, session) = RawConnection::session(address, 5000).unwrap();
@@ -364,7 +364,7 @@ fn start_with_short_ticks() -> ZkServer {
 /// Simulates a partition between the server and one client. The session expires on schedule, but
 /// the client is not notified until the partition heals.
 #[test]
-fn pause_session_and_refuse_session_affect_only_target_session() {
+fn pausing_or_refusing_a_session_does_not_affect_other_sessions() {
     let server = start_with_short_ticks();
     let address = server.addr().unwrap();
     let (mut partitioned, session) = RawConnection::session(address, 2000).unwrap();

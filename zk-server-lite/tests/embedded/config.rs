@@ -144,7 +144,7 @@ fn try_read(client: &mut RawConnection, path: &str) -> ErrorCode {
 }
 
 #[test]
-fn session_timeout_bounds_follow_tick_time_unless_configured() {
+fn default_session_timeout_limits_are_derived_from_tick_time() {
     let negotiated_timeouts = |server: &TestServer| {
         [0, 1_000_000].map(|ms| {
             RawConnection::session(server.address(), ms)
@@ -206,7 +206,7 @@ fn wildcard_address_accepts_ipv4_and_ipv6_clients() {
 }
 
 #[test]
-fn client_port_listen_backlog_limits_pending_connections() {
+fn pending_connections_are_limited_by_listen_backlog() {
     let count_connected = |lines: &str| {
         let server = TestServer::new(lines);
         let paused = server.inner.as_ref().unwrap().pause();
@@ -241,7 +241,7 @@ fn per_ip_and_global_connection_limits_reject_excess_connections() {
 }
 
 #[test]
-fn sessionless_timeout_closes_connection_without_handshake() {
+fn connection_is_closed_if_handshake_times_out() {
     let server = TestServer::new("nio.sessionlessCnxnTimeout=100");
     RawConnection::open(server.address())
         .unwrap()
@@ -304,7 +304,7 @@ fn jute_maxbuffer_extrasize_limits_transaction_size() {
 }
 
 #[test]
-fn client_tcp_keep_alive_enables_keepalive_on_client_sockets() {
+fn client_sockets_use_tcp_keepalive_only_if_configured() {
     let has_keepalive_timer = |lines: &str| {
         let server = TestServer::new(lines);
         let client = server.client();
@@ -338,7 +338,7 @@ fn whitelist_restricts_four_letter_words() {
 }
 
 #[test]
-fn snap_count_and_snap_size_limit_trigger_snapshots() {
+fn snapshot_is_taken_when_snap_count_or_size_limit_is_reached() {
     let server = TestServer::new("");
     write_30_kib(&server);
     assert_eq!(server.file_sizes("snapshot.").len(), 1);
@@ -370,7 +370,7 @@ fn pre_alloc_size_controls_log_preallocation() {
 }
 
 #[test]
-fn txn_log_size_limit_rolls_log() {
+fn txn_log_rolls_over_when_size_limit_is_exceeded() {
     let server = TestServer::new("txnLogSizeLimitInKb=10");
     write_30_kib(&server);
     let logs = server.file_sizes("log.");
@@ -404,7 +404,7 @@ fn data_log_dir_separates_logs_from_snapshots() {
 }
 
 #[test]
-fn snapshot_trust_empty_allows_recovery_without_snapshot() {
+fn server_recovers_without_snapshot_if_trust_empty_is_set() {
     let mut server = TestServer::new("");
     assert_eq!(server.client().create("/a", b"", 0), ErrorCode::OK);
     server.inner = None;
@@ -472,7 +472,7 @@ fn ttl_nodes_require_extended_types_enabled() {
 }
 
 #[test]
-fn enforce_quota_rejects_create_over_hard_limit() {
+fn create_fails_above_hard_quota_if_enforce_quota_is_set() {
     for (line, expected) in [
         ("enforceQuota=true", ErrorCode::QUOTA_EXCEEDED),
         ("", ErrorCode::OK),
@@ -501,7 +501,7 @@ impl TestServer {
 }
 
 #[test]
-fn super_digest_and_skip_acl_bypass_acls_and_digest_auth_can_be_disabled() {
+fn auth_settings_can_bypass_acls_or_disable_digest_auth() {
     // The digest of `super:secret`.
     let super_user = "DigestAuthenticationProvider.superDigest=super:lK75jTNcA+U9vtVEw5vB51mj/w4=";
     let (_server, mut client) = TestServer::new(super_user).into_client();
@@ -567,7 +567,7 @@ fn global_outstanding_limit_throttles_writes() {
 }
 
 #[test]
-fn max_unsent_bytes_disconnects_watcher_that_does_not_read() {
+fn watcher_is_disconnected_when_max_unsent_bytes_is_exceeded() {
     let server = TestServer::new("zkServerLite.maxUnsentBytes=1000000");
     let (mut non_reader, mut writer) = (server.client(), server.client());
     let watch_root = AddWatchRequest {
@@ -648,7 +648,7 @@ fn container_settings_control_cleanup_of_empty_containers() {
 
 /// Each key that the documentation says is in effect stands in a line of a test above.
 #[test]
-fn every_documented_key_is_here() {
+fn every_documented_key_has_a_test() {
     let read = |path: &str| {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
         std::fs::read_to_string(path).unwrap()

@@ -226,27 +226,27 @@ fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
 }
 
 #[test]
-fn fs_d7_log_fsync_failure_stops_server_without_acknowledging() {
+fn fs_d7_server_stops_without_acknowledging_if_log_fsync_fails() {
     check_log_failure(FileOp::Fsync, io::ErrorKind::Other, true);
 }
 
 #[test]
-fn fs_d7_log_write_failure_stops_server_without_acknowledging() {
+fn fs_d7_server_stops_without_acknowledging_if_log_write_fails() {
     check_log_failure(FileOp::Write, io::ErrorKind::Other, true);
 }
 
 #[test]
-fn fs_d7_log_write_failure_stops_server_with_force_sync_disabled() {
+fn fs_d7_server_stops_if_log_write_fails_even_without_force_sync() {
     check_log_failure(FileOp::Write, io::ErrorKind::Other, false);
 }
 
 #[test]
-fn fs_d8_full_disk_on_log_write_stops_server_without_acknowledging() {
+fn fs_d8_server_stops_without_acknowledging_if_log_disk_is_full() {
     check_log_failure(FileOp::Write, io::ErrorKind::StorageFull, true);
 }
 
 #[test]
-fn fs_d7_write_is_invisible_while_its_fsync_is_pending_or_failed() {
+fn fs_d7_write_is_not_visible_unless_its_fsync_succeeds() {
     let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
     let server = data_dir.start(&disk);
@@ -630,7 +630,7 @@ fn fs_d7_fsynced_batch_is_acknowledged_when_next_batch_fails() {
 }
 
 #[test]
-fn fs_d9_graceful_stop_replies_to_requests_waiting_for_disk() {
+fn fs_d9_server_replies_to_pending_requests_before_graceful_stop() {
     let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
     let mut batches = PendingBatches::start(&data_dir, &disk);
@@ -642,7 +642,7 @@ fn fs_d9_graceful_stop_replies_to_requests_waiting_for_disk() {
 }
 
 #[test]
-fn fs_d9_paused_server_replies_to_fsynced_writes_on_resume_not_on_crash() {
+fn fs_d9_paused_server_sends_pending_replies_if_resumed_but_not_if_crashed() {
     for crash in [false, true] {
         let data_dir = TestDataDir::new();
         let disk = FailingDisk::default();

@@ -133,7 +133,7 @@ fn fs_m3_server_survives_truncated_body_for_every_opcode() {
 }
 
 #[test]
-fn fs_m9_idle_and_partial_handshake_connections_are_limited_and_expire() {
+fn fs_m9_connections_without_full_handshake_are_limited_and_time_out() {
     let server = start(|config| {
         config.sessionless_timeout = Duration::from_secs(4);
         config.max_client_cnxns = 150;
@@ -256,7 +256,7 @@ fn pipelined_large_reads_and_writes_all_complete_in_order() {
 }
 
 #[test]
-fn slow_reader_keeps_session_while_non_reader_expires() {
+fn session_survives_if_client_reads_slowly_but_expires_if_it_never_reads() {
     let server = start(|config| {
         config.tick_ms = 200;
         config.min_session_timeout = Some(2000);
@@ -315,7 +315,7 @@ fn connect_non_reader(address: SocketAddr) -> (RawConnection, ConnectResponse) {
 }
 
 #[test]
-fn fs_m10_non_reading_client_cannot_keep_closing_connection_open() {
+fn fs_m10_client_cannot_prevent_disconnect_by_not_reading() {
     let server = start(|config| config.tick_ms = 1000);
     let address = server.addr().unwrap();
     let mut bystander = Bystander::new(address);

@@ -78,7 +78,7 @@ fn setup() -> (tempfile::TempDir, FailingDisk) {
 }
 
 #[test]
-fn startup_purge_keeps_retained_snapshots_and_required_logs() {
+fn purge_at_startup_keeps_newest_snapshots_and_the_logs_they_need() {
     let (temp_dir, disk) = setup();
     let dir = temp_dir.path();
     let mut created = 0;

@@ -73,7 +73,7 @@ impl DataDirectory {
 }
 
 #[test]
-fn zxids_resume_above_fuzzy_snapshot_contents_when_log_is_lost() {
+fn new_zxids_exceed_all_zxids_in_fuzzy_snapshot_if_log_is_lost() {
     let dir = DataDirectory::new();
     let (server, mut client) = dir.start_with(|config| config.snap_count = 2);
     let mut created = 0;
@@ -124,7 +124,7 @@ fn zxids_resume_above_fuzzy_snapshot_contents_when_log_is_lost() {
 /// Without `extendedTypesEnabled`, a TTL node looks like an ephemeral node of an expired session,
 /// so it is dropped at startup. Apache ZooKeeper interprets the node the same way.
 #[test]
-fn node_created_over_dropped_ttl_node_survives_restart() {
+fn node_that_replaces_discarded_ttl_node_survives_restart() {
     let dir = DataDirectory::new();
     let (server, mut client) = dir.start_with(|config| config.extended_types = true);
     let ttl = CreateTtlRequest {
@@ -150,7 +150,7 @@ fn node_created_over_dropped_ttl_node_survives_restart() {
 }
 
 #[test]
-fn log_without_snapshot_requires_trust_empty_on_first_start_only() {
+fn trust_empty_is_needed_only_for_first_start_without_snapshot() {
     let dir = DataDirectory::new();
     let (server, mut client) = dir.start();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
@@ -231,7 +231,7 @@ fn frequently_restarted_server_still_takes_snapshots() {
 
 /// Otherwise a write-heavy server with a large tree would spend most of its I/O on snapshots.
 #[test]
-fn large_tree_defers_snapshot_until_log_reaches_snapshot_size() {
+fn snapshot_of_large_tree_is_delayed_until_log_reaches_snapshot_size() {
     let dir = DataDirectory::new();
     let by_count = |config: &mut ServerConfig| config.snap_count = 10;
     let (server, mut client) = dir.start_with(by_count);

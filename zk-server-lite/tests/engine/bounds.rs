@@ -252,7 +252,7 @@ fn watches_of_closed_connection_are_removed_in_batches() {
 }
 
 #[test]
-fn large_set_watches_runs_in_batches_without_blocking_other_writers() {
+fn large_set_watches_request_is_batched_and_does_not_block_other_writers() {
     const WATCHES: usize = 100_000;
     let mut harness = Harness::new(config());
     let (mut reconnected, mut other) = (harness.connect(), harness.connect());
@@ -639,7 +639,7 @@ fn ephemerals_of_closed_or_expired_session_are_deleted_in_batches() {
 /// The transactions that delete a session's ephemeral nodes must respect the log's size limit,
 /// however long the paths are.
 #[test]
-fn close_session_with_long_ephemeral_paths_keeps_txns_bounded() {
+fn txn_size_is_bounded_when_closing_session_with_long_ephemeral_paths() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     for node in 0..12 {

@@ -240,7 +240,7 @@ fn ttl_is_validated_before_path() {
 }
 
 #[test]
-fn delete_set_data_and_set_acl_validation_order_matches_apache() {
+fn validation_order_matches_apache_for_delete_set_data_and_set_acl() {
     assert_rejected(
         &[
             (OpCode::DELETE, delete("x", 5), E::BAD_ARGUMENTS),
@@ -495,7 +495,7 @@ fn internal_and_unknown_opcodes_close_connection() {
 }
 
 #[test]
-fn sequence_numbers_follow_parent_create_counter() {
+fn sequence_number_counts_children_created_under_parent() {
     let (mut harness, mut client) = setup(config());
     let mut created_path = |path: &'static str, op, flags| {
         let (_, header, body) =
@@ -551,7 +551,7 @@ fn sequence_numbers_follow_parent_create_counter() {
 }
 
 #[test]
-fn sweep_deletes_emptied_containers_and_expired_ttl_nodes() {
+fn emptied_containers_and_expired_ttl_nodes_are_deleted() {
     let mut harness = Harness::new(EngineConfig {
         container_check_interval: Duration::from_secs(3),
         ..config()

@@ -178,7 +178,7 @@ fn replay_watches(harness: &mut Harness, client: &mut Client, op: OpCode, path: 
 }
 
 #[test]
-fn cve_2026_59739_set_watches_events_require_read_permission() {
+fn cve_2026_59739_events_from_set_watches_require_read_permission() {
     let skip_acl_server = Harness::new(EngineConfig {
         skip_acl: true,
         ..config()
@@ -205,7 +205,7 @@ fn cve_2026_59739_set_watches_events_require_read_permission() {
 }
 
 #[test]
-fn set_watches_yields_between_checks_of_long_acl() {
+fn set_watches_is_processed_in_batches_when_acl_is_long() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let entry = |number| Acl {

@@ -75,7 +75,7 @@ fn replies(harness: &mut Harness, client: &mut Client) -> Vec<(i32, usize)> {
 }
 
 #[test]
-fn burst_exceeding_output_window_gets_all_replies_in_order() {
+fn replies_arrive_in_order_when_burst_exceeds_output_limit() {
     let mut harness = harness();
     let mut client = harness.connect();
     let create_request = create("/a", &"x".repeat(DATA_BYTES), 0);
@@ -239,7 +239,7 @@ fn oversized_reply_is_rejected_before_it_is_fully_built() {
 }
 
 #[test]
-fn slow_client_is_disconnected_by_unread_events_but_not_replies() {
+fn unread_events_disconnect_slow_client_but_unread_replies_do_not() {
     let mut harness = harness();
     let (mut slow, mut writer) = (harness.connect(), harness.connect());
     let path: &'static str = format!("/{}", "x".repeat(DATA_BYTES)).leak();
@@ -327,7 +327,7 @@ fn survives(
 }
 
 #[test]
-fn paused_client_keeps_session_while_it_drains_output() {
+fn throttled_client_keeps_its_session_while_it_reads_replies() {
     // Each case gives the number of unsent bytes that the driver holds at each step.
     let never_reads = |_| 2 * WINDOW_BYTES;
     let reads_slowly = |step: usize| 20 * WINDOW_BYTES - step;
@@ -362,7 +362,7 @@ fn paused_client_keeps_session_while_it_drains_output() {
 }
 
 #[test]
-fn slow_log_defers_expiry_only_for_sessions_waiting_on_it() {
+fn session_expiry_is_deferred_only_while_session_waits_for_slow_log() {
     let mut harness = harness();
     let (mut waiting, mut dead) = (
         harness.connect_with_timeout(1000),

@@ -72,7 +72,7 @@ fn sample_requests() -> Vec<Request<'static>> {
 }
 
 #[test]
-fn fs_m3_truncated_request_of_any_opcode_gets_reply_or_close() {
+fn fs_m3_server_replies_or_disconnects_for_every_truncated_request() {
     let mut harness = Harness::new(config());
     let mut bystander = harness.connect_with_timeout(10_000);
     let get = PathWatchRequest {
@@ -108,7 +108,7 @@ fn fs_m3_truncated_request_of_any_opcode_gets_reply_or_close() {
 }
 
 #[test]
-fn short_request_or_handshake_frame_closes_connection() {
+fn connection_is_closed_if_request_or_handshake_is_too_short() {
     for length in 0..8 {
         let mut harness = Harness::new(config());
         let client = harness.connect();
@@ -389,7 +389,7 @@ fn requests_pipelined_after_handshake_get_replies_in_order() {
 }
 
 #[test]
-fn outstanding_set_acl_on_root_applies_to_child_create() {
+fn create_is_checked_against_pending_acl_change_on_root() {
     // The root is both `"/"` and, as the parent of `/a`, `""`. An outstanding change to it must be
     // visible under both names.
     let mut harness = Harness::new(config());

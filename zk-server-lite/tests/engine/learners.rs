@@ -178,7 +178,7 @@ fn can_read_under_load(clients: usize, length: usize) -> bool {
 }
 
 #[test]
-fn learner_pauses_waiting_clients_when_forwarded_backlog_is_full() {
+fn learner_throttles_clients_when_too_many_forwarded_writes_are_pending() {
     assert!(can_read_under_load(9, 0));
     assert!(
         !can_read_under_load(10, 0),
@@ -192,7 +192,7 @@ fn learner_pauses_waiting_clients_when_forwarded_backlog_is_full() {
 }
 
 #[test]
-fn session_paused_by_slow_leader_does_not_expire() {
+fn session_does_not_expire_while_throttled_by_slow_leader() {
     let mut pair = Pair::start(small_limit_config);
     let (mut busy, silent) = (pair.connect(1000), pair.connect(1000));
     let member = &mut pair.members[OBSERVER];

@@ -132,7 +132,7 @@ fn multi_returns_one_result_per_operation() {
 /// Java determines the node type from the flags inside a multi, but from the opcode otherwise.
 /// Found by the differential test.
 #[test]
-fn create_with_container_flags_makes_container_only_in_multi() {
+fn container_flag_on_plain_create_takes_effect_only_inside_multi() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let ops = vec![

@@ -511,7 +511,7 @@ fn fs_m8_watcher_without_read_permission_is_not_notified() {
 }
 
 #[test]
-fn set_watches_fires_missed_events_and_restores_other_watches() {
+fn set_watches_request_sends_missed_events_and_restores_other_watches() {
     // Relative to the client's last seen zxid, one node is unchanged, one modified and one deleted.
     let mut harness = Harness::new(config());
     let mut writer = harness.connect();
@@ -601,7 +601,7 @@ fn set_watches_fires_missed_events_and_restores_other_watches() {
 }
 
 #[test]
-fn set_watches_events_have_no_zxid() {
+fn events_triggered_by_set_watches_have_no_zxid() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let request = Request::SetWatches(SetWatches {
@@ -716,7 +716,7 @@ fn watches_are_removed_when_connection_closes() {
 }
 
 #[test]
-fn add_watch_replies_with_code_in_body_and_rejects_unknown_modes() {
+fn add_watch_returns_error_code_in_body_and_rejects_unknown_modes() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let (_, header, body) = harness.call(
@@ -744,7 +744,7 @@ fn add_watch_replies_with_code_in_body_and_rejects_unknown_modes() {
 
 /// Internally the root is both `""` and `"/"`, but clients must only ever see `"/"`.
 #[test]
-fn root_event_has_slash_as_path() {
+fn event_path_for_root_node_is_slash() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     assert_ok(

@@ -66,7 +66,7 @@ fn entry_offsets(disk: &MemoryDisk, path: &Path) -> Vec<u64> {
 }
 
 #[test]
-fn fs_d2_log_truncated_at_any_byte_keeps_earlier_entries() {
+fn fs_d2_earlier_entries_are_recovered_if_log_is_truncated_at_any_byte() {
     let path = Path::new("/log/log.1");
     let original = disk_with_log(6, no_preallocation());
     let bytes = original.content(path).unwrap();
@@ -109,7 +109,7 @@ fn fs_d2_log_truncated_at_any_byte_keeps_earlier_entries() {
 }
 
 #[test]
-fn fs_d4_bit_flip_in_log_fails_recovery_or_drops_only_last_entry() {
+fn fs_d4_recovery_fails_or_drops_only_last_entry_after_bit_flip_in_log() {
     let path = Path::new("/log/log.1");
     let original = disk_with_log(4, no_preallocation());
     let bytes = original.content(path).unwrap();
@@ -310,7 +310,7 @@ fn disk_with_torn_entry(data: &[u8], tear: impl FnOnce(&mut Vec<u8>)) -> MemoryD
 
 /// Node data is arbitrary, so a client can write bytes that look like subsequent log entries.
 #[test]
-fn fs_d2_torn_write_containing_fake_entries_is_not_corruption() {
+fn fs_d2_torn_write_with_fake_entries_is_not_reported_as_corruption() {
     let template = disk_with_torn_entry(b"", |_| ());
     let imitated = template.content(Path::new("/log/log.1")).unwrap();
     // Embed transactions 1 and 2 from another log, then entries that could validly come next.

@@ -43,7 +43,7 @@ fn append(log: &mut TxnLog, zxid: i64) -> Result<(), StorageError> {
 }
 
 #[test]
-fn rewritten_java_log_is_byte_identical() {
+fn rewriting_java_log_produces_identical_bytes() {
     let sample = load_sample("standalone-plain/version-2", "standalone-plain/version-2");
     let path = Path::new("/log/log.1");
     let mut reader = LogReader::open(&sample, path).unwrap();
@@ -101,7 +101,7 @@ fn snapshot_of_java_tree_round_trips_and_matches_java_length() {
 }
 
 #[test]
-fn snapshot_replaces_same_zxid_snapshot_with_other_compression() {
+fn snapshot_replaces_one_with_same_zxid_but_different_compression() {
     let disk = empty_disk();
     let mut model = initial_model();
     for compression in [Compression::None, Compression::Gzip, Compression::Snappy] {
@@ -157,7 +157,7 @@ fn fs_d7_log_rejects_all_writes_after_failed_fsync() {
 }
 
 #[test]
-fn fs_d8_full_disk_fails_log_and_keeps_acknowledged_writes() {
+fn fs_d8_log_fails_but_keeps_acknowledged_writes_when_disk_is_full() {
     let disk = empty_disk();
     write_snapshot(
         &disk,
@@ -222,7 +222,7 @@ fn fs_d8_full_disk_fails_log_and_keeps_acknowledged_writes() {
 }
 
 #[test]
-fn full_preallocated_segment_rolls_instead_of_growing() {
+fn log_rolls_over_when_preallocated_segment_is_full() {
     let disk = empty_disk();
     write_snapshot(
         &disk,
@@ -319,7 +319,7 @@ fn fs_d10_recovery_removes_unfinished_log_and_snapshot_files() {
 }
 
 #[test]
-fn empty_directory_is_new_only_with_autocreate_or_initialize_file() {
+fn empty_directory_is_initialized_only_with_autocreate_or_marker_file() {
     let disk = empty_disk();
     assert_eq!(recover_model(&disk).unwrap().0.history, HistoryOrigin::New);
     let options = RecoverOptions {
@@ -396,7 +396,7 @@ fn fs_d11_purge_keeps_logs_needed_by_oldest_retained_snapshot() {
 }
 
 #[test]
-fn purge_makes_retained_snapshots_durable_before_deleting() {
+fn purge_makes_retained_snapshots_durable_before_deleting_old_files() {
     let disk = empty_disk();
     for zxid in 0..4 {
         write_snapshot(
@@ -467,7 +467,7 @@ fn epoch_files_are_durable_and_validated() {
 }
 
 #[test]
-fn fs_d13_data_dir_locks_keeps_secret_and_rejects_misplaced_files() {
+fn fs_d13_data_dir_is_locked_persists_secret_and_rejects_misplaced_files() {
     use std::os::unix::fs::PermissionsExt;
     let root = tempfile::tempdir().unwrap();
     let (data, logs) = (root.path().join("data"), root.path().join("logs"));

@@ -206,7 +206,7 @@ fn h6_long_log_is_not_read_when_snapshot_is_smaller() {
 
 /// Chunks must stay contiguous even when reads for other learners are interleaved.
 #[test]
-fn read_log_resumes_after_previous_chunk() {
+fn read_log_continues_where_previous_chunk_ended() {
     let disk = MemoryDisk::new();
     let (mut store, _) = open(&disk).unwrap();
     let at = |counter| Zxid::new(1, counter);
@@ -352,7 +352,7 @@ fn log_size_excludes_preallocated_zeros() {
 /// The file must also work for a member that has been started before, and its effect must survive
 /// restarts until a leader is elected.
 #[test]
-fn initialize_file_durably_clears_may_have_lost_log() {
+fn lost_log_flag_is_durably_cleared_by_initialize_file() {
     let disk = MemoryDisk::new();
     let may_have_lost_log = || open(&disk).unwrap().1.3;
     assert!(may_have_lost_log());

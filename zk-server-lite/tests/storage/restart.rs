@@ -95,7 +95,7 @@ fn fs_d7_recovery_rewrites_entries_after_failed_fsync() {
 }
 
 #[test]
-fn fs_d7_entries_removed_by_failed_truncate_do_not_reappear() {
+fn fs_d7_truncated_entries_do_not_reappear_after_failed_fsync() {
     let disk = new_directory();
     let mut log = open_log(&disk, true);
     for zxid in 1..=3 {

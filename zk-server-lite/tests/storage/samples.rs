@@ -38,7 +38,7 @@ fn open(
 }
 
 #[test]
-fn plain_gzip_and_snappy_snapshots_load_same_workload() {
+fn uncompressed_gzip_and_snappy_snapshots_are_loaded() {
     for sample in ["standalone-plain", "standalone-gz", "standalone-snappy"] {
         let (recovered, model) = open(sample);
         assert_eq!(recovered.snapshot, Some(Zxid(0x13)), "{sample}");
@@ -78,7 +78,7 @@ fn full_log_replay_matches_snapshot() {
 }
 
 #[test]
-fn fs_d3_torn_tail_is_dropped_as_in_java() {
+fn fs_d3_torn_last_entry_is_dropped_as_in_java() {
     for sample in ["torn-cut", "torn-zeroed", "no-eor"] {
         let (recovered, _) = open(sample);
         assert_eq!(recovered.last_zxid, Zxid(0x18), "{sample}");
@@ -108,7 +108,7 @@ fn torn_tail_is_truncated_only_when_repair_is_enabled() {
 }
 
 #[test]
-fn bit_flip_before_valid_entries_fails_with_file_and_offset() {
+fn recovery_error_includes_file_and_offset_after_bit_flip_mid_log() {
     let disk = load_sample(&version_2("crc-flip"), &version_2("crc-flip"));
     let error = recover_model(&disk).unwrap_err();
     let StorageError::Corrupt {
@@ -136,7 +136,7 @@ fn empty_last_log_is_removed() {
 }
 
 #[test]
-fn truncated_snapshot_falls_back_to_older_snapshot_and_log() {
+fn recovery_falls_back_to_older_snapshot_if_newest_is_truncated() {
     let (recovered, model) = open("bad-snapshot");
     assert_eq!(recovered.snapshot, Some(Zxid(0)));
     assert_eq!(recovered.last_zxid, Zxid(0x19));
@@ -189,7 +189,7 @@ fn recovery_fails_when_all_snapshots_are_corrupt() {
 }
 
 #[test]
-fn fs_d6_log_without_snapshot_requires_trust_empty() {
+fn fs_d6_log_without_snapshot_is_recovered_only_if_trust_empty_is_set() {
     let disk = load_sample(
         &version_2("standalone-plain"),
         &version_2("standalone-plain"),
@@ -218,7 +218,7 @@ fn fs_d6_log_without_snapshot_requires_trust_empty() {
 }
 
 #[test]
-fn minimal_foreign_directory_is_recovered() {
+fn minimal_directory_not_written_by_java_is_recovered() {
     let (recovered, model) = open("foreign-minimal");
     assert_eq!(recovered.last_zxid, Zxid(4));
     assert_eq!(model.nodes["/x"].data, None);

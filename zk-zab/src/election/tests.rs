@@ -99,7 +99,7 @@ fn e2_candidates_are_ordered_by_epoch_zxid_and_sid() {
 }
 
 #[test]
-fn e3_later_round_discards_current_votes() {
+fn e3_votes_are_discarded_when_a_later_round_starts() {
     let own = candidate(1, 5);
     for (other, winner) in [
         (candidate(1, 4), vote(2, own)),
@@ -118,7 +118,7 @@ fn e3_later_round_discards_current_votes() {
 }
 
 #[test]
-fn e4_vote_from_earlier_round_gets_reply_but_is_not_counted() {
+fn e4_vote_from_earlier_round_gets_a_reply_but_is_not_counted() {
     let own = candidate(1, 5);
     let mut election = member(3, own);
     election.look_for_leader(ms(0), own);
@@ -154,7 +154,7 @@ fn e5_e6_better_vote_is_adopted_and_wins_after_finalize_wait() {
 
 /// The peer may have entered LOOKING after our broadcast, and could help elect a worse leader.
 #[test]
-fn e5_peer_with_worse_vote_is_sent_current_vote() {
+fn e5_member_replies_to_a_worse_vote_with_its_own() {
     let own = candidate(1, 5);
     let mut election = member(5, own);
     take_sent(&mut election);
@@ -194,7 +194,7 @@ fn e6_election_does_not_wait_for_disconnected_peers() {
 }
 
 #[test]
-fn e7_established_leader_is_followed_only_after_it_confirms() {
+fn e7_member_follows_existing_leader_only_if_it_reports_leading() {
     let mut election = member(5, candidate(1, 5));
     take_sent(&mut election);
     let leader = vote(5, candidate(4, 0));
@@ -215,7 +215,7 @@ fn e7_established_leader_is_followed_only_after_it_confirms() {
 }
 
 #[test]
-fn e8_followers_from_other_round_cannot_make_member_lead() {
+fn e8_member_does_not_become_leader_with_votes_from_another_round() {
     let own = candidate(1, 5);
     let mut election = member(3, own);
     for follower in [1, 3] {
@@ -237,7 +237,7 @@ fn e8_followers_from_other_round_cannot_make_member_lead() {
 }
 
 #[test]
-fn e9_e10_looking_peers_and_non_voters_are_sent_current_vote() {
+fn e9_e10_member_sends_its_vote_to_looking_peers_and_non_voters() {
     let own = candidate(1, 5);
     let mut election = member(3, own);
     election.on_notification(ms(0), id(1), &looking(vote(2, own), 1));
@@ -296,7 +296,7 @@ fn e12_observer_finds_leader_without_voting() {
 }
 
 #[test]
-fn e13_sole_voter_leads_despite_lost_log() {
+fn e13_sole_voter_becomes_leader_even_if_its_log_was_lost() {
     let sole_voter = QuorumConfig::majority([ServerId(2)]);
     let mut election = Election::new(id(2), sole_voter, Bytes::new());
     let lost_log = Candidate {
@@ -309,7 +309,7 @@ fn e13_sole_voter_leads_despite_lost_log() {
 }
 
 #[test]
-fn e13_member_with_lost_log_abstains_unless_all_voters_are_empty() {
+fn e13_member_that_lost_its_log_abstains_unless_all_logs_are_empty() {
     let lost_log = Candidate {
         may_have_lost_log: true,
         ..Candidate::default()
@@ -388,7 +388,7 @@ fn e13_member_with_lost_log_abstains_unless_all_voters_are_empty() {
 }
 
 #[test]
-fn e16_peer_with_reconfig_enabled_is_neither_followed_nor_led() {
+fn e16_member_abstains_while_a_peer_has_reconfig_enabled() {
     let own = candidate(1, 5);
     let mut election = member(3, own);
     take_sent(&mut election);
@@ -428,7 +428,7 @@ fn e16_peer_with_reconfig_enabled_is_neither_followed_nor_led() {
 }
 
 #[test]
-fn e13_epoch_without_txns_counts_as_empty_log() {
+fn e13_log_without_txns_is_treated_as_empty_even_if_an_epoch_started() {
     let lost_log = Candidate {
         may_have_lost_log: true,
         ..Candidate::default()

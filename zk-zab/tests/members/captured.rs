@@ -81,7 +81,7 @@ fn learner_state(frames: &[Frame]) -> (u32, u32, Zxid) {
 /// The learner must accept the leader's packets and send the same ACKEPOCH and epoch ACKs as the
 /// captured learner.
 #[test]
-fn learner_follows_captured_apache_leaders() {
+fn learner_accepts_traffic_captured_from_apache_leaders() {
     for (name, conversation) in conversations() {
         let (accepted_epoch, current_epoch, base_zxid) = learner_state(&conversation);
         let mut harness = Harness::follower(RecoveredState {
@@ -167,7 +167,7 @@ fn learner_follows_captured_apache_leaders() {
 
 /// At the start of an epoch, the leader must send the same packets as the captured leader.
 #[test]
-fn leader_sends_same_packets_as_captured_apache_leaders() {
+fn leader_sends_the_same_packets_as_apache_leaders() {
     let conversations = conversations();
     for name in ["default/quorum-01", "default/quorum-03"] {
         let conversation = &conversations[name];

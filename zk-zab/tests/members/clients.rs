@@ -26,7 +26,7 @@ pub(crate) struct Clients {
     /// Whether the final liveness check has submitted its requests in this role.
     pub(crate) is_probed: bool,
     /// Writes from earlier roles that may still be delivered.
-    in_doubt: BTreeSet<Xid>,
+    unresolved_writes: BTreeSet<Xid>,
     /// Writes that must never be delivered, because the server considers them lost.
     pub(crate) lost: BTreeSet<Xid>,
 }
@@ -42,13 +42,13 @@ impl Clients {
     /// Drops all pending requests after a role change. Forwarded writes may still be delivered.
     pub(crate) fn reset(&mut self) {
         let old = std::mem::take(self);
-        self.in_doubt = old.in_doubt;
+        self.unresolved_writes = old.unresolved_writes;
         self.lost = old.lost;
         let writes = old.pending.into_iter().filter_map(|entry| match entry {
             PendingRequest::Write(cxid) => Some(cxid),
             PendingRequest::Sync(..) => None,
         });
-        self.in_doubt.extend(writes);
+        self.unresolved_writes.extend(writes);
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -94,9 +94,10 @@ impl World {
         let uncommitted = server.member.as_ref().unwrap().uncommitted();
         let in_log: BTreeSet<_> = uncommitted.map(|txn| header(txn).0.cxid).collect();
         let clients = &mut server.clients;
-        let in_doubt = std::mem::take(&mut clients.in_doubt).into_iter();
-        let (kept, lost): (Vec<_>, Vec<_>) = in_doubt.partition(|cxid| in_log.contains(cxid));
-        clients.in_doubt.extend(kept);
+        let unresolved_writes = std::mem::take(&mut clients.unresolved_writes).into_iter();
+        let (kept, lost): (Vec<_>, Vec<_>) =
+            unresolved_writes.partition(|cxid| in_log.contains(cxid));
+        clients.unresolved_writes.extend(kept);
         clients.lost.extend(lost);
     }
 
@@ -172,7 +173,7 @@ impl World {
             return;
         }
         let clients = &mut self.servers[index].clients;
-        clients.in_doubt.remove(&header.cxid);
+        clients.unresolved_writes.remove(&header.cxid);
         assert!(
             !clients.lost.contains(&header.cxid),
             "server {}: {:?} was delivered after it was considered lost, so it may be applied \
@@ -208,7 +209,7 @@ impl World {
         };
         assert_eq!(token, expected, "server {}", index + 1);
         let clients = &mut self.servers[index].clients;
-        clients.lost.append(&mut clients.in_doubt);
+        clients.lost.append(&mut clients.unresolved_writes);
         assert!(
             applied >= required,
             "server {}: only {applied} of {required} transactions applied after a sync",

@@ -44,7 +44,7 @@ fn propose(harness: &mut Harness, counter: u32) -> Vec<String> {
 }
 
 #[test]
-fn p1_new_epoch_exceeds_accepted_epochs_of_quorum() {
+fn p1_new_epoch_is_higher_than_any_epoch_the_quorum_accepted() {
     let mut harness = Harness::leader(recovered(1..4));
     harness.disk_is_slow = true;
     let (_, outputs) = harness.connect_learner(1, 6, b"");
@@ -114,7 +114,7 @@ fn p4_learner_with_newer_config_is_rejected() {
 }
 
 #[test]
-fn p5_b4_observer_is_served_but_not_counted() {
+fn p5_b4_observer_receives_txns_but_does_not_count_toward_quorum() {
     let mut harness = Harness::leader(recovered(1..4));
     assert!(harness.connect_learner(7, 1, b"").1.is_empty());
     let mut harness = leader();
@@ -135,7 +135,7 @@ fn p5_b4_observer_is_served_but_not_counted() {
 }
 
 #[test]
-fn p6_leader_steps_down_when_learner_accepted_later_epoch() {
+fn p6_leader_steps_down_if_a_learner_has_accepted_a_later_epoch() {
     let mut harness = leader();
     let (_, outputs) = harness.connect_learner(3, 5, b"");
     assert_eq!(
@@ -167,7 +167,7 @@ fn p10_leader_without_quorum_steps_down_after_init_limit() {
 }
 
 #[test]
-fn p10_early_learner_waits_for_election_result() {
+fn p10_early_learner_connection_stays_open_until_election_ends() {
     for (leader, expected) in [
         (2, &["writes acceptedEpoch 2", "LEADERINFO 2:0"][..]),
         (
@@ -191,7 +191,7 @@ fn p10_early_learner_waits_for_election_result() {
 }
 
 #[test]
-fn h1_h14_new_epoch_commits_entire_leader_log() {
+fn h1_h14_leader_commits_its_entire_log_when_an_epoch_starts() {
     let mut harness = Harness::leader(recovered(1..4));
     harness.conn_id = harness.connect_learner(1, 1, b"").0;
     let outputs = harness.recv(QuorumMessage::AckEpoch(zxid(1, 2), Some(1)));
@@ -204,7 +204,7 @@ fn h1_h14_new_epoch_commits_entire_leader_log() {
 }
 
 #[test]
-fn h2_h3_joining_learner_misses_no_proposal_or_commit() {
+fn h2_h3_new_learner_receives_every_proposal_and_commit() {
     let mut harness = leader();
     propose(&mut harness, 1);
     harness.recv(QuorumMessage::Ack(zxid(2, 1)));
@@ -327,7 +327,7 @@ fn h6_history_on_disk_is_sent_in_chunks() {
 }
 
 #[test]
-fn h7_snap_zxid_is_later_than_history_it_replaces() {
+fn h7_snapshot_zxid_is_later_than_the_history_it_replaces() {
     let mut harness = leader();
     assert_eq!(join(&mut harness, 3, (0, 0), None).1[0], "SNAP 2:0");
     propose(&mut harness, 1);
@@ -451,16 +451,16 @@ fn b7_learner_waiting_for_quorum_does_not_time_out() {
 }
 
 #[test]
-fn b1_proposal_must_use_next_zxid() {
+fn b1_proposal_is_rejected_unless_it_has_the_next_zxid() {
     let mut harness = leader();
     assert_eq!(harness.member.next_zxid(), Some(zxid(2, 1)));
     assert!(!harness.member.propose(txn(2, 2)));
     assert!(!harness.member.propose(txn(3, 1)));
-    // `b1_counter_exhaustion_starts_new_epoch` in `transcripts.rs` covers the rest of this rule.
+    // `b1_new_epoch_starts_when_zxid_counter_is_exhausted` in `transcripts.rs` covers the rest of this rule.
 }
 
 #[test]
-fn b2_b3_quorum_commits_regardless_of_ack_order() {
+fn b2_b3_proposal_is_committed_once_any_quorum_acknowledges_it() {
     let mut harness = leader();
     let (conn_id, _) = join(&mut harness, 3, (1, 3), Some(1));
     harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 0)));
@@ -589,7 +589,7 @@ fn h15_leader_steps_down_on_digest_mismatch_at_most_once_per_minute() {
 
 /// Sending a large snapshot takes a long time, and clients keep writing in the meantime.
 #[test]
-fn h7_transactions_committed_during_snap_follow_snapshot() {
+fn h7_txns_committed_during_snapshot_transfer_are_sent_afterward() {
     let mut harness = leader();
     harness.snapshots_are_slow = true;
     let (conn_id, outputs) = join(&mut harness, 3, (0, 0), None);

@@ -90,7 +90,7 @@ fn h9_sync_must_start_with_diff_trunc_or_snap() {
 }
 
 #[test]
-fn snapshot_is_expected_until_received_or_connection_closes() {
+fn learner_expects_snapshot_until_it_arrives_or_the_connection_closes() {
     let mut harness = Harness::follower(recovered(1..4));
     harness.recv(leader_info(2));
     assert!(!harness.member.expects_snapshot(harness.conn_id));
@@ -114,7 +114,7 @@ fn snapshot_is_expected_until_received_or_connection_closes() {
 }
 
 #[test]
-fn h10_inconsistent_learner_requests_snap_once_per_epoch() {
+fn h10_learner_with_inconsistent_log_requests_one_snapshot_per_epoch() {
     let expect_snap_sync = |harness: &mut Harness| {
         // The learner has reconnected to the same leader without an election.
         assert_eq!(
@@ -161,7 +161,7 @@ fn h10_inconsistent_learner_requests_snap_once_per_epoch() {
 }
 
 #[test]
-fn h10_learner_reports_real_zxid_to_new_epoch_before_requesting_snap() {
+fn h10_learner_sends_its_real_zxid_to_new_leader_before_requesting_snapshot() {
     let mut harness = follower(ZK_ZAB_EXTENSION);
     harness.recv(proposal(2, 2));
     let outputs = harness.recv(leader_info(3));
@@ -186,7 +186,7 @@ fn h10_learner_reports_real_zxid_to_new_epoch_before_requesting_snap() {
 }
 
 #[test]
-fn h11_digest_mismatch_requests_snap_once() {
+fn h11_learner_requests_only_one_snapshot_after_digest_mismatch() {
     let mut harness = follower(ZK_ZAB_EXTENSION);
     assert!(harness.member.on_digest_mismatch(harness.now));
     assert_eq!(
@@ -212,7 +212,7 @@ fn h11_digest_mismatch_requests_snap_once() {
 
 /// If a snapshot does not fix the mismatch, the learner keeps serving until the next epoch.
 #[test]
-fn h11_persistent_digest_mismatch_requests_snap_from_next_leader() {
+fn h11_learner_requests_snapshot_from_next_leader_if_digest_still_differs() {
     let mut harness = follower(ZK_ZAB_EXTENSION);
     harness.member.on_digest_mismatch(harness.now);
     harness.drain_outputs();
@@ -245,7 +245,7 @@ fn h11_persistent_digest_mismatch_requests_snap_from_next_leader() {
 }
 
 #[test]
-fn h11_digest_mismatch_during_recovery_requests_snap() {
+fn h11_learner_requests_snapshot_after_digest_mismatch_at_startup() {
     let mut harness = Harness::follower(RecoveredState {
         has_digest_mismatch: true,
         ..recovered(1..4)
@@ -364,7 +364,7 @@ fn w2_current_epoch_is_written_before_its_transactions() {
 }
 
 #[test]
-fn w1_w3_w4_truncation_and_appends_are_written_in_order() {
+fn w1_w3_w4_log_is_truncated_before_new_txns_are_appended() {
     let mut harness = Harness::follower(recovered(1..4));
     harness.recv(leader_info(2));
     harness.disk_is_slow = true;
@@ -403,7 +403,7 @@ fn w5_member_votes_only_after_pending_writes_complete() {
 }
 
 #[test]
-fn w6_lost_log_marker_stays_on_disk_until_sync_completes() {
+fn w6_log_is_marked_as_incomplete_until_sync_finishes() {
     let mut harness = Harness::follower(RecoveredState {
         may_have_lost_log: true,
         ..RecoveredState::default()

@@ -55,7 +55,7 @@ fn q1_q2_forwarded_writes_and_syncs_complete_in_order() {
 }
 
 #[test]
-fn q4_q5_leader_revalidates_sessions_and_receives_touches() {
+fn q4_q5_leader_revalidates_sessions_and_is_notified_of_session_activity() {
     let mut world = World::started(3);
     let leader = world.run_until(World::leader);
     for index in 0..3 {
@@ -71,7 +71,7 @@ fn q4_q5_leader_revalidates_sessions_and_receives_touches() {
 }
 
 #[test]
-fn q6_requests_are_dropped_without_leader() {
+fn q6_requests_are_dropped_when_there_is_no_leader() {
     let mut world = World::started(3);
     let leader = world.run_until(World::leader);
     world.submit_sync(leader);

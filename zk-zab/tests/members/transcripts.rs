@@ -59,7 +59,7 @@ impl World {
 }
 
 #[test]
-fn cold_start_elects_leader_and_serves_requests() {
+fn new_ensemble_elects_a_leader_and_serves_requests() {
     let mut world = World::unstarted(3, 0);
     world.heading("Three members start for the first time.");
     (0..3).for_each(|index| world.start(index));
@@ -113,7 +113,7 @@ fn restarted_leader_truncates_uncommitted_proposals() {
 }
 
 #[test]
-fn restarted_leader_with_diverged_history_gets_snap() {
+fn former_leader_receives_snapshot_if_its_history_diverged() {
     let mut world = crash_leader_with_uncommitted_proposals();
     world.heading("A client of the new leader writes.");
     world.submit_write(1);
@@ -152,7 +152,7 @@ fn lagging_member_catches_up_with_diff() {
 }
 
 #[test]
-fn member_behind_log_start_gets_snap() {
+fn lagging_member_receives_snapshot_if_leader_log_was_compacted() {
     let mut world = World::started(3);
     world.settle();
     world.crash(0);
@@ -173,7 +173,7 @@ fn member_behind_log_start_gets_snap() {
 }
 
 #[test]
-fn observer_joins_and_forwards_write() {
+fn observer_joins_and_forwards_a_write_to_the_leader() {
     let mut world = World::unstarted(3, 1);
     (0..3).for_each(|index| world.start(index));
     world.settle();
@@ -191,7 +191,7 @@ fn observer_joins_and_forwards_write() {
 }
 
 #[test]
-fn b1_counter_exhaustion_starts_new_epoch() {
+fn b1_new_epoch_starts_when_zxid_counter_is_exhausted() {
     let mut world = World::unstarted(3, 0);
     world.max_zxid_counter = 2;
     (0..3).for_each(|index| world.start(index));

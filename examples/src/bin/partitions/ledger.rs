@@ -67,14 +67,14 @@ mod tests {
     }
 
     #[test]
-    fn sequential_owners_are_accepted() {
+    fn partition_can_change_owner_after_previous_owner_stops() {
         let ledger = replay(&["ada starts 3 with token 7", "ada stops 3", "ben starts 3"]);
         let active = BTreeMap::from([(3, "ben".to_owned())]);
         assert_eq!(ledger.unwrap().active(), &active);
     }
 
     #[test]
-    fn overlapping_owners_are_rejected() {
+    fn record_fails_if_partition_has_two_workers_or_line_is_invalid() {
         let error = replay(&["ada starts 3", "ben starts 3"]).unwrap_err();
         assert_eq!(error, "ben starts 3 while ada is working on it");
         assert!(replay(&["ada starts 3", "ben stops 3"]).is_err());
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn killed_worker_is_ignored() {
+    fn output_from_killed_worker_is_ignored() {
         let mut ledger = replay(&["ada starts 3", "ben starts 4"]).unwrap();
         ledger.killed("ada");
         ledger.record("ada starts 5").unwrap();

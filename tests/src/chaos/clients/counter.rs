@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counter_must_match_acked_plus_in_doubt_increments() {
+    fn counter_must_include_acked_increments_and_may_include_unacked_ones() {
         let is_valid = |acked: &[i64], in_doubt, sum| {
             let acked = acked.to_vec();
             check(&Sums { acked, in_doubt }, sum).is_ok()

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn acked_creates_must_exist_and_rejected_ones_must_not() {
+    fn node_must_exist_if_create_was_acked_but_not_if_rejected() {
         let outcomes = [Outcome::Done, Outcome::Unknown, Outcome::NotDone];
         let requested = ["done", "doubt", "refused"].map(str::to_owned);
         let requested = requested.into_iter().zip(outcomes).collect();

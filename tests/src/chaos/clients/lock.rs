@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn detects_concurrent_holders_and_stale_token() {
+    async fn ledger_detects_concurrent_holders_and_stale_tokens() {
         let server = zk_server_lite::ZkServer::start().await.unwrap();
         let client = Client::connect(server.connect_string()).await.unwrap();
         let lock = InterProcessMutex::new(&client, PATH).unwrap();

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sequence_numbers_must_increase_with_one_node_per_request() {
+    fn check_rejects_out_of_order_lost_or_duplicated_nodes() {
         let acked = |nodes: &[(i64, &str, &str)]| -> AckedCreates {
             let nodes = nodes.iter();
             nodes

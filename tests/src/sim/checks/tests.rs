@@ -183,7 +183,7 @@ fn i5_detects_leader_skipping_zxid() {
 }
 
 #[test]
-fn i6_detects_visible_txn_durable_on_minority_only() {
+fn i6_detects_txn_visible_before_majority_has_persisted_it() {
     let mut ensemble = Ensemble::new();
     ensemble.append(0, zx(1, 3), 1).unwrap();
     assert_violation(ensemble.logs.on_visible(0, zx(1, 3)), "I6");
@@ -340,7 +340,7 @@ fn i3_detects_committed_txn_that_cannot_apply() {
 }
 
 #[test]
-fn i8_session_closes_once_and_deletes_only_its_ephemerals() {
+fn i8_session_must_close_only_once_and_delete_only_its_ephemeral_nodes() {
     let close = |paths: &[&'static str]| Txn::CloseSession {
         paths: Some(paths.iter().map(|path| (*path).into()).collect()),
     };
@@ -445,7 +445,7 @@ fn i9_detects_read_inconsistent_with_history() {
 }
 
 #[test]
-fn i9_detects_sync_older_than_zxid_seen_by_other_client() {
+fn i9_detects_sync_that_misses_txn_seen_by_another_client() {
     let history = sample_history();
     let check = |newest| {
         let reply = Reply {
@@ -462,7 +462,7 @@ fn i9_detects_sync_older_than_zxid_seen_by_other_client() {
 }
 
 #[test]
-fn i9_detects_fifo_violation_on_lost_connection() {
+fn i9_detects_out_of_order_commits_after_connection_loss() {
     let create_sequential = |data: &'static str| {
         Request::Write(Write::Create {
             path: "/n-".to_owned(),
@@ -483,7 +483,7 @@ fn i9_detects_fifo_violation_on_lost_connection() {
 }
 
 #[test]
-fn i10_event_must_precede_reply_that_shows_change() {
+fn i10_watch_event_must_arrive_before_reply_with_new_data() {
     let (history, ok) = (sample_history(), ErrorCode::OK);
     let watch_read = || reply(2, read(true), ok, node_a(2, "one"));
     let later_read = || reply(3, read(false), ok, node_a(3, "two"));
@@ -609,7 +609,7 @@ fn i13_detects_reused_sequence_number() {
 }
 
 #[test]
-fn i14_detects_reply_beyond_staleness_bound() {
+fn i14_detects_reply_that_is_too_stale() {
     let mut timeliness = TimelinessChecker::default();
     timeliness.on_seen(Duration::ZERO, zx(1, 5));
     timeliness.check(Duration::from_secs(5), zx(1, 4)).unwrap();

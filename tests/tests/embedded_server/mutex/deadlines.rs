@@ -50,7 +50,7 @@ fn assert_about(actual: Duration, expected: Duration) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_until_stops_at_deadline_selected_by_stop_when() {
+async fn run_until_uses_different_deadline_for_each_stop_condition() {
     let server = SimulatedServer::start(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     let age = Duration::from_millis(1_234);
@@ -81,7 +81,7 @@ async fn run_until_stops_at_deadline_selected_by_stop_when() {
 /// Blocking work cannot be canceled, so it polls `safe_for`. A new session on the same client must
 /// not make the old lock look safe again.
 #[tokio::test(start_paused = true)]
-async fn blocking_work_can_poll_safe_for_through_guard_watcher() {
+async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
     let server = SimulatedServer::start(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     let query_safe_for = async |watcher: GuardWatcher| {
@@ -132,7 +132,7 @@ async fn brief_suspensions_do_not_interrupt_work() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shorter_session_timeout_after_reconnect_stops_work_earlier() {
+async fn work_stops_earlier_if_reconnect_shortens_session_timeout() {
     let server = SimulatedServer::start(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     let shorter = SESSION_TIMEOUT / 3;
@@ -157,7 +157,7 @@ async fn shorter_session_timeout_after_reconnect_stops_work_earlier() {
 /// Rising latency suspends the lock while the connection stays up. Only a timely reply can resolve
 /// that.
 #[tokio::test(start_paused = true)]
-async fn slow_connection_suspends_lock_until_timely_reply() {
+async fn lock_is_suspended_while_latency_is_too_high() {
     let server = SimulatedServer::start(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     let mut latency = Duration::ZERO;
@@ -196,7 +196,7 @@ async fn slow_connection_suspends_lock_until_timely_reply() {
 /// A server partitioned from the quorum still replies, but the quorum expires the session
 /// regardless.
 #[tokio::test(start_paused = true)]
-async fn read_only_server_replies_do_not_extend_deadline() {
+async fn replies_from_read_only_server_do_not_extend_deadline() {
     let server = SimulatedServer::start(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     client.exists("/").await.unwrap();
@@ -265,7 +265,7 @@ async fn acquire_and_release_wait_for_writable_server() {
 
 /// Closing the client must stop the work before the server can grant the lock to another client.
 #[tokio::test(start_paused = true)]
-async fn client_close_stops_work_before_server_replies() {
+async fn closing_client_stops_work_without_waiting_for_server() {
     let server = SimulatedServer::start(TICK);
     let (proxy, client, guard) = connect_holder(&server).await;
     proxy.latency(Duration::from_millis(300));
@@ -343,7 +343,7 @@ async fn measure_overlap(when: StopWhen, seed: u64) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_never_overlaps_unless_stop_when_is_lost() {
+async fn work_overlaps_only_if_it_runs_until_lock_is_lost() {
     let seed = super::seed();
     assert_eq!(
         measure_overlap(StopWhen::MayHaveExpired, seed).await,

@@ -160,7 +160,7 @@ async fn expect_all_fail(ops: Vec<PendingOp>, timeout: Duration) -> BTreeMap<&'s
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_expiry_fails_pending_ops_when_server_is_unresponsive() {
+async fn pending_ops_fail_on_session_expiry_if_server_is_unresponsive() {
     let scenario = Scenario::new().await;
     let ops = scenario.session_scoped_ops().await;
     scenario.proxy.blackhole(true);
@@ -181,7 +181,7 @@ async fn session_expiry_fails_pending_ops_when_server_is_unresponsive() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_close_fails_pending_ops_when_server_is_unresponsive() {
+async fn pending_ops_fail_on_client_close_if_server_is_unresponsive() {
     for blackhole_first in [false, true] {
         let scenario = Scenario::new().await;
         let mut ops = scenario.session_scoped_ops().await;
@@ -276,7 +276,7 @@ async fn service_shuts_down_in_bounded_time_during_outage() {
 /// Dropping a guard, a waiter and the client during an outage must not leak background tasks beyond
 /// session expiry.
 #[tokio::test(start_paused = true)]
-async fn drop_during_outage_leaks_no_tasks_after_session_expiry() {
+async fn client_dropped_during_outage_leaks_no_tasks() {
     let tasks = || {
         let runtime = tokio::runtime::Handle::current();
         runtime.metrics().num_alive_tasks()

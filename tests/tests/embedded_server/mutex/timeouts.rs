@@ -26,7 +26,7 @@ async fn timed_acquire(mutex: &InterProcessMutex, timeout: Duration) -> (bool, D
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquire_timeout_counts_waiting_but_not_round_trips() {
+async fn acquire_timeout_excludes_time_spent_on_round_trips() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let (proxy, other) = (server.proxy(), server.proxy().client(SESSION_TIMEOUT).await);
     let client = proxy.client(SESSION_TIMEOUT).await;
@@ -59,7 +59,7 @@ async fn acquire_timeout_counts_waiting_but_not_round_trips() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquire_timeout_is_bounded_when_disconnected_or_unresponsive() {
+async fn acquire_timeout_does_not_hang_during_outage() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(SESSION_TIMEOUT).await;
@@ -113,7 +113,7 @@ async fn try_acquire_and_participants_fail_when_no_server_is_reachable() {
 /// Curator's lock is reentrant per thread. This mutex cannot tell tasks apart, so a task that
 /// acquires it twice deadlocks.
 #[tokio::test(start_paused = true)]
-async fn waiting_for_lock_held_by_same_client_warns_once() {
+async fn warning_is_logged_once_if_client_waits_for_its_own_lock() {
     let (log, _guard) = LogCapture::start(Level::WARN);
     let server = SimulatedServer::start(Duration::from_millis(100));
     let (client, other) = (

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn srvr_and_mntr_parse_to_same_stats() {
+    fn srvr_and_mntr_output_yield_same_stats() {
         let srvr = ServerStats::from_srvr(
             "Zookeeper version: 3.8.0, built on x\nLatency min/avg/max: 0/1.1883/10\nReceived: 154\nSent: 153\n\
              Connections: 2\nOutstanding: 1\nZxid: 0x5c\nMode: standalone\nNode count: 7\n",

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn relative_path_and_join_path_round_trip() {
+    fn join_path_is_inverse_of_relative_path() {
         for (root, path, expected) in [
             ("/", "/", ""),
             ("/", "/a/b", "/a/b"),

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_round_trips_through_json_line() {
+    fn record_is_unchanged_after_json_round_trip() {
         for (data, is_ephemeral) in [("on \"{\n", false), ("", true)] {
             let record = Record {
                 path: "/a/ü \"b\"".to_owned(),

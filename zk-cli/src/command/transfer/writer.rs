@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interim_acl_grants_read_only_to_readers_of_both_acls() {
+    fn interim_acl_keeps_read_permission_only_if_both_acls_grant_it() {
         let entry = |perms, id: &'static str| Acl {
             perms,
             id: Id::new("digest", id),

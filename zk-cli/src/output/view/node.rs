@@ -326,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn non_utf8_data_uses_base64_json_key() {
+    fn non_utf8_data_is_base64_encoded_in_json() {
         let render = |data: &'static [u8]| {
             let data = Bytes::from_static(data);
             let (path, stat) = ("/a", None);

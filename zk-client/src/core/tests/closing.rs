@@ -4,7 +4,7 @@ use super::*;
 use crate::core::teardown::CLOSE_ON_DROP_TIMEOUT_MS;
 
 #[test]
-fn fs_c16_close_is_sent_after_submitted_requests() {
+fn fs_c16_close_request_is_sent_after_earlier_requests() {
     let mut script = Script::connected(config(1));
     let before = script.submit(OpCode::EXISTS, "/a", None);
     script.input(Input::Close);
@@ -25,7 +25,7 @@ fn fs_c16_close_is_sent_after_submitted_requests() {
 }
 
 #[test]
-fn fs_c16_close_is_sent_after_queued_requests() {
+fn fs_c16_close_request_is_sent_after_queued_requests() {
     let mut script = Script::connected(Config {
         max_in_flight: 1,
         ..config(1)
@@ -41,7 +41,7 @@ fn fs_c16_close_is_sent_after_queued_requests() {
 
 /// Lock holders must be notified before the server can grant their locks to another client.
 #[test]
-fn fs_c16_state_is_closed_before_close_session_is_sent() {
+fn fs_c16_closed_state_is_published_before_close_request_is_sent() {
     let mut script = Script::connected(config(1));
     script.input(Input::Close);
     assert_eq!(script.states(), [SessionState::Closed]);
@@ -57,7 +57,7 @@ fn fs_c16_state_is_closed_before_close_session_is_sent() {
 /// A read-only server cannot forward the close to the quorum, and may not know about a live
 /// session.
 #[test]
-fn fs_c17_read_only_server_cannot_confirm_close() {
+fn fs_c17_close_is_resent_if_read_only_server_replies() {
     let mut script = Script::connected(Config {
         allow_read_only: true,
         ..config(2)
@@ -84,7 +84,7 @@ fn fs_c17_read_only_server_cannot_confirm_close() {
 }
 
 #[test]
-fn fs_c16_close_skips_reconnect_backoff() {
+fn fs_c16_closing_client_reconnects_without_backoff() {
     for input in [Input::Close, Input::HandlesDropped] {
         let mut script = Script::connected(Config {
             jitter_ms: 0,
@@ -106,7 +106,7 @@ fn fs_c16_close_skips_reconnect_backoff() {
 }
 
 #[test]
-fn fs_c16_close_terminates_in_every_connection_phase() {
+fn fs_c16_client_can_be_closed_in_every_connection_phase() {
     // The server never replies.
     let mut script = Script::connected(config(1));
     script.input(Input::Close);

@@ -97,7 +97,7 @@ fn fs_c7_read_timeout_uses_negotiated_session_timeout() {
 }
 
 #[test]
-fn fs_c17_moves_from_read_only_to_writable_server() {
+fn fs_c17_client_moves_from_read_only_to_writable_server() {
     let mut script = Script::new(Config {
         allow_read_only: true,
         ..config(2)
@@ -194,7 +194,7 @@ fn fs_c8_backoff_grows_when_server_rejects_set_watches() {
 }
 
 #[test]
-fn handshake_timeout_moves_to_next_host() {
+fn client_tries_next_host_after_handshake_timeout() {
     let mut script = Script::new(config(3));
     let first = script.advance_until_connect();
     script.start_handshake();

@@ -25,7 +25,7 @@ fn fail_attempts(script: &mut Script, until: u64) {
 }
 
 #[test]
-fn fs_c13_requests_time_out_before_first_connection() {
+fn fs_c13_requests_time_out_if_client_never_connects() {
     let mut script = Script::new(config(2));
     script.now = 1_000;
     let first = script.submit(OpCode::CREATE2, "/a", None);
@@ -79,7 +79,7 @@ fn fs_c13_requests_time_out_before_first_connection() {
 }
 
 #[test]
-fn fs_c6_queued_requests_outlive_session_until_connection_timeout() {
+fn fs_c6_queued_requests_wait_for_connection_timeout_even_if_session_expires() {
     let mut script = Script::connected(config(1));
     script.disconnect();
     let before_expiry = script.submit(OpCode::CREATE2, "/a", None);
@@ -103,7 +103,7 @@ fn fs_c6_queued_requests_outlive_session_until_connection_timeout() {
 }
 
 #[test]
-fn fs_c5_unreachable_error_describes_each_silent_host() {
+fn fs_c5_unreachable_error_explains_why_each_host_timed_out() {
     let mut script = Script::new(Config {
         connection_timeout_ms: T + 50,
         ..config(2)
@@ -122,7 +122,7 @@ fn fs_c5_unreachable_error_describes_each_silent_host() {
 }
 
 #[test]
-fn add_auth_times_out_but_keeps_credentials() {
+fn credentials_are_kept_after_add_auth_times_out() {
     let mut script = Script::connected(config(1));
     let auth = || Bytes::from_static(b"a:b").into();
     // The auth packet is in flight when the connection drops, which starts the timeout.
@@ -145,7 +145,7 @@ fn add_auth_times_out_but_keeps_credentials() {
 }
 
 #[test]
-fn max_connection_timeout_never_fires() {
+fn requests_never_time_out_if_connection_timeout_is_u64_max() {
     let mut script = Script::new(Config {
         connection_timeout_ms: u64::MAX,
         ..config(1)

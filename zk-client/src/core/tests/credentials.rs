@@ -44,7 +44,7 @@ fn fs_c15_auth_failure_terminates_client() {
 
 /// A successful handshake does not mean that the server accepts the credentials.
 #[test]
-fn fs_c15_connected_is_published_only_after_auth_succeeds() {
+fn fs_c15_connected_state_is_published_only_after_auth_succeeds() {
     let secret = || Secret::from(Bytes::from_static(b"bob:hunter2"));
     let with_two = || Config {
         credentials: vec![("a".to_owned(), secret()), ("b".to_owned(), secret())],

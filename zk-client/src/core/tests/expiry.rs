@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn fs_c6_expired_handshake_ends_watches_and_starts_new_session() {
+fn fs_c6_client_ends_watches_and_starts_new_session_when_server_reports_expiry() {
     let mut script = Script::connected(config(1));
     script.watch(OpCode::GET_DATA, "/a", WatchKind::Data, ErrorCode::OK);
     script.watch(
@@ -47,7 +47,7 @@ fn fs_c6_expired_handshake_ends_watches_and_starts_new_session() {
 }
 
 #[test]
-fn fs_c18_queued_write_fails_after_write_lost_with_session() {
+fn fs_c18_queued_write_fails_if_session_expires_with_write_in_flight() {
     let mut script = Script::connected(Config {
         max_in_flight: 2,
         ..config(1)
@@ -74,7 +74,7 @@ fn fs_c18_queued_write_fails_after_write_lost_with_session() {
 }
 
 #[test]
-fn fs_c6_expiry_without_renewal_terminates_client() {
+fn fs_c6_client_terminates_on_expiry_if_renewal_is_disabled() {
     let mut script = Script::connected(Config {
         renew_session: false,
         ..config(1)
@@ -96,7 +96,7 @@ fn fs_c6_expiry_without_renewal_terminates_client() {
 }
 
 #[test]
-fn session_expires_locally_without_server() {
+fn session_expires_locally_if_no_server_is_reachable() {
     let mut script = Script::connected(config(2));
     script.disconnect();
     script.log.clear();
@@ -114,7 +114,7 @@ fn session_expires_locally_without_server() {
 }
 
 #[test]
-fn fs_k3_long_pause_reports_session_loss_before_buffered_replies() {
+fn fs_k3_session_loss_is_reported_before_buffered_replies_after_long_pause() {
     let mut script = Script::connected(config(1));
     script.watch(OpCode::GET_DATA, "/a", WatchKind::Data, ErrorCode::OK);
     let caller = script.submit(OpCode::EXISTS, "/a", None);
@@ -150,7 +150,7 @@ fn safety_deadline(script: &Script) -> Option<u64> {
 }
 
 #[test]
-fn fs_k3_without_heartbeats_safety_deadline_follows_last_reply() {
+fn fs_k3_replies_extend_safety_deadline_if_heartbeats_are_disabled() {
     let mut script = Script::connected(Config {
         quorum_heartbeat: false,
         ..config(1)
@@ -201,7 +201,7 @@ fn fs_c7_shorter_timeout_after_reconnect_shortens_safety_deadline() {
 
 /// A partitioned server cannot report session activity to the rest of the ensemble.
 #[test]
-fn fs_k3_read_only_replies_do_not_extend_safety_deadline() {
+fn fs_k3_replies_from_read_only_server_do_not_extend_safety_deadline() {
     let read_only = || Config {
         allow_read_only: true,
         quorum_heartbeat: false,
@@ -229,7 +229,7 @@ fn fs_k3_read_only_replies_do_not_extend_safety_deadline() {
 }
 
 #[test]
-fn fs_c16_closing_session_has_no_safety_deadline() {
+fn fs_c16_session_has_no_safety_deadline_while_closing() {
     for input in [Input::Close, Input::HandlesDropped] {
         let mut script = Script::connected(config(1));
         script.input(input);
@@ -239,7 +239,7 @@ fn fs_c16_closing_session_has_no_safety_deadline() {
 }
 
 #[test]
-fn fs_k3_delayed_reply_renews_session_from_send_time() {
+fn fs_k3_delayed_reply_renews_session_as_of_when_request_was_sent() {
     let mut script = Script::connected(config(1));
     let sent_at = script.now + 100;
     script.now = sent_at;
@@ -267,7 +267,7 @@ fn fs_k3_delayed_reply_renews_session_from_send_time() {
 }
 
 #[test]
-fn fs_k3_each_reply_renews_session_from_its_own_send_time() {
+fn fs_k3_each_reply_renews_session_as_of_when_its_request_was_sent() {
     let mut script = Script::connected(config(1));
     script.now = 1_000;
     script.submit(OpCode::EXISTS, "/a", None);
@@ -296,7 +296,7 @@ fn fs_k3_each_reply_renews_session_from_its_own_send_time() {
 }
 
 #[test]
-fn fs_k3_handshake_renews_session_from_send_time() {
+fn fs_k3_handshake_renews_session_as_of_when_connect_request_was_sent() {
     let mut script = Script::new(config(1));
     script.advance_until_connect();
     script.now = 500;
@@ -348,7 +348,7 @@ fn fs_k3_session_errors_and_auth_replies_do_not_renew_session() {
 }
 
 #[test]
-fn fs_k3_disconnects_from_server_that_sends_events_but_ignores_pings() {
+fn fs_k3_client_disconnects_if_server_sends_events_but_ignores_pings() {
     let mut script = Script::connected(config(1));
     let mut pings = 0;
     while script.states().is_empty() {
@@ -365,7 +365,7 @@ fn fs_k3_disconnects_from_server_that_sends_events_but_ignores_pings() {
 }
 
 #[test]
-fn fs_k3_short_pause_discards_buffered_replies_and_reconnects() {
+fn fs_k3_client_discards_buffered_replies_and_reconnects_after_short_pause() {
     let mut script = Script::connected(config(1));
     let caller = script.submit(OpCode::EXISTS, "/a", None);
     script.sent();
@@ -381,7 +381,7 @@ fn fs_k3_short_pause_discards_buffered_replies_and_reconnects() {
 
 /// When a stall in the client causes the expiry, the loss reason must point to it.
 #[test]
-fn loss_reason_reports_stalled_task() {
+fn session_loss_is_attributed_to_stalled_task() {
     // The session expires locally in the first case and on the server in the second.
     for late in [T * 3 / 2, T * 9 / 10] {
         let mut script = Script::connected(config(1));

@@ -77,7 +77,7 @@ fn oversized_request_fails_without_being_sent() {
 }
 
 #[test]
-fn watch_too_large_for_set_watches_is_rejected() {
+fn watch_is_rejected_if_path_is_too_long_to_restore() {
     let mut script = Script::connected(config(1));
     // The read alone would fit.
     let rejected = script.submit_watch(MAX_REQUEST_BYTES - 20, WatchKind::Data);
@@ -170,7 +170,7 @@ fn oversized_reply_fails_only_its_own_request() {
 }
 
 #[test]
-fn oversized_reply_leaves_no_watch() {
+fn watch_is_removed_if_reply_is_oversized() {
     let mut script = Script::connected(config(1));
     let caller = script.submit(OpCode::GET_CHILDREN2, "/a", Some(WatchKind::Child));
     script.sent();
@@ -186,7 +186,7 @@ fn oversized_reply_leaves_no_watch() {
 }
 
 #[test]
-fn oversized_event_is_reported_as_gap() {
+fn oversized_watch_event_is_replaced_by_gap_event() {
     let mut script = Script::connected(config(1));
     script.watch(OpCode::ADD_WATCH, "/", WatchKind::Recursive, ErrorCode::OK);
     let path = format!("/{}", "p".repeat(MAX_REPLY_BYTES));
@@ -203,7 +203,7 @@ fn oversized_event_is_reported_as_gap() {
 
 /// A slow connection must not be mistaken for a dead one.
 #[test]
-fn slow_large_reply_keeps_connection_alive() {
+fn connection_stays_alive_while_large_reply_arrives_slowly() {
     for length in [MAX_REPLY_BYTES, MAX_REPLY_BYTES + 1] {
         let mut script = Script::connected(config(1));
         let caller = script.submit(OpCode::GET_CHILDREN2, "/a", None);
@@ -238,7 +238,7 @@ fn slow_large_reply_keeps_connection_alive() {
 /// Each ping reply counts from its own ping's send time, however many pings piled up during a large
 /// reply.
 #[test]
-fn fs_k3_ping_replies_delayed_by_large_reply_count_from_send_time() {
+fn fs_k3_delayed_ping_replies_do_not_overextend_safety_deadline() {
     let mut script = Script::connected(config(1));
     script.submit(OpCode::GET_CHILDREN2, "/a", None);
     script.sent();

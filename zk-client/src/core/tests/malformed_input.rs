@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn fs_c14_malformed_frames_drop_connection() {
+fn fs_c14_client_disconnects_on_malformed_frame() {
     let malformed: [&[u8]; 9] = [
         &[0xff, 0xff, 0xff, 0xff],
         // An oversized reply that matches no request.
@@ -37,7 +37,7 @@ fn fs_c14_malformed_frames_drop_connection() {
 }
 
 #[test]
-fn fs_c14_invalid_connect_response_establishes_no_session() {
+fn fs_c14_invalid_connect_response_does_not_establish_session() {
     let zero_session_id = connect_response(SessionId(0), T, false);
     let expired = connect_response(SessionId(0), 0, false);
     for bytes in [&b"\0\0\0\x02hi"[..], &expired, &zero_session_id] {

@@ -57,7 +57,7 @@ impl Script {
 }
 
 #[test]
-fn heartbeat_is_check_of_any_version() {
+fn heartbeat_is_multi_that_only_checks_config_node() {
     let multi =
         MultiRequest::decode(&mut Reader::new(&QUORUM_HEARTBEAT.into(), "Multi")).map(|multi| {
             let path = "/zookeeper/config".into();
@@ -67,7 +67,7 @@ fn heartbeat_is_check_of_any_version() {
 }
 
 #[test]
-fn idle_session_sends_no_heartbeats_and_pings_do_not_extend_deadline() {
+fn safety_deadline_is_not_extended_by_pings_alone() {
     let mut script = Script::connected(config(1));
     assert_eq!(script.safe_ms(), T);
     assert_eq!(script.serve(2 * T, ErrorCode::OK), (0, 0));
@@ -75,7 +75,7 @@ fn idle_session_sends_no_heartbeats_and_pings_do_not_extend_deadline() {
 }
 
 #[test]
-fn heartbeats_keep_deadline_ahead_while_holding() {
+fn heartbeats_keep_extending_safety_deadline_until_stopped() {
     // A check that fails after the session check is still committed.
     for result in [ErrorCode::OK, ErrorCode::NO_AUTH, ErrorCode::NO_NODE] {
         let mut script = Script::holding(config(1));
@@ -89,7 +89,7 @@ fn heartbeats_keep_deadline_ahead_while_holding() {
 }
 
 #[test]
-fn application_writes_replace_heartbeats() {
+fn heartbeats_are_skipped_while_application_is_writing() {
     let mut script = Script::holding(config(1));
     for _ in 0..100 {
         script.submit(OpCode::SET_DATA, "/a", None);
@@ -102,7 +102,7 @@ fn application_writes_replace_heartbeats() {
 }
 
 #[test]
-fn rejected_heartbeats_prove_nothing_and_back_off() {
+fn rejected_heartbeats_back_off_and_do_not_extend_deadline() {
     for result in [ErrorCode::SESSION_EXPIRED, ErrorCode::SESSION_MOVED] {
         let mut script = Script::holding(config(1));
         let (heartbeats, min_safe_ms) = script.serve(2 * T, result);
@@ -124,7 +124,7 @@ fn handshake_extends_deadline_only_after_commit() {
 }
 
 #[test]
-fn read_only_server_gets_no_heartbeats_and_proves_nothing() {
+fn read_only_server_gets_no_heartbeats_and_does_not_extend_deadline() {
     let mut script = Script::holding(Config {
         allow_read_only: true,
         ..config(1)
@@ -136,7 +136,7 @@ fn read_only_server_gets_no_heartbeats_and_proves_nothing() {
 }
 
 #[test]
-fn heartbeat_timeout_fails_over_before_deadline() {
+fn client_disconnects_before_safety_deadline_if_heartbeat_times_out() {
     let mut script = Script::holding(config(3));
     script.serve(2 * T, ErrorCode::OK);
     while script.states().is_empty() {
@@ -150,7 +150,7 @@ fn heartbeat_timeout_fails_over_before_deadline() {
 }
 
 #[test]
-fn opting_out_trusts_replies_and_sends_no_heartbeats() {
+fn replies_alone_extend_deadline_if_heartbeats_are_disabled() {
     let mut script = Script::holding(Config {
         quorum_heartbeat: false,
         ..config(1)
@@ -164,7 +164,7 @@ fn opting_out_trusts_replies_and_sends_no_heartbeats() {
 
 /// The other hosts refuse connections until their election ends, like Apache ZooKeeper.
 #[test]
-fn holder_reconnects_in_time_despite_frozen_host_and_backoff() {
+fn client_reconnects_before_safety_deadline_even_if_one_host_is_frozen() {
     for (frozen, phase) in (0..4).flat_map(|frozen| (0..10).map(move |phase| (frozen, phase))) {
         let mut script = Script::holding(config(3));
         script.serve(2 * T + phase * T / 30, ErrorCode::OK);

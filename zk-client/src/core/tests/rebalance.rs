@@ -23,7 +23,7 @@ fn has_disconnected(script: &Script) -> bool {
 }
 
 #[test]
-fn removed_host_is_drained_before_moving() {
+fn client_waits_for_replies_before_leaving_removed_host() {
     let mut script = Script::connected(config(1));
     let in_flight = script.submit(OpCode::CREATE, "/a", None);
     script.sent();
@@ -54,7 +54,7 @@ fn removed_host_is_drained_before_moving() {
 }
 
 #[test]
-fn drain_times_out_after_one_second() {
+fn client_leaves_removed_host_after_one_second_without_reply() {
     let mut script = Script::connected(config(1));
     let in_flight = script.submit(OpCode::CREATE, "/a", None);
     script.input(Input::UpdateHosts(host_names(&[2])));
@@ -67,7 +67,7 @@ fn drain_times_out_after_one_second() {
 }
 
 #[test]
-fn reordered_host_list_keeps_connection() {
+fn client_stays_connected_when_hosts_are_reordered() {
     let mut script = Script::connected(config(3));
     script.input(Input::UpdateHosts(host_names(&[3, 1, 2])));
     script.advance(200);
@@ -111,7 +111,7 @@ fn connect_attempt_to_removed_host_is_aborted() {
 }
 
 #[test]
-fn host_list_update_restarts_probe() {
+fn probe_is_restarted_when_host_list_changes() {
     let mut script = Script::new(Config {
         allow_read_only: true,
         ..config(2)

@@ -147,7 +147,7 @@ fn in_flight_requests_are_bounded() {
 }
 
 #[test]
-fn unimplemented_reply_may_overtake_earlier_requests() {
+fn unimplemented_error_may_arrive_before_earlier_replies() {
     let mut script = Script::connected(config(1));
     let write = script.submit(OpCode::SET_DATA, "/a", None);
     let watch = script.submit(OpCode::ADD_WATCH, "/a", Some(WatchKind::Persistent));
@@ -169,7 +169,7 @@ fn unimplemented_reply_may_overtake_earlier_requests() {
 }
 
 #[test]
-fn only_early_rejections_may_arrive_out_of_order() {
+fn out_of_order_reply_is_accepted_only_for_specific_errors() {
     use ErrorCode as E;
     for code in [E::NOT_READ_ONLY, E::NO_AUTH, E::INVALID_ACL] {
         let mut script = Script::connected(config(1));

@@ -197,7 +197,7 @@ impl Model {
 }
 
 #[test]
-fn fs_c8_disconnect_between_set_watches_batches_loses_no_event() {
+fn fs_c8_no_event_is_lost_if_connection_drops_while_restoring_watches() {
     // The number of the four `setWatches` replies that arrive on the first and second connection.
     for (first, second) in (0..=4).flat_map(|first| (0..=4).map(move |second| (first, second))) {
         let mut model = Model::new();

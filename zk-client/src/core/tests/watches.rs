@@ -46,7 +46,7 @@ fn fs_c8_watches_are_restored_with_last_zxid() {
 }
 
 #[test]
-fn fs_c8_rejected_set_watches_drops_connection() {
+fn fs_c8_client_reconnects_if_server_refuses_to_restore_watches() {
     let mut script = Script::connected(config(1));
     script.watch(OpCode::GET_DATA, "/data", WatchKind::Data, ErrorCode::OK);
     script.disconnect();
@@ -130,7 +130,7 @@ fn fs_c9_watch_is_not_registered_when_request_is_lost() {
 }
 
 #[test]
-fn fs_c10_event_is_delivered_before_following_reply() {
+fn fs_c10_event_is_delivered_before_later_reply() {
     let mut script = Script::connected(config(1));
     script.watch(OpCode::GET_DATA, "/a", WatchKind::Data, ErrorCode::OK);
     script.submit(OpCode::SET_DATA, "/a", None);
@@ -149,7 +149,7 @@ fn fs_c10_event_is_delivered_before_following_reply() {
 }
 
 #[test]
-fn persistent_watches_get_gap_after_restore() {
+fn persistent_watches_receive_gap_event_once_restored() {
     let mut script = Script::connected(config(1));
     script.watch(
         OpCode::ADD_WATCH,
@@ -248,7 +248,7 @@ fn watches_on_same_path_do_not_cancel_each_other() {
 }
 
 #[test]
-fn read_covered_by_rejected_persistent_watch_fails() {
+fn read_fails_if_it_relies_on_rejected_persistent_watch() {
     let mut script = Script::connected(config(1));
     let rejected = script.submit(OpCode::ADD_WATCH, "/a", Some(WatchKind::Persistent));
     let read = script.submit(OpCode::GET_DATA, "/a", Some(WatchKind::Data));

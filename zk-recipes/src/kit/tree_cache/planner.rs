@@ -496,7 +496,7 @@ mod tests {
 
     /// A worked example of a scan. See `model` for the randomized tests.
     #[test]
-    fn curator_153_child_deleted_before_read_does_not_block_load() {
+    fn curator_153_load_completes_if_child_is_deleted_before_it_is_read() {
         let mut tree = Tree::new(ZPath::new("/top").unwrap());
         let mut planner = ReadPlanner::new(usize::MAX, false, 10);
         planner.rescan(&tree, WatchMode::Persistent);
@@ -530,7 +530,7 @@ mod tests {
     /// A restarted process replaces its predecessor's node in one transaction, which produces two
     /// events.
     #[test]
-    fn replaced_node_stays_cached_with_keep_replaced() {
+    fn replaced_node_stays_cached_if_keep_replaced_is_set() {
         let node = |zxid| {
             let stat = Stat {
                 czxid: Zxid(zxid),

@@ -186,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn record_round_trips_name_stat_and_data(
+        fn record_preserves_name_stat_and_data(
             name in ".{0,200}",
             fields in proptest::array::uniform11(field_value()),
             data in proptest::collection::vec(any::<u8>(), 0..300),

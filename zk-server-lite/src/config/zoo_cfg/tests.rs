@@ -25,7 +25,7 @@ fn read_bytes(bytes: &[u8]) -> (Result<ServerConfig, ConfigErrors>, Vec<String>)
 }
 
 #[test]
-fn debian_default_config_warns_only_about_ensemble_keys() {
+fn debian_default_config_produces_warnings_only_for_ensemble_keys() {
     let (config, warnings) = parse_with_base(
         "initLimit=10\nsyncLimit=5\nmaxClientCnxns=60\nautopurge.snapRetainCount=1\n",
     )
@@ -155,7 +155,7 @@ fn container_config(my_id: Option<&str>) -> (tempfile::TempDir, String) {
 }
 
 #[test]
-fn single_server_line_configures_standalone_server() {
+fn server_is_standalone_if_config_has_one_server_line() {
     let address = |my_id: Option<&str>, lines: &str| {
         let (_dir, text) = container_config(my_id);
         let ParsedConfig { config, warnings } = parse(&format!("{text}{lines}"));
@@ -215,7 +215,7 @@ fn parse_as_member(my_id: &str, lines: &str) -> ParsedConfig {
 }
 
 #[test]
-fn multiple_server_lines_configure_ensemble() {
+fn server_is_ensemble_member_if_config_has_multiple_server_lines() {
     let lines = "server.1=a:2888:3888;2181\nserver.2=b:2888:3888:participant\nserver.3=[::1]:1:2:observer;c:3\nclientPort=2182";
     let parsed = parse_as_member("2\n", lines);
     assert_eq!(parsed.warnings, []);
@@ -292,7 +292,7 @@ fn members_are_read_from_dynamic_config_file() {
 }
 
 #[test]
-fn ensemble_settings_apply_to_members_and_warn_in_standalone() {
+fn ensemble_settings_take_effect_only_on_ensemble_members() {
     let lines = "cnxTimeout=5000\nleaderServes=no\nreconfigEnabled=true\npeerType=observer\nsyncEnabled=false\nclientPort=1\nzkServerLite.leaderWait=5000";
     let warning_texts = |parsed: ParsedConfig| {
         let warnings = parsed.warnings.iter().map(ToString::to_string);
@@ -458,7 +458,7 @@ fn all_errors_are_reported_together() {
 
 /// Apache ZooKeeper 3.8 also accepts this file, despite the invalid first value.
 #[test]
-fn duplicate_key_uses_last_value_and_warns() {
+fn duplicate_key_overrides_earlier_value_with_warning() {
     let (config, warnings) =
         read_bytes(b"tickTime=abc\nclientPort=1\nzookeeper.tickTime=7\ntickTime=2000\ndataDir=/d");
     assert_eq!(config.unwrap().tick_ms, 2000);
@@ -541,14 +541,14 @@ fn unenforceable_restrictions_prevent_startup() {
 /// Quorum authentication is unsupported, so a member must not open its quorum or election port when
 /// the configuration requires it.
 #[test]
-fn cve_2018_8012_member_authentication_is_not_ignored() {
+fn cve_2018_8012_quorum_auth_settings_prevent_startup() {
     for key in ["enableSasl", "learnerRequireSasl", "serverRequireSasl"] {
         assert_rejected(&format!("quorum.auth.{key}=true"));
     }
 }
 
 #[test]
-fn restriction_in_dynamic_config_file_is_not_ignored() {
+fn access_restriction_in_dynamic_config_file_prevents_startup() {
     let dynamic = tempfile::NamedTempFile::new().unwrap();
     for key in ["sslQuorum", "sessionRequireClientSASLAuth"] {
         let text = format!("server.1=a:1:2;5\nserver.2=b:1:2;6\n{key}=true");
@@ -560,7 +560,7 @@ fn restriction_in_dynamic_config_file_is_not_ignored() {
 }
 
 #[test]
-fn non_restrictive_security_settings_only_warn() {
+fn security_settings_produce_only_warnings_if_they_do_not_restrict_access() {
     let readable = tempfile::NamedTempFile::new().unwrap();
     for lines in [
         "secureClientPort=2281",
@@ -589,7 +589,7 @@ fn non_restrictive_security_settings_only_warn() {
 }
 
 #[test]
-fn jvm_flag_is_rejected_and_wrapped_password_is_not_logged() {
+fn diagnostics_omit_password_in_jvm_flag_or_wrapped_line() {
     let base = "dataDir=/data\nclientPort=2181\n";
     let flag = parse(&format!("{base}-Dzookeeper.ssl.keyStore.password=hunter2"));
     let error = flag.config.unwrap_err().to_string();

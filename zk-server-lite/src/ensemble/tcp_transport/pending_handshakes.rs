@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oldest_pending_handshake_is_evicted_when_full() {
+    fn oldest_pending_handshake_is_evicted_when_limit_is_reached() {
         let mut pending = PendingHandshakes::default();
         let mut slots: Vec<_> = (0..MAX_PENDING_HANDSHAKES)
             .map(|_| pending.admit(true))
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_handshake_is_pending_without_free_fds() {
+    fn only_newest_handshake_is_kept_when_fds_are_exhausted() {
         let mut pending = PendingHandshakes::default();
         let (mut first, evicted) = pending.admit(false);
         assert!(!evicted && !first.is_evicted());

@@ -40,7 +40,7 @@ fn encode_snapshot(nodes: i32) -> BytesMut {
 
 /// Chunks must be large, because each one costs a round trip to the member's thread.
 #[tokio::test]
-async fn snapshot_is_delivered_in_multi_node_chunks() {
+async fn snapshot_chunks_contain_multiple_nodes() {
     let (mut leader, learner) = socket_pair().await;
     let inbox = Arc::new(Inbox::default());
     let (closed_tx, mut closed_rx) = mpsc::unbounded_channel();
@@ -86,7 +86,7 @@ async fn snapshot_is_delivered_in_multi_node_chunks() {
 
 /// A snapshot from a learner could interfere with one that the member is receiving from its leader.
 #[tokio::test]
-async fn snap_on_inbound_connection_closes_it() {
+async fn inbound_connection_is_closed_if_peer_sends_snapshot() {
     let (mut client, accepted) = socket_pair().await;
     let inbox = Arc::new(Inbox::default());
     let (closed_tx, mut closed_rx) = mpsc::unbounded_channel();
@@ -117,7 +117,7 @@ async fn snap_on_inbound_connection_closes_it() {
 
 /// The limit bounds the memory that each unidentified connection can use.
 #[tokio::test]
-async fn oversized_first_packet_closes_inbound_connection() {
+async fn inbound_connection_is_closed_if_first_packet_is_too_large() {
     let (mut client, accepted) = socket_pair().await;
     let inbox = Arc::new(Inbox::default());
     let (closed_tx, mut closed_rx) = mpsc::unbounded_channel();
@@ -212,7 +212,7 @@ async fn slow_follower_disk_applies_backpressure_to_leader() {
 
 /// With Nagle's algorithm on either side, every other transaction would wait for a delayed TCP ACK.
 #[tokio::test]
-async fn peer_sockets_enable_nodelay_and_keepalive() {
+async fn peer_sockets_have_nodelay_and_keepalive_enabled() {
     let (outbound, accepted) = socket_pair().await;
     for stream in [outbound, accepted] {
         let stream = configure_stream(stream).unwrap();
@@ -222,7 +222,7 @@ async fn peer_sockets_enable_nodelay_and_keepalive() {
 }
 
 #[test]
-fn resolved_addresses_sort_ipv4_first_as_in_java() {
+fn ipv4_addresses_are_sorted_before_ipv6_as_in_java() {
     let addresses = |list: [&str; 3]| list.map(|address| address.parse().unwrap()).to_vec();
     assert_eq!(
         sort_ipv4_first(addresses(["[::1]:1", "127.0.0.2:1", "127.0.0.1:1"])),
@@ -232,7 +232,7 @@ fn resolved_addresses_sort_ipv4_first_as_in_java() {
 
 /// Covers `quorumListenOnAllIPs`.
 #[tokio::test]
-async fn listen_on_all_ips_accepts_ipv4_and_ipv6() {
+async fn listener_accepts_ipv4_and_ipv6_if_listen_on_all_ips_is_set() {
     let config = TransportConfig {
         my_id: ServerId(1),
         members: HashMap::new(),

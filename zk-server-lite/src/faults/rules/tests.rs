@@ -74,7 +74,7 @@ fn dropped_indices(
 }
 
 #[test]
-fn request_filter_requires_all_conditions() {
+fn request_filter_matches_only_if_all_conditions_are_met() {
     let ok = ErrorCode::OK;
     let multi = MultiRequest {
         ops: vec![
@@ -138,7 +138,7 @@ fn request_filter_requires_all_conditions() {
 }
 
 #[test]
-fn drop_reply_fires_once_and_keeps_earlier_replies() {
+fn drop_rule_discards_only_the_first_matching_reply() {
     let mut rules = Rules::default();
     let effect = Effect::DropReply(Operation::Create.succeeded(), AfterDrop::Blackhole);
     rules.add(effect, "lost");
@@ -162,7 +162,7 @@ fn drop_reply_fires_once_and_keeps_earlier_replies() {
 }
 
 #[test]
-fn delay_starts_at_first_matching_reply_and_stays_active() {
+fn delay_rule_applies_to_every_matching_reply() {
     let mut rules = Rules::default();
     let delay = Duration::from_secs(3);
     rules.add(Effect::Delay(Operation::GetData.into(), delay), "late");
@@ -181,7 +181,7 @@ fn delay_starts_at_first_matching_reply_and_stays_active() {
 }
 
 #[test]
-fn pause_and_refuse_affect_only_target_session() {
+fn pause_and_refuse_rules_do_not_affect_other_sessions() {
     let handshake = |session_id| {
         let handshake = ConnectRequest {
             protocol_version: 0,

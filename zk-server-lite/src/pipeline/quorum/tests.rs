@@ -209,7 +209,7 @@ fn non_serving_leader_closes_client_connections_immediately() {
 }
 
 #[test]
-fn leaderless_member_keeps_clients_until_leader_wait_elapses() {
+fn member_without_leader_disconnects_clients_only_after_leader_wait() {
     let wait = Duration::from_secs(7);
     let mut member = IsolatedMember::start_in_ensemble(
         EngineConfig {
@@ -231,7 +231,7 @@ fn leaderless_member_keeps_clients_until_leader_wait_elapses() {
 }
 
 #[test]
-fn full_event_backlog_pauses_applying_txns() {
+fn txns_are_not_applied_while_event_backlog_is_full() {
     const LIMIT_BYTES: usize = 16 << 20;
     let mut member = IsolatedMember::start(EngineConfig::default());
     let path = format!("/{}", "x".repeat(200_000));

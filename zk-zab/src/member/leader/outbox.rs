@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn q2_sync_reply_is_ordered_between_earlier_and_later_commits() {
+    fn q2_sync_reply_is_sent_after_earlier_commits_and_before_later_ones() {
         let zxid = |counter| Zxid::new(1, counter);
         let mut outbox = Outbox::new(zxid(1), false);
         let sync = |after, ping_round| PendingSync {
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn b9_commits_between_syncs_are_coalesced_with_extensions() {
+    fn b9_consecutive_commits_are_merged_if_learner_supports_extensions() {
         let zxid = |counter| Zxid::new(1, counter);
         let mut outbox = Outbox::new(zxid(1), true);
         outbox.push_sync(PendingSync {
