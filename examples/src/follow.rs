@@ -1,10 +1,10 @@
-//! Tracks a node's data or a group's members in a `watch` channel.
+//! Helpers that publish a node's data or a group's members to a tokio `watch` channel.
 //!
-//! Both functions survive connection loss, session expiry and node deletion. They run until they
-//! are dropped or the client is closed.
+//! Both functions survive connection loss, session expiry and node deletion. They run until their
+//! future is dropped or the client is closed.
 //!
-//! A one-shot watch is enough for a single node: rereading after each event can skip intermediate
-//! values, but never misses the latest one.
+//! A one-shot watch is enough for a single node: rereading the node after each event can skip
+//! intermediate values, but never misses the latest value.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,12 +15,15 @@ use zk_client::retry::RetryForever;
 use zk_client::{Client, Error};
 use zk_recipes::Group;
 
-/// Returns a handle that retries until the client is closed, to survive outages of any length.
+/// Returns a client handle that retries requests until the client is closed, so that they survive
+/// an outage of any length.
 fn retry_forever(client: &Client) -> Client {
     client.with_retry(RetryForever::new(Duration::from_millis(100)))
 }
 
-/// Publishes a node's data now and after each change, or `None` while the node does not exist.
+/// Sends a node's data to the `data` channel, initially and after each change.
+///
+/// The value is `None` while the node does not exist.
 ///
 /// # Errors
 /// Fails if the server rejects the read (for example with `NoAuth`) or the client is closed.
@@ -46,15 +49,16 @@ pub async fn node(
             *previous = current;
             is_new
         });
-        // Also completes on session expiry. The next iteration sets the watch in the new session.
+        // The watch also fires if the session expires. The next iteration then sets a watch in the
+        // new session.
         changed.await;
     }
 }
 
-/// Publishes the ids of a group's members now and after each change.
+/// Sends the ids of a group's members to the `ids` channel, initially and after each change.
 ///
 /// # Errors
-/// Same as [`node`].
+/// Fails under the same conditions as [`node`].
 ///
 /// # Cancellation
 /// Cancel safe.

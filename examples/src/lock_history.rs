@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-/// An event in the life of a lock contender.
+/// An event recorded for a client that contends for the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The contender joined the queue.
@@ -14,7 +14,7 @@ pub enum Event {
     Cancelled,
     /// The contender acquired the lock.
     Granted {
-        /// The fencing token of the grant.
+        /// The fencing token that the contender received with the lock.
         token: u64,
     },
     /// The holder is about to release the lock.
@@ -32,7 +32,7 @@ pub enum Event {
     },
 }
 
-/// The events of one run, in order.
+/// The lock events of one program run, in the order they were observed.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     events: Vec<(&'static str, Event)>,
@@ -45,17 +45,17 @@ pub enum Violation {
     TwoHolders {
         /// The existing holder.
         holder: &'static str,
-        /// The contender that acquired the lock.
+        /// The contender that acquired the lock while it was still held.
         intruder: &'static str,
     },
     /// The lock was granted out of queue order.
     OutOfTurn {
         /// The contender that acquired the lock.
         granted: &'static str,
-        /// The contender at the head of the queue.
+        /// The contender at the head of the queue, which should have acquired the lock.
         expected: Option<&'static str>,
     },
-    /// A fencing token did not increase.
+    /// The lock was granted with a fencing token that is not greater than all earlier tokens.
     TokenNotGreater {
         /// The contender that acquired the lock.
         granted: &'static str,
@@ -76,7 +76,7 @@ pub enum Violation {
         /// The former holder.
         holder: &'static str,
     },
-    /// A contender was still waiting or holding the lock at the end.
+    /// A contender was still waiting for the lock or holding it when the history ended.
     Unfinished {
         /// The contender's name.
         contender: &'static str,
@@ -97,7 +97,10 @@ impl fmt::Display for Violation {
                 granted,
                 before,
                 token,
-            } => write!(f, "{granted}'s token {token} is not greater than {before}"),
+            } => write!(
+                f,
+                "{granted}'s fencing token {token} is not greater than the earlier token {before}"
+            ),
             Self::StaleWrite { writer, token } => {
                 write!(
                     f,
@@ -110,7 +113,7 @@ impl fmt::Display for Violation {
             Self::Unfinished { contender } => {
                 write!(
                     f,
-                    "{contender} was still waiting or holding the lock at the end"
+                    "{contender} was still waiting for the lock or holding it when the run ended"
                 )
             }
         }
@@ -134,8 +137,9 @@ impl History {
 
     /// Returns all violations in the history.
     ///
-    /// A holder stops counting as one when its session is killed. It may keep working until it is
-    /// notified, so its later writes are checked against the fencing tokens instead.
+    /// A contender no longer counts as the lock holder once its session is killed. It may keep
+    /// working until it is notified of the loss, so its later writes are checked only for stale
+    /// fencing tokens.
     pub fn violations(&self) -> Vec<Violation> {
         let mut violations = Vec::new();
         let mut queue: VecDeque<&'static str> = VecDeque::new();

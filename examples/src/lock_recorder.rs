@@ -10,7 +10,8 @@ use crate::lock_history::{Event, History};
 pub struct Recorder {
     started: Instant,
     history: Mutex<History>,
-    /// The simulated resource, which rejects tokens lower than the highest it has seen.
+    /// The highest fencing token that the simulated resource has seen. Writes with a lower token
+    /// are rejected.
     highest_token: Mutex<u64>,
 }
 
@@ -60,7 +61,9 @@ impl Recorder {
         locked(&self.history).grants()
     }
 
-    /// Prints any violations, or a success line ending in `summary`. Returns `true` on success.
+    /// Checks the history and prints the result. Returns `true` if there are no violations.
+    ///
+    /// On success, `summary` is appended to the printed line.
     pub fn report(&self, summary: &str) -> bool {
         let history = locked(&self.history);
         let violations = history.violations();
@@ -69,7 +72,8 @@ impl Recorder {
         }
         if violations.is_empty() {
             println!(
-                "correct: {} grants, one at a time and in queue order; tokens increased; {summary}",
+                "correct: the lock was granted {} times, to one client at a time, in queue order \
+                 and with increasing fencing tokens; {summary}",
                 history.grants()
             );
         }

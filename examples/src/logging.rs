@@ -4,10 +4,10 @@ use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-/// Logs to standard error as `RUST_LOG` selects, for example `zk_client=debug`. The default is
-/// errors only.
+/// Sets up logging to standard error, filtered by `RUST_LOG` (for example `zk_client=debug`).
 ///
-/// This uses [`Targets`] because `EnvFilter` would add a regex engine to the build.
+/// By default, only errors are logged. This uses [`Targets`] because `EnvFilter` would add a regex
+/// engine to the build.
 pub fn init() {
     let errors = || Targets::new().with_default(Level::ERROR);
     let filter = match std::env::var("RUST_LOG").map(|text| text.parse()) {

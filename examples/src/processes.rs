@@ -9,23 +9,27 @@ use nix::unistd::Pid;
 use tokio::process::{Child, ChildStdin, Command};
 use zk_client::Client;
 
-/// Extra time for a successor to receive its watch event and start work on a loaded machine.
+/// Extra time allowed for the process that takes over to receive its watch event and start work,
+/// even on a heavily loaded machine.
 const FAILOVER_MARGIN: Duration = Duration::from_secs(5);
 
-/// Returns the maximum failover time for a killed process with this client's session timeout.
+/// Returns the longest time that failover may take after a process is killed.
 ///
-/// Servers expire a session at the first tick after its timeout. By default the timeout is at least
-/// two ticks, so a tick adds at most half of it.
+/// The killed process is assumed to have the same session timeout as `client`. Servers expire a
+/// session at the first tick after it times out. By default the session timeout is at least two
+/// ticks, so waiting for that tick adds at most half the timeout.
 #[must_use]
 pub fn max_failover_time(client: &Client) -> Duration {
     let timeout = client.session_timeout();
     timeout + timeout / 2 + FAILOVER_MARGIN
 }
 
-/// Exits this process when the parent that started it as a [`Process`] exits or is killed.
+/// Makes this process exit when its parent exits or is killed.
+///
+/// The parent must have started this process with [`Process::start`].
 pub fn exit_with_parent() {
     std::thread::spawn(|| {
-        // The parent never writes, so this returns only when the pipe is closed.
+        // The parent never writes to this pipe, so the read returns only when the pipe is closed.
         let _ = io::stdin().read(&mut [0]);
         std::process::exit(1);
     });
@@ -35,7 +39,8 @@ pub fn exit_with_parent() {
 #[derive(Debug)]
 pub struct Process {
     child: Child,
-    /// Used by [`exit_with_parent`]. Stored separately because `Child::wait` would close it.
+    /// The pipe that keeps a child running after it calls [`exit_with_parent`]. It is stored
+    /// outside `child` because `Child::wait` would close it.
     _stdin: Option<ChildStdin>,
 }
 

@@ -1,4 +1,5 @@
-//! Selects the server for an example: the `--connect` ensemble or an embedded server.
+//! Selects the server that an example uses: the ensemble given with `--connect`, or an embedded
+//! server by default.
 
 use clap::Parser;
 use zk_client::{Client, Error};
@@ -12,7 +13,7 @@ pub struct Args {
     connect: Option<String>,
 }
 
-/// A server to connect to.
+/// The server that an example connects to, either external or embedded.
 #[derive(Debug)]
 pub struct Server {
     hosts: String,
@@ -59,7 +60,9 @@ impl Server {
         &self.hosts
     }
 
-    /// Connects a client with a new session. Each client stands in for a separate process.
+    /// Connects a new client with its own session.
+    ///
+    /// The examples use each client to simulate a separate process.
     ///
     /// # Errors
     /// Fails if no server is reachable.

@@ -14,20 +14,21 @@ use zk_proto::jute::{Decode as _, Encode, Reader};
 use zk_proto::session::{ConnectRequest, ConnectResponse, Password, ReplyHeader, RequestHeader};
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
-/// The timeout per server.
+/// How long to try each server before moving on to the next.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Takes the session over on the first working server in `hosts` (each `host` or `host:port`),
-/// and closes it.
+/// Kills a session by resuming it on a new connection and then closing it.
+///
+/// `hosts` is a comma-separated list of `host` or `host:port` entries, which are tried in order.
 ///
 /// # Errors
 ///
-/// The last server's error, if none completes the exchange.
+/// If the attempt fails on every server, returns the error from the last server.
 ///
 /// # Cancellation
 ///
-/// The session may or may not be closed.
+/// If the future is dropped, the session may or may not have been closed.
 pub async fn kill(hosts: &str, session_id: SessionId, passwd: Password) -> io::Result<()> {
     let takeover = ConnectRequest {
         protocol_version: 0,
@@ -50,7 +51,8 @@ pub async fn kill(hosts: &str, session_id: SessionId, passwd: Password) -> io::R
 }
 
 async fn close_on(host: &str, takeover: &ConnectRequest) -> io::Result<()> {
-    // The session's client reconnects at once, and can take the session back at any point.
+    // The client that owns the session reconnects immediately and can take the session back at any
+    // point, so retry until the session is closed.
     loop {
         match try_close(host, takeover).await {
             Ok(true) => return Ok(()),
@@ -62,10 +64,11 @@ async fn close_on(host: &str, takeover: &ConnectRequest) -> io::Result<()> {
     }
 }
 
-/// Returns whether the server confirmed that the session is gone.
+/// Makes one attempt to close the session. Returns `true` if the server confirms that the session
+/// no longer exists.
 async fn try_close(host: &str, takeover: &ConnectRequest) -> io::Result<bool> {
     let mut stream = match TcpStream::connect(host).await {
-        // The host has no port.
+        // `host` does not include a port, so use the default port.
         Err(error) if error.kind() == InvalidInput => {
             TcpStream::connect((host, DEFAULT_PORT)).await?
         }
@@ -86,7 +89,7 @@ async fn try_close(host: &str, takeover: &ConnectRequest) -> io::Result<bool> {
     Ok(reply.map_err(io::Error::other)?.err == ErrorCode::OK)
 }
 
-/// Sends one frame and returns the next one received.
+/// Sends a request frame and returns the next frame received.
 async fn call(stream: &mut TcpStream, request: &impl Encode) -> io::Result<Bytes> {
     let mut buffer = BytesMut::new();
     let mark = begin_frame(&mut buffer);

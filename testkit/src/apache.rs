@@ -62,7 +62,7 @@ impl Distribution {
     pub fn program(&self) -> Program {
         let options = java::FAST_STARTUP_FLAGS.into_iter().chain([
             "-Dorg.slf4j.simpleLogger.defaultLogLevel=info",
-            // The 3.9 jars come with Log4j.
+            // Sets the log level for ZooKeeper 3.9, whose jars include Log4j.
             "-Dorg.apache.logging.log4j.level=info",
             "-cp",
             &self.class_path,

@@ -1,6 +1,7 @@
 //! Helpers for testing cancel safety.
 //!
-//! They drop a future at each await point, both before and after the awaited event occurs.
+//! These helpers drop a future at each of its await points, either before or after the event that
+//! it is waiting for occurs.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ pub enum DropPoint {
     OnWake(usize),
 }
 
-/// Polls `future` until `point`, then drops it. Returns its output if it completed first.
+/// Polls `future` until `point` is reached, then drops it. Returns the output if the future
+/// completes before that point.
 ///
 /// # Cancellation
 /// Drops `future` early.
@@ -42,7 +44,7 @@ pub async fn drop_at<F: Future>(future: F, point: DropPoint) -> Option<F::Output
     .await
 }
 
-/// Returns both drop points for each poll count below `polls`.
+/// Returns [`DropPoint::AfterPoll`] and [`DropPoint::OnWake`] for each poll count in `0..polls`.
 pub fn drop_points(polls: usize) -> impl Iterator<Item = DropPoint> {
     (0..polls).flat_map(|n| [DropPoint::AfterPoll(n), DropPoint::OnWake(n)])
 }

@@ -24,17 +24,19 @@ mod queue;
 
 pub use queue::{Items, Queue};
 
-/// The channels that the JVM's output is dispatched to, keyed by command id or client name.
+/// The channels that receive the JVM's output, keyed by command id or client name.
 #[derive(Debug, Default)]
 struct Listeners {
     replies: HashMap<u64, oneshot::Sender<String>>,
     revocations: HashMap<String, mpsc::UnboundedSender<()>>,
     items: HashMap<String, mpsc::UnboundedSender<String>>,
-    /// The number of times each client's recipes have been woken.
+    /// For each client, the number of times that a watch event has woken one of its recipes.
     wakeups: HashMap<String, watch::Sender<u64>>,
 }
 
-/// The JVM that hosts the clients. It exits when this process does, because its stdin closes.
+/// The JVM that hosts the Curator clients.
+///
+/// The JVM exits when its stdin closes, so it does not outlive the test process.
 #[derive(Debug)]
 pub struct Curator {
     commands: Mutex<ChildStdin>,
@@ -47,11 +49,12 @@ pub struct Curator {
 
 /// The timeout for compiling and starting the Java program.
 ///
-/// Startup costs several seconds of CPU time, which can take much longer on a loaded machine, so it
-/// does not count against the reply timeout.
+/// Startup needs several seconds of CPU time and can take much longer on a loaded machine, so this
+/// is separate from the timeout for replies.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Long enough to survive a loaded machine or a test that briefly partitions the network.
+/// The default session timeout. It is long enough that sessions survive on a loaded machine and
+/// through a brief network partition.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -122,7 +125,8 @@ impl Curator {
         })
     }
 
-    /// Waits for the program to print `ready`; [`start`](Self::start) only spawns the JVM.
+    /// Waits for the Java program to print `ready`. [`start`](Self::start) spawns the JVM but does
+    /// not wait for it.
     async fn wait_ready(&self) {
         let mut ready = self.ready.clone();
         let ready = tokio::time::timeout(START_TIMEOUT, ready.wait_for(|ready| *ready)).await;
@@ -179,7 +183,8 @@ impl Curator {
         client
     }
 
-    /// Sends a command. The reply arrives once the client has executed it.
+    /// Sends a command to `client` and returns a receiver for the reply, which arrives once the
+    /// command has run.
     fn send(&self, client: &str, command: &str) -> oneshot::Receiver<String> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, reply) = oneshot::channel();
@@ -250,11 +255,13 @@ pub enum Recipe {
     LeaderSelector,
     /// `GroupMember`. Acquiring it joins the group under the client's name.
     GroupMember,
-    /// `DistributedDoubleBarrier` with the given member count. Acquire enters and release leaves.
+    /// `DistributedDoubleBarrier` with the given member count. Acquiring it enters the barrier, and
+    /// releasing it leaves the barrier.
     DoubleBarrier(u32),
-    /// `DistributedBarrier`. Acquire sets the barrier and release removes it.
+    /// `DistributedBarrier`. Acquiring it sets the barrier, and releasing it removes the barrier.
     Barrier,
-    /// An ephemeral `PersistentNode` with the client's name as its data. Release closes it.
+    /// An ephemeral `PersistentNode` with the client's name as its data. Releasing it calls
+    /// `close()`.
     PersistentNode,
     /// `PersistentTtlNode` with the given TTL in milliseconds.
     PersistentTtlNode(u32),
@@ -351,10 +358,10 @@ impl CuratorClient {
             .await;
     }
 
-    /// Returns the holders and waiters that Curator reports: node paths for locks, ids for
-    /// elections.
+    /// Returns the recipe's holders and waiters, as node paths for a lock or participant ids for an
+    /// election.
     ///
-    /// Curator does not support this for [`Recipe::SemaphoreMutex`] and [`Recipe::MultiLock`].
+    /// Curator cannot list the participants of [`Recipe::SemaphoreMutex`] or [`Recipe::MultiLock`].
     ///
     /// # Panics
     /// If the command fails.
@@ -448,10 +455,10 @@ impl CuratorClient {
         request.expect("the Curator JVM is running");
     }
 
-    /// Waits until watch events have woken this client's recipes at least `times` times in total.
+    /// Waits until watch events have woken this client's recipes a total of `times` times or more.
     ///
-    /// Curator wakes recipes on a separate thread, so they can lag behind the events that the
-    /// client has received.
+    /// Curator wakes recipes on a separate thread, so a wakeup can happen some time after the
+    /// client receives the event.
     ///
     /// # Panics
     /// If the count is not reached within [`WAIT_TIMEOUT`].
@@ -466,7 +473,8 @@ impl CuratorClient {
 
     /// Waits until the client has replaced a lost session and notified all its recipes.
     ///
-    /// Each call consumes one recovery.
+    /// Each replaced session completes exactly one call, so a second call waits for the next
+    /// replacement.
     ///
     /// # Panics
     /// If the command fails.
@@ -477,7 +485,8 @@ impl CuratorClient {
         self.call("recovered", "recovered").await;
     }
 
-    /// Closes the session and, unlike dropping the client, waits for the close to complete.
+    /// Closes the session and waits for the close to complete. Dropping the client also closes the
+    /// session, but does not wait.
     ///
     /// # Panics
     /// If the command fails.
@@ -546,12 +555,12 @@ impl CuratorClient {
         self.call(&command, "value set").await;
     }
 
-    /// Adds `delta` to an atomic counter `times` times and returns the value after the last
-    /// addition.
+    /// Adds `delta` to an atomic counter, repeats this until `times` additions are done, and
+    /// returns the resulting value.
     ///
     /// `kind` is `long` for a `DistributedAtomicLong` or `integer` for a
-    /// `DistributedAtomicInteger`. Under contention, the counter is promoted to a lock at
-    /// `<path>-lock`.
+    /// `DistributedAtomicInteger`. Under contention, Curator falls back to a lock at `<path>-lock`
+    /// (`PromotedToLock`).
     ///
     /// # Panics
     /// If the command fails.
@@ -575,8 +584,8 @@ impl CuratorClient {
         self.call(&format!("atomic {path}"), "atomic").await
     }
 
-    /// Sets a `DistributedAtomicValue` to `text` if it equals `expected`. Returns whether it was
-    /// set.
+    /// Sets a `DistributedAtomicValue` to `text` if its current value equals `expected`. Returns
+    /// whether the value was set.
     ///
     /// # Panics
     /// If the command fails.
@@ -588,7 +597,7 @@ impl CuratorClient {
         self.call(&command, "swapped").await == "true"
     }
 
-    /// Writes `text`, which must not contain spaces, to a node with Curator's `compressed()`.
+    /// Writes `text` to a node with Curator's `compressed()`. The text must not contain spaces.
     ///
     /// # Panics
     /// If the command fails.

@@ -23,10 +23,12 @@ pub const SUPER_PASSWORD: &str = "open-sesame";
 /// `DigestAuthenticationProvider.superDigest` for [`SUPER_PASSWORD`].
 pub const SUPER_DIGEST: &str = "super:LP2KnUF9suyHm7CDSqpcMKUtKxE=";
 
-/// Long enough that the session survives on a slow machine without pings.
+/// The session timeout for a dump. The reader sends no pings, so this must be long enough for a
+/// slow machine.
 const SESSION_TIMEOUT_MS: i32 = 60_000;
 
-/// The number of nodes whose reads are pipelined, to keep large dumps fast.
+/// The number of nodes to read in one batch. The reads in a batch are pipelined to keep large dumps
+/// fast.
 const BATCH_NODES: usize = 50;
 
 /// A node as seen by a client.
@@ -36,7 +38,7 @@ pub struct Node {
     pub data: Option<Bytes>,
     /// The full `Stat`, including timestamps.
     pub stat: Stat,
-    /// The ACL, with digests unmasked.
+    /// The node's ACL, including the password digests that the server hides from ordinary clients.
     pub acl: Option<Vec<Acl>>,
 }
 

@@ -113,7 +113,7 @@ impl LineProcess {
 
 impl Drop for LineProcess {
     fn drop(&mut self) {
-        // These fail only if the process has already exited.
+        // `kill` and `wait` fail only if the process has already exited.
         drop(self.child.kill());
         drop(self.child.wait());
     }

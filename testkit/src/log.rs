@@ -36,16 +36,17 @@ pub fn init_from_env() {
 pub struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
 impl LogCapture {
-    /// Captures this thread's events at `level` or more severe, until the guard is dropped.
+    /// Captures the events that this thread logs at `level` or a more severe level, until the
+    /// returned guard is dropped.
     ///
     /// Events from tasks are captured only if the tasks run on this thread, as they do in a default
     /// `#[tokio::test]`.
     #[must_use]
     pub fn start(level: Level) -> (Self, DefaultGuard) {
-        // While only one dispatcher exists, `tracing` computes a callsite's interest on the first
-        // thread that hits it and caches the result globally. If that thread belongs to another
-        // test and has no subscriber, the callsite stays disabled. A second dispatcher prevents
-        // this.
+        // If only one dispatcher exists, `tracing` decides whether a callsite is enabled on the
+        // first thread that reaches it, and caches the result globally. If that thread belongs to
+        // another test and has no subscriber, the callsite stays disabled for this test too.
+        // Registering a second dispatcher prevents this.
         static SECOND_DISPATCH: OnceLock<Dispatch> = OnceLock::new();
         SECOND_DISPATCH.get_or_init(|| {
             let silent = tracing_subscriber::fmt().with_max_level(LevelFilter::OFF);

@@ -1,13 +1,13 @@
 //! Simulated power loss and disk-full errors for a child process. Linux only.
 //!
-//! [`LossyDisk`] compiles `testkit/c/lossy_disk.c` and preloads it into the process, where it
-//! journals every change that has not been fsynced. Once the process has exited,
+//! [`LossyDisk`] compiles `testkit/c/lossy_disk.c` into a library and preloads it into the process.
+//! The library journals every change that has not been fsynced. Once the process has exited,
 //! [`LossyDisk::power_loss`] rolls those changes back.
 //!
-//! The durability rules match those of the server's in-memory disk: written data is durable once
-//! its file is fsynced, and a create, rename or unlink is durable once its directory is. Without a
-//! power loss, unsynced changes survive, as they do after SIGKILL, but a later power loss can still
-//! discard them.
+//! The durability rules match those of the server's in-memory disk. Written data becomes durable
+//! when the file is fsynced. A create, rename or unlink becomes durable when the directory is
+//! fsynced. Unsynced changes survive the exit of the process, as they survive SIGKILL on a real
+//! disk, but a later power loss can still discard them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -24,9 +24,10 @@ const SECTOR_BYTES: u64 = 512;
 pub enum Loss {
     /// All unsynced changes are lost.
     All,
-    /// A random subset survives, determined by this seed.
+    /// A random subset of the unsynced changes survives. The value is the random seed.
     ///
-    /// Each sector keeps a prefix of its writes, and each directory keeps a prefix of its changes.
+    /// Changes to the same sector or directory are persisted in order: if one is lost, all later
+    /// ones are lost too.
     Some(u64),
 }
 
@@ -88,8 +89,8 @@ impl LossyDisk {
     /// # Errors
     /// If the journal cannot be read or repaired.
     pub fn attach(&self, command: &mut Command) -> io::Result<()> {
-        // The previous process may have been killed while writing a journal record. It never made
-        // the corresponding change, so discard the partial record.
+        // The previous process may have been killed while writing a journal record. In that case it
+        // never made the corresponding change, so discard the partial record.
         for (path, _) in self.journal_files("bytes-")? {
             let (_, valid_len) = parse_undo_records(&fs::read(&path)?);
             File::options()
@@ -166,8 +167,8 @@ impl LossyDisk {
         Ok(())
     }
 
-    /// Returns the journal files whose names start with `kind`, each with the inode that it
-    /// describes.
+    /// Returns the journal files whose names start with `kind`, each mapped to the inode of the
+    /// file or directory whose changes it records.
     fn journal_files(&self, kind: &str) -> io::Result<BTreeMap<PathBuf, u64>> {
         let mut journals = BTreeMap::new();
         for entry in fs::read_dir(&self.journal_dir)? {
@@ -269,7 +270,7 @@ fn undo(file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) ->
             })
         }
     };
-    // The file size is persisted independently, like an extra sector.
+    // The file size is persisted independently of the data, so treat it as an extra sector.
     let size = changes
         .get(persisted_changes(u64::MAX))
         .map(|change| change.size);
@@ -294,8 +295,11 @@ fn undo(file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) ->
 mod tests {
     use super::*;
 
-    /// Returns a 600-byte file of 1s after two overlapping writes (2s, then 3s), and its undo
-    /// records.
+    /// Returns a file that has received two overlapping writes, and the undo records for those
+    /// writes.
+    ///
+    /// The file originally held 600 bytes of value 1. The first write stored 2s and the second
+    /// stored 3s.
     fn overwritten_file() -> (tempfile::NamedTempFile, Vec<UndoRecord>) {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().write_all_at(&[3; 2000], 0).unwrap();
@@ -336,8 +340,8 @@ mod tests {
                 seen.insert((index, byte_runs));
             }
         }
-        // The first sector has three possible states: original, after the first write, after the
-        // second.
+        // The first sector must be seen in three states: unchanged, after the first write, and
+        // after the second write.
         let first = seen.iter().filter(|(at, _)| *at == 0).count();
         assert_eq!(first, 3, "{seen:?}");
     }

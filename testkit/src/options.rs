@@ -11,9 +11,9 @@ pub struct Options {
 impl Default for Options {
     /// Returns settings suited to tests.
     ///
-    /// These are a 200 ms tick, session timeouts from two ticks to ten minutes, no connection
-    /// limit, small log preallocation, TTL nodes enabled, and a container check interval longer
-    /// than any test.
+    /// The tick is 200 ms, and session timeouts can range from two ticks to ten minutes.
+    /// Connections are unlimited, log preallocation is small, and TTL nodes are enabled. The
+    /// container check interval is longer than any test.
     fn default() -> Self {
         let mut options = Self::empty();
         for (key, value) in [

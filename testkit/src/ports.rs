@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::sync::Mutex;
 
-/// The start of the search range, which ends below the kernel's ephemeral ports (32768 and up).
+/// The lowest port that can be reserved. The whole range lies below the kernel's ephemeral ports
+/// (32768 and up).
 const FIRST_PORT: u16 = 12_000;
 const PORT_COUNT: usize = 20_000;
 
@@ -17,8 +18,8 @@ const PORT_COUNT: usize = 20_000;
 /// If no port is available.
 pub fn reserve_loopback_port() -> std::io::Result<SocketAddr> {
     static TRIED: AtomicUsize = AtomicUsize::new(0);
-    // The servers do not use UDP, so binding the UDP port with the same number serves as a lock
-    // between test processes.
+    // Binding the UDP port with the same number locks the TCP port against other test processes.
+    // This is safe because the servers do not use UDP.
     static RESERVATIONS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     let start = std::process::id() as usize * 97;
     for _ in 0..PORT_COUNT {
@@ -47,10 +48,13 @@ mod tests {
         let ports: BTreeSet<_> = (0..50).map(|_| reserve_loopback_port().unwrap()).collect();
         assert_eq!(ports.len(), 50);
         for port in ports {
-            assert!(UdpSocket::bind(port).is_err(), "reservation is not held");
+            assert!(
+                UdpSocket::bind(port).is_err(),
+                "the UDP socket that reserves the port is not bound"
+            );
             assert!(
                 TcpListener::bind(port).is_ok(),
-                "reserved port is not bindable"
+                "failed to bind the reserved TCP port"
             );
         }
     }

@@ -22,7 +22,8 @@ use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Xid, Zxid};
 
 use crate::wait::{WAIT_TIMEOUT, wait_until};
 
-/// Servers do not limit the size of replies; this only guards against a corrupt length prefix.
+/// The largest frame that the connection accepts. Servers do not limit the size of replies, so this
+/// only guards against a corrupt length prefix.
 const MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// How long [`RawConnection::is_silent`] waits for data.
@@ -98,8 +99,8 @@ impl RawConnection {
         session_id: SessionId,
         passwd: &[u8],
     ) -> io::Result<Option<ConnectResponse>> {
-        // Ignore write errors: the server may have closed the connection with a response still
-        // unread.
+        // Ignore write errors: even if the server has closed the connection, its response may still
+        // be waiting to be read.
         drop(self.send_attach(timeout_ms, session_id, passwd));
         self.recv_attach()
     }
@@ -142,8 +143,8 @@ impl RawConnection {
     /// # Errors
     /// If the read times out or the frame is not a valid connect response.
     pub fn connect(&mut self, request: &ConnectRequest) -> io::Result<Option<ConnectResponse>> {
-        // Ignore write errors: the server may have closed the connection with a response still
-        // unread.
+        // Ignore write errors: even if the server has closed the connection, its response may still
+        // be waiting to be read.
         drop(self.send_bytes(&frame(request)));
         self.connect_response()
     }
@@ -312,7 +313,7 @@ impl RawConnection {
 
     /// Closes the connection without closing the session.
     pub fn close(self) {
-        // The peer may have closed it first.
+        // Ignore errors: the peer may have closed the connection already.
         drop(self.stream.shutdown(Shutdown::Both));
     }
 
@@ -482,7 +483,8 @@ impl<T: AsRef<[u8]>> Encode for Body<T> {
     }
 }
 
-/// Takes over a session from another connection and closes it, as Curator's tests do.
+/// Kills a client's session by attaching to it from a new connection and closing it, as Curator's
+/// tests do.
 ///
 /// Returns once the server has confirmed that the session is gone.
 ///
@@ -504,8 +506,9 @@ pub fn kill_session(addr: SocketAddr, session_id: SessionId, passwd: &[u8]) -> i
             }
         })
     };
-    // The client reconnects at once and can take its session back at any point, even before the
-    // connect response. The server then drops this connection or replies `SessionMoved`.
+    // The session's owner reconnects at once and can take the session back at any point, even
+    // before the connect response arrives here. The server then drops this connection or replies
+    // `SessionMoved`, so keep retrying.
     let mut result = Ok(false);
     wait_until("the session is closed", || {
         result = try_close();
@@ -518,8 +521,8 @@ pub fn kill_session(addr: SocketAddr, session_id: SessionId, passwd: &[u8]) -> i
 
 /// Sends a four-letter word and returns the server's response.
 ///
-/// The response is empty if the server rejects the connection, which shows up as a reset if the
-/// command was already in flight.
+/// The response is empty if the server rejects the connection. This includes a connection reset,
+/// which occurs if the command was already in flight when the server closed the connection.
 ///
 /// # Errors
 /// If the server is unreachable or does not finish its response in time.

@@ -3,7 +3,7 @@
 /// The environment variable that overrides the seed. `.ci/run soak` sets it to random values.
 const SEED_VAR: &str = "ZK_TEST_SEED";
 
-/// Fixed so that regular CI runs are reproducible.
+/// The default seed. It is fixed so that regular CI runs are reproducible.
 const DEFAULT_SEED: u64 = 1;
 
 /// Returns the seed from `ZK_TEST_SEED`, or a fixed default if the variable is not set.

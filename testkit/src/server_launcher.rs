@@ -1,7 +1,7 @@
 //! A launcher that runs many Apache ZooKeeper servers in sequence in one JVM.
 //!
-//! Shrinking a failing history needs hundreds of fresh servers, and starting a JVM for each would
-//! be too slow. The Java side is `testkit/java/ManyServers.java`.
+//! Shrinking a failing differential test case needs hundreds of fresh servers, and starting a JVM
+//! for each would be too slow. The Java side is `testkit/java/ManyServers.java`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -60,7 +60,8 @@ impl ServerLauncher {
         })
     }
 
-    /// Stops the current server, if any, starts an empty one and blocks until it is serving.
+    /// Stops the current server, if any, then starts a new server with no data and blocks until it
+    /// is serving.
     ///
     /// # Errors
     /// If the server fails to start.
@@ -94,7 +95,7 @@ impl ServerLauncher {
     /// Stops the current server, starts one with `config` and blocks until it is serving.
     fn run(&mut self, config: &Path) -> Result<(), String> {
         self.process.send(&format!("start {}", config.display()));
-        // Skip other lines: some distributions log to stdout.
+        // Skip lines that are not replies, because some distributions log to stdout.
         loop {
             let line = self.process.recv();
             if line == "started" {
@@ -112,7 +113,7 @@ impl ServerLauncher {
             }
             if std::time::Instant::now() > deadline {
                 return Err(format!(
-                    "server at {} not serving after {WAIT_TIMEOUT:?}",
+                    "server at {} did not start serving within {WAIT_TIMEOUT:?}",
                     self.addr
                 ));
             }

@@ -52,8 +52,8 @@ impl Certificates {
         this
     }
 
-    /// Issues a certificate and writes it to `NAME.pem`, and together with its key to
-    /// `NAME-both.pem`.
+    /// Issues a certificate and writes two files: `NAME.pem` with the certificate, and
+    /// `NAME-both.pem` with the certificate and its key.
     fn issue(
         &self,
         name: &str,
@@ -113,7 +113,8 @@ impl Certificates {
         self.file("elsewhere-both.pem")
     }
 
-    /// Returns the path of a server key and certificate for `localhost` that a non-CA has signed.
+    /// Returns the path of a server key and certificate for `localhost`, signed by an issuer that
+    /// is not a CA.
     ///
     /// The issuer is the [`server_wrong_host`](Self::server_wrong_host) certificate.
     #[must_use]
@@ -121,7 +122,8 @@ impl Certificates {
         self.file("forged-both.pem")
     }
 
-    /// Returns the path of the CA's key and certificate, which some servers present as their own.
+    /// Returns the path of the CA's key and certificate, for a server that presents the CA
+    /// certificate as its server certificate.
     #[must_use]
     pub fn ca_as_server(&self) -> PathBuf {
         self.file("authority-both.pem")
@@ -183,7 +185,7 @@ pub struct TlsProxy {
 }
 
 impl TlsProxy {
-    /// Starts a proxy for `server` that presents the key and certificate in the PEM file
+    /// Starts a proxy in front of `server`. The proxy uses the key and certificate in the PEM file
     /// `key_store`.
     ///
     /// # Panics
@@ -210,8 +212,8 @@ impl TlsProxy {
             while let Ok((stream, _)) = listener.accept().await {
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
-                    // Errors are ignored: the client sees a failed handshake or a closed connection
-                    // itself.
+                    // Errors are ignored here, because the client sees them as a failed handshake
+                    // or a closed connection.
                     let mut client = acceptor.accept(stream).await?;
                     let mut server = TcpStream::connect(server).await?;
                     tokio::io::copy_bidirectional(&mut client, &mut server).await

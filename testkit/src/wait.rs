@@ -54,7 +54,8 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
     }
 }
 
-/// Polls `sample` until its value is unchanged 20 times in a row, and returns that value.
+/// Calls `sample` repeatedly until its result stays the same for 20 consecutive polls, and returns
+/// that result.
 ///
 /// Use this to wait for in-flight activity to settle.
 ///
@@ -109,7 +110,7 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "sleeps between polls of a condition that has a deadline"
+    reason = "this sleep is the interval of a polling loop that has a deadline"
 )]
 pub(crate) fn sleep_poll_interval() {
     std::thread::sleep(POLL_INTERVAL);

@@ -1,7 +1,8 @@
-//! The server behind a fixture: simulated on virtual time, unless `ZK_TEST_SERVER` is set.
+//! The server that a test fixture uses. It is simulated on virtual time unless `ZK_TEST_SERVER` is
+//! set.
 //!
-//! The same test bodies run on both. The default makes timeouts instant and independent of the
-//! machine's load; CI repeats the tests on real servers.
+//! The same tests run on simulated and real servers. In simulation, timeouts elapse instantly and
+//! do not depend on the machine's load. CI also runs the tests on real servers.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,13 +23,13 @@ use crate::target::{self, Target};
 /// A server for a test.
 #[derive(Debug, Clone)]
 pub enum Backend {
-    /// Our engine, on tokio's paused clock.
+    /// The `zk-server-lite` engine, running on tokio's paused clock.
     Simulated(SimulatedServer),
     /// A server with sockets, on the system clock.
     Real {
         /// The server or ensemble.
         target: Arc<Target>,
-        /// The member that all clients use. With `None`, they are spread over all members.
+        /// The member that all clients connect to. If `None`, clients are spread over all members.
         pinned: Option<SocketAddr>,
     },
 }
@@ -49,8 +50,10 @@ impl Backend {
         }
     }
 
-    /// Pauses the clock and starts a simulated server. Returns `None` if `ZK_TEST_SERVER` selects a
-    /// real one, or on a multi-thread runtime, whose clock cannot be paused.
+    /// Pauses tokio's clock and starts a simulated server.
+    ///
+    /// Returns `None` if `ZK_TEST_SERVER` selects a real server, or if the runtime is
+    /// multi-threaded and so cannot pause its clock.
     ///
     /// # Panics
     /// If an option is invalid.
@@ -76,7 +79,7 @@ impl Backend {
         Self::Real { target, pinned }
     }
 
-    /// Sends all clients to one member of an ensemble, so that each sees the others' writes
+    /// Makes all clients connect to the same ensemble member, so that they see each other's writes
     /// without a `sync`.
     #[must_use]
     pub fn pinned(mut self) -> Self {
@@ -145,8 +148,8 @@ impl Backend {
             Self::Real { target, .. } => target.addrs(),
         };
         let killed = blocking(move || {
-            // Use the client's member, so that it loses its connection before it can see its
-            // ephemeral nodes disappear.
+            // Kill the session on the member that the client is connected to, so that the client
+            // loses its connection before it can see its ephemeral nodes disappear.
             let sid = format!("sid=0x{:x},", session_id.0);
             let has_session = |addr: &SocketAddr| {
                 four_letter(*addr, "cons").is_ok_and(|connections| connections.contains(&sid))
@@ -157,7 +160,8 @@ impl Backend {
         killed.await.expect("closing the session should succeed");
     }
 
-    /// Returns the number of watches that `wchp` lists for paths with this prefix, on all members.
+    /// Returns the total number of watches on paths that start with `prefix`, as reported by `wchp`
+    /// on all members.
     ///
     /// # Panics
     /// If a server is unreachable.

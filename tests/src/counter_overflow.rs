@@ -18,7 +18,8 @@ use zk_server_lite::storage::{
 /// An error from reading or modifying a data directory.
 pub type BoxError = Box<dyn error::Error + Send + Sync>;
 
-/// Sets the `cversion` of `parent`, which is the sequence number of its next sequential child.
+/// Sets the `cversion` of `parent`. The server uses this value as the sequence number of the next
+/// sequential child.
 ///
 /// On an ensemble, this modifies the most up-to-date member and copies its data to the others.
 ///

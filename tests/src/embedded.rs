@@ -1,7 +1,7 @@
 //! An in-process `zk-server-lite`, configured from the same `zoo.cfg` text as Apache ZooKeeper.
 //!
-//! The functions block, so tests without a runtime can use them. Startup and the server run on
-//! dedicated threads, so they are also safe to call inside a runtime.
+//! The functions in this module block, so tests without a runtime can use them. They are also safe
+//! to call inside a runtime, because the server starts and runs on dedicated threads.
 
 use std::future::Future;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! An in-process `zk-server-lite` ensemble, optionally with a thread that keeps killing the leader.
 //!
-//! It takes the same options as the server in [`embedded`](crate::embedded), and its functions also
-//! block.
+//! The ensemble takes the same options as the standalone server in [`embedded`](crate::embedded).
+//! As in that module, the functions are blocking.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -19,14 +19,15 @@ use crate::embedded::{block_on, parse_config};
 const VOTERS: usize = 3;
 /// The number of observers that serve clients during leader churn.
 const OBSERVERS: usize = 2;
-/// A leader is killed once its epoch has this many transactions.
+/// The number of transactions that a leader must reach in its epoch before it is killed.
 const TXNS_PER_TERM: u32 = 50;
-/// One in this many leaders survives for at least [`LONG_TERM`].
+/// Every n-th leader is kept alive for at least [`LONG_TERM`], where n is this value.
 ///
 /// Each new leader resets all session timeouts, so under constant churn no session would ever
 /// expire.
 const LONG_TERM_EVERY: usize = 4;
-/// Longer than any session timeout that tests wait for.
+/// The minimum term of a long-lived leader. It exceeds the timeout of any session that a test
+/// expects to expire.
 const LONG_TERM: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -54,7 +55,7 @@ pub struct EmbeddedEnsemble {
 #[derive(Debug)]
 struct Ensemble {
     members: ZkEnsemble,
-    /// Whether the test has killed all members. Suspends leader churn.
+    /// Whether the test has killed all members. Leader churn is suspended while this is `true`.
     is_down: bool,
     killed: usize,
     /// When a leader was last killed.
@@ -72,8 +73,8 @@ impl EmbeddedEnsemble {
 
     /// Starts three voters and two observers, and kills each leader after a few transactions.
     ///
-    /// Clients connect only to the observers, which are never killed. They must keep their
-    /// connections and notice nothing except slower replies.
+    /// Clients connect only to the observers, which are never killed. The clients are expected to
+    /// stay connected through each election and to see only slower replies.
     ///
     /// # Errors
     /// Same as [`start`](Self::start).
@@ -185,9 +186,10 @@ impl Ensemble {
         }
     }
 
-    /// Restarts the previous leader once it has a successor, or kills the current leader when due.
+    /// Performs one step of leader churn, and returns whether a leader was killed.
     ///
-    /// Returns whether a leader was killed.
+    /// If a killed leader has been replaced, this restarts the killed member. Otherwise, it kills
+    /// the current leader if that leader has served long enough.
     async fn churn_step(&mut self) -> Result<bool, StartError> {
         let Some(leader) = self.members.leader().filter(|_| !self.is_down) else {
             return Ok(false);

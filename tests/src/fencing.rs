@@ -22,7 +22,7 @@ fn addr(ensemble: &MixedEnsemble, member: usize) -> SocketAddr {
         .expect("the member address is a socket address")
 }
 
-/// Attaches `session` to a member.
+/// Opens a connection to the member at `addr` and resumes `session` on it.
 async fn attach(addr: SocketAddr, session: &ConnectResponse) -> RawConnection {
     eventually("the session attaches", WAIT_TIMEOUT, || {
         let (id, password) = (session.session_id, session.passwd.clone());
@@ -80,7 +80,7 @@ pub async fn delayed_write_after_leader_change(ensemble: &mut MixedEnsemble) {
 /// exists, as Curator's protected create does.
 ///
 /// # Panics
-/// If the node appears after that check.
+/// If the in-flight create takes effect after the existence check.
 pub async fn reconnect_with_write_in_flight(ensemble: &MixedEnsemble, to: usize) {
     let (first, second) = (addr(ensemble, 0), addr(ensemble, to));
     for round in 0..10 {
@@ -89,7 +89,8 @@ pub async fn reconnect_with_write_in_flight(ensemble: &MixedEnsemble, to: usize)
             RawConnection::session(first, SESSION_TIMEOUT_MS).expect("the session should open")
         };
         let (mut old, session) = blocking(open).await;
-        // Pause the leader so that it receives the create and the revalidation back to back.
+        // Pause the leader so that it receives the create and the session revalidation request back
+        // to back.
         ensemble.set_paused(2, true);
         old.send(OpCode::CREATE, &raw::create(&path, b"", 0))
             .expect("the connection should be open");
@@ -118,7 +119,7 @@ pub async fn reconnect_with_write_in_flight(ensemble: &MixedEnsemble, to: usize)
     }
 }
 
-/// Opens a session and creates `path`. Returns the session and the zxid that its client has seen.
+/// Opens a session and creates `path`. Returns the session and the zxid of the create.
 async fn session_with_node(addr: SocketAddr, path: &str) -> (ConnectResponse, Zxid) {
     let path = path.to_owned();
     blocking(move || {
@@ -158,7 +159,8 @@ fn open_and_send(addr: SocketAddr, bytes: &[u8]) -> RawConnection {
     connection
 }
 
-/// Waits for the connect response, sends the rest of the write, and returns its reply.
+/// Waits for the connect response, sends `rest` to complete a partially sent write request, and
+/// returns the header of the reply.
 fn finish_write(connection: &mut RawConnection, rest: &[u8]) -> ReplyHeader {
     let attached = connection
         .recv_attach()
@@ -173,14 +175,18 @@ fn finish_write(connection: &mut RawConnection, rest: &[u8]) -> ReplyHeader {
         .header
 }
 
-/// Delivers an abandoned handshake with a pipelined write to member 0, after the client has
-/// attached to member `to` and written there.
+/// Checks that a write pipelined after a stale handshake is rejected.
+///
+/// The client first moves its session to member `to` and writes there. Member 0 then receives the
+/// handshake and the write from a connection attempt that the client had abandoned.
 ///
 /// # Panics
-/// If the pipelined write commits, or a client that keeps pipelining cannot reconnect.
+/// If the stale write commits, or if a client that pipelines a write after every handshake cannot
+/// reconnect.
 pub async fn delayed_handshake_with_pipelined_write(ensemble: &MixedEnsemble, to: usize) {
     let (first, second) = (addr(ensemble, 0), addr(ensemble, to));
-    // The end of the large write arrives only after the connect response.
+    // In the second case, the last `late` bytes of the write are sent only after the connect
+    // response.
     for (size, late) in [(3, 0), (500_000, 1000)] {
         let path = format!("/pipelined-{to}-{size}");
         let (session, seen) = session_with_node(first, &path).await;
@@ -206,8 +212,8 @@ pub async fn delayed_handshake_with_pipelined_write(ensemble: &MixedEnsemble, to
     }
 }
 
-/// Delivers a delayed handshake to a member that learned of the session's move only through a SNAP
-/// sync.
+/// Checks that a member rejects a write pipelined after a stale handshake, even if the member was
+/// down when the session moved and caught up through a SNAP sync.
 ///
 /// # Panics
 /// If the pipelined write commits.
@@ -217,7 +223,8 @@ pub async fn delayed_handshake_after_snap_sync(ensemble: &mut MixedEnsemble) {
     ensemble.kill(0).await;
     ensemble.wipe(0);
     let mut new = attach(second, &session).await;
-    // Force a SNAP sync: the leader chooses it when the snapshot is smaller than the missing log.
+    // Force a SNAP sync. The leader sends a snapshot if it is smaller than the transactions that
+    // the follower is missing.
     blocking(move || {
         (0..700).for_each(|_| assert_eq!(new.set("/snap", &[7; 16_000]), ErrorCode::OK));
     })
@@ -232,12 +239,15 @@ pub async fn delayed_handshake_after_snap_sync(ensemble: &mut MixedEnsemble) {
     assert_eq!(reply.err, ErrorCode::CONNECTION_LOSS);
 }
 
-/// Queues the current handshake and then an abandoned one at member 0 while the leader is paused.
+/// Checks that a write on a stale connection is rejected when the session's current connection is
+/// to the same member.
 ///
-/// The first bytes of the abandoned connection's write arrive separately.
+/// While the leader is paused, member 0 receives the handshake of the current connection and then
+/// the handshake of an abandoned connection. The first bytes of a write then arrive on the
+/// abandoned connection, and the rest follows after the leader resumes.
 ///
 /// # Panics
-/// If that write commits.
+/// If the write commits.
 pub async fn delayed_handshake_overtaken_at_one_member(ensemble: &MixedEnsemble) {
     let first = addr(ensemble, 0);
     let (session, seen) = session_with_node(first, "/overtaken").await;
@@ -265,7 +275,8 @@ pub async fn delayed_handshake_overtaken_at_one_member(ensemble: &MixedEnsemble)
     stale
         .send_bytes(&write[..8])
         .expect("the connection should be open");
-    // The member's single poller reads those bytes before it replies here.
+    // The member has only one poller, so it reads the partial write before it replies to this
+    // `mntr`.
     revalidations(2).await;
     ensemble.set_paused(2, false);
     let rest = write[8..].to_vec();

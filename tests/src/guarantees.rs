@@ -12,12 +12,14 @@ use zk_client::{Client, SessionState};
 
 use crate::mixed::{Kind, MixedEnsemble};
 
-/// Elections write to disk and all members share one, so the default of one second can be too
-/// short.
+/// Keeps client connections open for up to 30 seconds during an election.
+///
+/// The default of one second can be too short, because elections write to disk and all members
+/// share the same disk.
 const LONG_LEADER_WAIT: &str = "zkServerLite.leaderWait=30000\n";
 
-/// Checks that clients of `zk-server-lite` members keep their connections, and that their requests
-/// succeed, when the leader is killed.
+/// Checks that when the leader is killed, clients of `zk-server-lite` members stay connected and
+/// their requests succeed.
 ///
 /// One of the clients is connected to an observer.
 ///
@@ -58,8 +60,8 @@ pub async fn clients_stay_connected_when_leader_is_killed(
     }
 }
 
-/// Checks that a leader that stalls with its connections open is replaced, and rejoins as a
-/// follower when it resumes.
+/// Checks that the ensemble replaces a leader that is paused with its connections open. The old
+/// leader must rejoin as a follower when it resumes.
 ///
 /// # Panics
 /// If the guarantee is violated.
@@ -101,7 +103,7 @@ pub async fn wiped_member_does_not_form_quorum(apache: Option<&Distribution>, ki
     let last = kinds.len() - 1;
     let client = Client::connect(ensemble.addr(last)).await;
     let client = client.expect("the client should connect");
-    // Together with the last member, these form a bare majority.
+    // The lagging members and the last member together form the smallest possible majority.
     let lagging = 0..kinds.len() / 2;
     for member in lagging.clone() {
         ensemble.kill(member).await;
@@ -124,7 +126,7 @@ pub async fn wiped_member_does_not_form_quorum(apache: Option<&Distribution>, ki
     let builder = builder.connection_timeout(Duration::from_secs(3));
     assert!(
         builder.connect().await.is_err(),
-        "a quorum formed without the committed write"
+        "a quorum formed although none of its members has the committed write"
     );
     ensemble.start_member(lagging.end, kinds[lagging.end]).await;
     ensemble.wait_all_serving().await;

@@ -39,7 +39,8 @@ pub struct MixedEnsemble {
     apache: Option<Program>,
     /// Each proxy, with the two members that it connects.
     proxies: Vec<([usize; 2], Proxy)>,
-    /// Declared last, so that it is removed after the members have stopped.
+    /// The members' temporary directory. Declared last, so that it is removed after the members
+    /// have stopped.
     _directory: TempDir,
 }
 
@@ -76,15 +77,17 @@ impl MixedEnsemble {
         }
     }
 
-    /// Makes members that start later connect through proxies, for [`isolate`](Self::isolate).
+    /// Routes connections between members through proxies, which [`isolate`](Self::isolate)
+    /// requires. This affects only members that start after the call.
     ///
     /// # Panics
     /// If ports are not available.
     pub async fn route_through_proxies(&mut self) {
         let proxies = self.cluster.route_through_proxies().await;
         self.proxies = proxies.expect("the proxies should start");
-        // A follower can connect before its new leader listens. Apache retries a refused connect
-        // for four seconds, but a closed one fails the election and costs all of `initLimit`.
+        // A follower can connect before its new leader is listening. Apache ZooKeeper retries a
+        // refused connection for four seconds. But if the proxy accepts the connection and then
+        // closes it, the election fails, and recovery takes the full `initLimit`.
         if self.apache.is_some() {
             for (_, proxy) in &self.proxies {
                 proxy.wait_for_upstream(Duration::from_secs(4));
@@ -126,14 +129,14 @@ impl MixedEnsemble {
         let mut mixed = Self::prepare(settings, apache, kinds.len(), observers);
         let ours = std::iter::repeat_n(&Kind::Ours, observers);
         for (member, kind) in kinds.iter().chain(ours).enumerate() {
-            // The marker means that the member is new rather than wiped, so it can vote without
-            // waiting for the others to confirm that they are empty too.
+            // The `initialize` file marks the member as new rather than wiped. A new member can
+            // vote without waiting for the others to confirm that they have no data either.
             std::fs::write(mixed.data_dir(member).join("initialize"), "")
                 .expect("the data directory should be writable");
             mixed.start_member(member, *kind).await;
         }
-        // Members that started early may have elected another leader. Kill leaders until the last
-        // voter wins: with equal histories, the highest sid does.
+        // Members that started early may have elected a different leader. Kill each leader until
+        // the last voter is elected. It has the highest sid, so it wins once all logs are equal.
         loop {
             let leader = mixed.wait_all_serving().await;
             if leader + 1 == kinds.len() {

@@ -16,7 +16,8 @@ async fn connect(hosts: String, timeout: Duration) -> Client {
     client.expect("the client should connect")
 }
 
-/// Acquires a lock and spawns a task that runs until the guard stops it.
+/// Acquires a lock and spawns a task that does endless work under the guard. The task finishes with
+/// an error when the lock is no longer safe to rely on.
 async fn hold(client: &Client, path: &str) -> (GuardWatcher, JoinHandle<Result<(), Error>>) {
     let mutex = InterProcessMutex::new(client, path).expect("the path should be valid");
     let guard = with_timeout(mutex.acquire())
@@ -30,7 +31,7 @@ async fn hold(client: &Client, path: &str) -> (GuardWatcher, JoinHandle<Result<(
 /// Silently partitions a follower, the observer and the leader in turn, while their clients hold
 /// locks.
 ///
-/// The holders' session timeouts go down to the minimum of two ticks.
+/// The lock holders use several session timeouts, including the minimum of two ticks.
 ///
 /// # Panics
 /// If another client acquires a lock while its holder is still working.
@@ -64,8 +65,8 @@ pub async fn isolated_holders_stop_in_time(
             contenders.spawn(async move {
                 let mutex = InterProcessMutex::new(&next, &path).expect("the path should be valid");
                 let _guard = mutex.acquire().await.expect("acquire should succeed");
-                // `run` checks this before each poll, so the work cannot continue even if its task
-                // has not woken up yet.
+                // `Guard::run` checks `safe_for` before each poll. Once it is zero, the old
+                // holder's work cannot continue, even if its task has not woken up yet.
                 assert!(watcher.safe_for().is_zero(), "{path} has two holders");
                 assert!(work.await.expect("the task should not panic").is_err());
             });
@@ -75,7 +76,10 @@ pub async fn isolated_holders_stop_in_time(
         let isolated_at = Instant::now();
         ensemble.isolate(Some(isolated));
         with_timeout(contenders.join_all()).await;
-        println!("all locks moved after {:?}", isolated_at.elapsed());
+        println!(
+            "all locks had new holders after {:?}",
+            isolated_at.elapsed()
+        );
         ensemble.isolate(None);
     }
 }
@@ -83,7 +87,7 @@ pub async fn isolated_holders_stop_in_time(
 /// Holds a lock through a rolling restart, and then kills a majority of the members.
 ///
 /// # Panics
-/// If the restart stops the work, or losing the quorum does not.
+/// If the lock holder's work stops during the restart, or keeps running after the quorum is lost.
 pub async fn work_survives_rolling_restart_but_not_quorum_loss(
     apache: Option<&Distribution>,
     kind: Kind,
@@ -98,7 +102,10 @@ pub async fn work_survives_rolling_restart_but_not_quorum_loss(
         ensemble.start_member(member, kind).await;
         ensemble.wait_all_serving().await;
     }
-    assert!(!work.is_finished(), "a rolling restart stopped the work");
+    assert!(
+        !work.is_finished(),
+        "the lock holder's work stopped during the rolling restart"
+    );
 
     ensemble.kill(0).await;
     ensemble.kill(1).await;
@@ -106,14 +113,22 @@ pub async fn work_survives_rolling_restart_but_not_quorum_loss(
     assert!(stopped.is_err_and(|error| error.is_in_doubt()));
 }
 
-/// Waits until the safety deadline is derived from heartbeats rather than from session creation.
+/// Waits until the client's initial `safe_for` deadline has passed or has been extended by a
+/// heartbeat.
+///
+/// The initial deadline is based on the session's creation, so it does not exercise heartbeats.
 async fn outlive_first_deadline(client: &Client) {
     let first = Instant::now() + client.safe_for();
-    // Far more than the time between reading the two clocks, and less than any extension.
+    // The margin is much larger than the error from reading the clock twice, but smaller than any
+    // extension by a heartbeat.
     let margin = client.session_timeout() / 8;
-    eventually("the deadline moves or passes", WAIT_TIMEOUT, async || {
-        let (now, left) = (Instant::now(), client.safe_for());
-        (left.is_zero() || now + left > first + margin).then_some(())
-    })
+    eventually(
+        "the initial `safe_for` deadline is extended or passes",
+        WAIT_TIMEOUT,
+        async || {
+            let (now, left) = (Instant::now(), client.safe_for());
+            (left.is_zero() || now + left > first + margin).then_some(())
+        },
+    )
     .await;
 }

@@ -11,12 +11,14 @@ use testkit::sync::Mutex;
 use zk_client::SessionId;
 use zk_recipes::{Delivery, QueueConsumer};
 
-/// The state of each item, keyed by its unique text.
+/// The processing state of each queue item. Items are identified by their payloads, which are
+/// unique.
 #[derive(Debug, Default)]
 pub struct Ledger {
     /// Items being processed, with the session that claimed each.
     working: BTreeMap<String, SessionId>,
-    /// Sessions killed from outside. Their clients may keep working briefly before they notice.
+    /// Sessions that the test has killed. Their clients may keep working briefly before they detect
+    /// the expiry.
     killed: BTreeSet<SessionId>,
     /// Items whose ack is in flight.
     acking: BTreeSet<String>,
@@ -29,7 +31,8 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Returns whether an ack could explain the item's removal from the queue.
+    /// Returns whether the item may have been acknowledged: its ack succeeded, is in flight, or has
+    /// an unknown outcome.
     #[must_use]
     pub fn may_be_acked(&self, item: &str) -> bool {
         [&self.acked, &self.in_doubt, &self.acking]
@@ -50,7 +53,8 @@ impl SharedLedger {
 
     /// Records that `session` is about to be killed.
     ///
-    /// Its items may be redelivered before its client notices.
+    /// The session's items may then be redelivered to other consumers while its client is still
+    /// processing them.
     pub fn mark_killed(&self, session: SessionId) {
         self.lock().killed.insert(session);
     }
@@ -68,8 +72,8 @@ impl SharedLedger {
             Some(session),
             "one session is processing {item} twice"
         );
-        // A killed session may start after its successor, and must not overwrite the successor's
-        // claim.
+        // A killed session may start work on an item after another session has taken the item over.
+        // It must not overwrite that session's claim.
         if other.is_none_or(|other| ledger.killed.contains(&other)) {
             ledger.working.insert(item.to_owned(), session);
         } else {

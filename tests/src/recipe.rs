@@ -44,15 +44,15 @@ pub trait LockRecipe: Clone + Send + Sync + 'static {
     fn parents(path: &str) -> Vec<String>;
 }
 
-/// An acquired lock, lease or leadership term. Dropping it releases it in the background.
+/// An acquired lock, lease or leadership term, which is released in the background on drop.
 pub trait Held: Send + Sync + 'static {
-    /// Returns a watcher for the hold state.
+    /// Returns a watcher for the state of the lock, lease or leadership term.
     fn watcher(&self) -> GuardWatcher;
 
-    /// Releases the hold and waits for the release to complete.
+    /// Releases the lock, lease or leadership, and waits for the release to complete.
     fn release(self) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// Returns whether the hold is still valid, as far as the client knows.
+    /// Returns whether the lock, lease or leadership is still held, as far as the client knows.
     fn is_held(&self) -> bool {
         self.watcher().is_held()
     }
@@ -101,7 +101,7 @@ pub trait TimedRecipe: LockRecipe<Held = Guard> {
     fn try_acquire(&self) -> impl Future<Output = Result<Option<Guard>, Error>> + Send;
 }
 
-/// A recipe with one holder at a time, granted in FIFO order.
+/// A recipe that has one holder at a time and serves waiters in FIFO order.
 pub trait ExclusiveRecipe: LockRecipe {}
 
 /// Returns the sessions of all holders and waiters, in queue order.
@@ -136,7 +136,7 @@ pub async fn fixture<R: LockRecipe>(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("{}-{test}", R::NAME)).await
 }
 
-/// Spawns a task that acquires the recipe, and returns once it has joined the queue.
+/// Spawns a task that acquires the recipe, and returns once the task has joined the wait queue.
 ///
 /// # Panics
 /// If the contender does not join the queue in time.
@@ -255,8 +255,8 @@ impl ExclusiveRecipe for LatchRecipe {}
 
 /// A [`LockRecipe`] adapter for [`LeaderLatch`].
 ///
-/// Each acquire starts a new latch and drops it once it is the leader. The guard outlives the
-/// latch.
+/// Each acquisition starts a new latch, waits for leadership and then drops the latch. The returned
+/// guard stays valid after the latch is dropped.
 #[derive(Clone)]
 pub struct LatchRecipe {
     client: Client,
@@ -274,10 +274,10 @@ impl LatchRecipe {
         self.terms.lock()
     }
 
-    /// Waits until the nodes of finished terms are deleted.
+    /// Waits until the latch nodes of previous leadership terms are deleted.
     ///
-    /// Latches in one process are independent, so the node of a guard that was just dropped could
-    /// still be ahead of a new latch.
+    /// Latches in the same process do not coordinate. The node of a guard that was just dropped
+    /// could otherwise still be ahead of a new latch's node in the queue.
     async fn wait_old_nodes_deleted(&self) {
         let is_finished = |term: &mut GuardWatcher| term.state().is_final();
         let finished: Vec<_> = self.terms().extract_if(.., is_finished).collect();
@@ -355,7 +355,8 @@ impl ExclusiveRecipe for SelectorRecipe {}
 
 /// A [`LockRecipe`] adapter for [`LeaderSelector`].
 ///
-/// Each acquire starts a new selector, whose work runs until the term is released.
+/// Each acquisition starts a new selector, which keeps leadership until the returned
+/// [`SelectorTerm`] is released.
 #[derive(Clone, Debug)]
 pub struct SelectorRecipe {
     client: Client,
@@ -366,8 +367,8 @@ type RunFuture = Pin<Box<dyn Future<Output = Result<Result<(), ()>, Error>> + Se
 
 /// A leadership term of a [`SelectorRecipe`].
 ///
-/// Only [`release`](Held::release) resumes the selector's `run` future. Dropping the term cancels
-/// that future at its await point.
+/// The selector's `run` future is not polled again until [`release`](Held::release) is called.
+/// Dropping the term cancels the future instead.
 pub struct SelectorTerm {
     term: GuardWatcher,
     done: oneshot::Sender<()>,
@@ -381,10 +382,11 @@ impl Held for SelectorTerm {
 
     async fn release(self) -> Result<(), Error> {
         let Self { done, run, .. } = self;
-        // The run may already have stopped.
+        // Ignore errors: the selector may already have stopped.
         let _ = done.send(());
         let run = run.into_inner();
-        run.await.map(|work| work.expect("the work never fails"))
+        run.await
+            .map(|work| work.expect("the leader callback never fails"))
     }
 }
 
@@ -407,11 +409,11 @@ impl LockRecipe for SelectorRecipe {
                 let (done, done_rx) = oneshot::channel();
                 terms_tx
                     .send((term, done))
-                    .expect("acquire is waiting for the term");
+                    .expect("`acquire` should be waiting to receive the leadership term");
                 async move {
                     done_rx
                         .await
-                        .expect("the sender is only dropped together with the run");
+                        .expect("the sender should outlive the selector's `run` future");
                     Ok(())
                 }
             };
@@ -419,10 +421,11 @@ impl LockRecipe for SelectorRecipe {
         });
         tokio::select! {
             biased;
-            result = &mut run => Err(result.expect_err("the work cannot finish before it is \
-                released")),
+            result = &mut run => Err(result.expect_err("the leader callback should not finish \
+                before leadership is released")),
             term = terms.recv() => {
-                let (term, done) = term.expect("the pending run holds the sender");
+                let (term, done) = term.expect("the selector's `run` future should keep the \
+                    channel open");
                 Ok(SelectorTerm { term, done, run: Mutex::new(run) })
             }
         }
@@ -511,7 +514,7 @@ impl_lock_recipe!(
     |lock: &Self| lock.clone(),
     [""]
 );
-// Acquires one of three leases.
+// The semaphore has three leases, and each acquisition takes one.
 impl_lock_recipe!(
     InterProcessSemaphoreV2,
     "semaphore",

@@ -1,5 +1,7 @@
-//! The fixture for recipe tests: a server, clients with or without a faulty network, and checks
-//! for leaked nodes and watches.
+//! The fixture for recipe tests.
+//!
+//! It provides a server, clients that connect directly or through a fault-injecting proxy, and
+//! checks for leaked nodes and watches.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -16,10 +18,10 @@ use zk_recipes::{InterProcessMutex, Participant};
 use crate::backend::{Backend, Connect as _, tcp_builder};
 use crate::target::Target;
 
-/// A session timeout long enough that it never expires during a test.
+/// A session timeout long enough that the session never expires during a test.
 pub const LONG_SESSION: Duration = Duration::from_secs(30);
-/// A session timeout for tests that wait for expiry. On real servers it must allow for a busy
-/// machine.
+/// A session timeout for tests that wait for a session to expire. It must still be long enough for
+/// real servers on a busy machine.
 pub const SHORT_SESSION: Duration = Duration::from_millis(1500);
 
 /// A server and a path reserved for one test.
@@ -41,7 +43,8 @@ impl RecipeFixture {
 
     /// Returns a fixture on a real server, for tests that need sockets, threads or the wall clock.
     pub async fn real(name: &str) -> Self {
-        // The first test that needs the server starts it, and the last one stops it.
+        // The server is shared. The first test that needs it starts it, and it stops when the last
+        // fixture is dropped.
         static SHARED: Mutex<Weak<Target>> = Mutex::new(Weak::new());
         let target = blocking(|| {
             let mut shared = SHARED.lock();
@@ -181,13 +184,14 @@ pub async fn wait_state(client: &Client, predicate: impl FnMut(&SessionState) ->
 
 /// Waits until the client's recipes stop sending requests, and returns how many they have sent.
 ///
-/// Each check is a round trip on the same connection, so a slow reply is not mistaken for silence.
+/// Each check makes a round trip on the client's connection, so a recipe that is waiting for a slow
+/// reply is not mistaken for an idle one.
 ///
 /// # Panics
-/// If they do not stop, or the connection is lost.
+/// If the requests do not stop, or the connection is lost.
 pub async fn stable_request_count(client: &Client, proxy: &Proxy) -> usize {
     wait_stable("requests", async || {
-        // No recipe reads ACLs.
+        // No recipe sends `getACL`, so these probes can be excluded from the count.
         client
             .get_acl("/")
             .await

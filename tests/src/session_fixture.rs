@@ -1,5 +1,7 @@
-//! The fixture for session tests: a client behind a faulty network, and a second client that reads
-//! the true state.
+//! The fixture for session tests.
+//!
+//! One client connects through a fault-injecting proxy. A second client connects directly, so that
+//! tests can check the server's actual state.
 
 use std::time::Duration;
 
@@ -12,16 +14,16 @@ use zk_client::{Client, SessionState, StateChanges};
 use crate::backend::{Backend, Connect as _};
 use crate::recipe_fixture::LONG_SESSION;
 
-/// A dedicated server with a node `/a` that holds `0`, and two clients.
+/// A dedicated server and two clients. The server starts with a node `/a` whose data is `0`.
 #[derive(Debug)]
 pub struct SessionFixture {
     /// The server.
     pub server: Backend,
-    /// The network between the server and [`client`](Self::client).
+    /// The fault-injecting proxy between the server and [`client`](Self::client).
     pub proxy: Proxy,
-    /// Connected through the proxy.
+    /// The client that connects through the proxy.
     pub client: Client,
-    /// Connected directly, to the same member.
+    /// A client that connects to the same member without the proxy.
     pub direct: Client,
 }
 
@@ -31,10 +33,10 @@ impl SessionFixture {
         Self::on(Backend::start(Options::default()).await, session_timeout).await
     }
 
-    /// Like [`start`](Self::start), on a given server.
+    /// Like [`start`](Self::start), but uses the given server.
     ///
     /// # Panics
-    /// If the server cannot be used.
+    /// If a client cannot connect or `/a` cannot be created.
     pub async fn on(server: Backend, session_timeout: Duration) -> Self {
         let server = server.pinned();
         let proxy = server.proxy().await;

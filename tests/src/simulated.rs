@@ -1,8 +1,9 @@
 //! The `zk-server-lite` engine on the test's runtime, with in-memory connections.
 //!
-//! There are no threads, sockets or files, so it works on tokio's paused clock: an hour passes
-//! instantly, and a slow machine cannot cause a timeout. Transactions commit immediately. Tests
-//! that need sockets, disks or Apache ZooKeeper use a [`Target`](crate::target::Target).
+//! The simulated server uses no threads, sockets or files, so it works on tokio's paused clock: an
+//! hour passes instantly, and a slow machine cannot cause a timeout. Transactions commit
+//! immediately. Tests that need sockets, disks or Apache ZooKeeper use a
+//! [`Target`](crate::target::Target).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
@@ -21,10 +22,10 @@ use zk_proto::{OpCode, SessionId, Xid, Zxid};
 use zk_server_lite::pipeline::{ConnId, Database, Engine, EngineConfig};
 use zk_server_lite::time::Time;
 
-/// The wall clock when a server starts, in milliseconds since the Unix epoch.
+/// The simulated wall-clock time at server startup, in milliseconds since the Unix epoch.
 const START_WALL_MS: i64 = 1_700_000_000_000;
 
-/// A standalone server. It stops with the runtime.
+/// A simulated standalone server, which runs until its tokio runtime shuts down.
 #[derive(Clone, Debug)]
 pub struct SimulatedServer(Arc<Server>);
 
@@ -40,7 +41,8 @@ struct Server {
 #[derive(Debug)]
 struct State {
     engine: Engine,
-    /// The output of each connection. Removing an entry closes the connection once it is flushed.
+    /// The output channel of each connection. Removing an entry closes the connection after its
+    /// queued output is sent.
     outputs: BTreeMap<ConnId, mpsc::UnboundedSender<Bytes>>,
     last_conn: u64,
 }
@@ -67,7 +69,7 @@ impl SimulatedServer {
     /// If called outside a tokio runtime.
     #[must_use]
     pub fn with_config(config: EngineConfig) -> Self {
-        // Seeds this thread's generators, from which the clients draw jitter and node names.
+        // Seed this thread's random number generators, which clients use for jitter and node names.
         zk_client::protected::seed_ids_for_simulation(testkit::seed());
         let database = Database::empty(config.extended_types);
         let server = Arc::new(Server {
@@ -111,7 +113,8 @@ impl SimulatedServer {
             .count()
     }
 
-    /// Takes a session over and closes it, like [`raw::kill_session`].
+    /// Attaches to a session from a new connection and closes the session, like
+    /// [`raw::kill_session`].
     pub fn kill_session(&self, session_id: SessionId, password: &Password) {
         let connect = raw::frame(&ConnectRequest {
             protocol_version: 0,
@@ -161,7 +164,7 @@ impl Server {
             if let Some(output) = outputs.get(&conn)
                 && let Some(bytes) = engine.output(conn).filter(|bytes| !bytes.is_empty())
             {
-                // Fails only while the runtime drops the connection's task.
+                // Sending fails only while the runtime is dropping the connection's task.
                 drop(output.send(bytes.split().freeze()));
             }
             if engine.close_reason(conn).is_some() {
@@ -186,7 +189,8 @@ impl Server {
 
     fn handle(&self, conn: ConnId, frame: &Bytes) {
         self.with_engine(|engine, now, wall_ms| {
-            // Nothing is outstanding and all output is drained, so there is no backpressure.
+            // The engine never applies backpressure here, because every earlier request has
+            // completed and all output has been drained.
             let accepted = engine.handle_frame(conn, frame, now, wall_ms);
             assert!(
                 accepted,
@@ -200,7 +204,8 @@ impl Server {
         self.with_engine(|engine, _, _| engine.detach(conn));
     }
 
-    /// Delays a request or a reply at random, to explore the interleavings of a real network.
+    /// Delays a request or a reply by a random amount, so that tests see the interleavings that a
+    /// real network could produce.
     async fn jitter(&self) {
         if !self.has_jitter {
             return;
@@ -241,7 +246,8 @@ impl Server {
             while let Some(bytes) = output.recv().await {
                 self.jitter().await;
                 if writer.write_all(&bytes).await.is_err() {
-                    // The client has closed. `read` finishes after its remaining requests.
+                    // The client has closed the connection. Wait here so that `read` can process
+                    // the client's remaining requests.
                     std::future::pending::<()>().await;
                 }
             }

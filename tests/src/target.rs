@@ -2,7 +2,7 @@
 //!
 //! | Value | Server |
 //! |---|---|
-//! | not set | Like `embedded`, with `forceSync=no`; [fixtures](crate::backend) simulate it |
+//! | not set | `embedded` with `forceSync=no`; [fixtures](crate::backend) use a simulated server |
 //! | `embedded` | An in-process `zk-server-lite` |
 //! | `ensemble` | Three in-process `zk-server-lite` members |
 //! | `leader-churn` | Like `ensemble`, but the leader is killed repeatedly |
@@ -27,7 +27,7 @@ use crate::embedded_ensemble::{Disks, EmbeddedEnsemble};
 /// The environment variable that selects the server.
 pub const SERVER_VAR: &str = "ZK_TEST_SERVER";
 
-/// Returns whether the environment selects a server.
+/// Returns whether [`SERVER_VAR`] is set to select a server.
 #[must_use]
 pub fn is_selected() -> bool {
     std::env::var_os(SERVER_VAR).is_some_and(|name| !name.is_empty())
@@ -98,7 +98,7 @@ impl Target {
     /// If the server is not installed or fails to start.
     pub fn start(mut options: Options) -> Result<Self, String> {
         if !is_selected() {
-            // A slow disk must not slow the default suite or cause timeouts in it.
+            // Disable fsync by default, so that a slow disk cannot cause test timeouts.
             options = options.set("forceSync", "no");
         }
         let scratch = TempDir::new()
@@ -174,7 +174,8 @@ impl Target {
         self.kind
     }
 
-    /// Returns a client address. On an ensemble, successive calls rotate through the members.
+    /// Returns an address for clients to connect to. On an ensemble, successive calls rotate
+    /// through the members.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         match &self.server {

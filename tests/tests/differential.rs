@@ -119,7 +119,7 @@ fn compare(
     };
     let steps = &steps[..=index];
     eprintln!(
-        "seed {seed} differs at step {index}; shrinking\n{}",
+        "seed {seed}: the servers differ at step {index}; shrinking the history\n{}",
         explain(
             &steps[index..],
             (&names.0, &expected.tail(index)),
@@ -134,7 +134,8 @@ fn compare(
             launcher.start_fresh().unwrap();
             execute(&mut *launcher, CLIENTS, rules, steps).unwrap()
         }
-        // The launcher needs a Java compiler. Without one, start a new process for each run.
+        // The launcher needs a Java compiler. If there is none, start a new server process for each
+        // run.
         Err(_) => reference(steps),
     };
     let smallest = shrink(steps.to_vec(), limit, |steps| {

@@ -1,16 +1,17 @@
 //! Keeps CPU cores out of idle states during a measurement.
 //!
-//! A loopback request takes four times as long when the core that serves it has to wake up first,
-//! and on a quiet machine this varies from second to second. A `SCHED_IDLE` busy loop on each core
-//! runs only when nothing else is runnable, so it keeps the core awake and the results match those
-//! of a busy machine.
+//! A loopback request takes four times as long when the core that serves it has to wake up first.
+//! On a quiet machine, how often that happens varies from second to second. This module runs a
+//! `SCHED_IDLE` busy loop on each core. The loop runs only when nothing else is runnable, so it
+//! keeps the core awake and the results match those of a busy machine.
 
 use std::process::{Child, Command, Stdio};
 use std::thread::available_parallelism;
 
 use crate::error::{BenchResult, Context};
 
-/// One idle-priority busy loop per core, each in a child process that is killed on drop.
+/// A set of idle-priority busy loops, one per core. Each runs in a child process that is killed on
+/// drop.
 pub(crate) struct IdleLoops(Vec<Child>);
 
 impl IdleLoops {
@@ -41,7 +42,7 @@ impl Drop for IdleLoops {
     }
 }
 
-/// Spins until the parent process exits, even if the parent is killed.
+/// Runs a busy loop until the parent process exits or is killed.
 pub(crate) fn spin() {
     let parent = std::os::unix::process::parent_id();
     while std::os::unix::process::parent_id() == parent {

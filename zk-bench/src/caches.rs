@@ -25,21 +25,24 @@ use crate::warm_up;
 use crate::workload::Span;
 
 const NODE_DATA: [u8; 100] = [b'x'; 100];
-/// The children of a parent node are created in one `multi`.
+/// Number of leaf nodes under each parent. A parent and its leaves are created in one `multi`.
 const CHILDREN_PER_PARENT: usize = 1000;
-/// Curator 5.4 caches are limited to 65,535 nodes (CURATOR-690), so the tree is split into shards
-/// and Curator opens one cache per shard.
+/// Number of parent nodes in each shard (subtree) of the test tree.
+///
+/// A Curator 5.4 cache is limited to 65,535 nodes (CURATOR-690), so the Curator benchmark opens one
+/// cache per shard.
 const PARENTS_PER_SHARD: usize = 50;
 const PATH: &str = "/zk-bench-cache";
 
 const CLIENTS: [&str; 2] = ["zk-recipes", "Curator 5.4"];
 
-/// Each entry is a label, a JSON field, a divisor for display, and the maximum allowed ratio to
-/// Curator.
+/// The reported metrics. Each entry holds a label, the JSON field to read, a divisor that converts
+/// to the display unit, and the maximum allowed ratio of our value to Curator's.
 const METRICS: [(&str, &str, f64, Option<f64>); 4] = [
     ("initial load, ms", "live_ms", 1.0, Some(0.5)),
     ("process RSS, MiB", "resident", 1_048_576.0, None),
-    // The JVM's resident size reflects its heap settings, not the cache.
+    // The memory goal applies to this metric rather than to RSS, because a JVM's RSS depends on its
+    // heap settings, not on the cache.
     ("cache memory, MiB", "kept", 1_048_576.0, Some(0.5)),
     ("client CPU, ms", "cpu_ms", 1.0, None),
 ];
@@ -113,8 +116,8 @@ pub(crate) fn run(
     bar.set_length((plan.kinds.len() * (plan.rounds + 1)) as u64);
     let mut rows = Vec::new();
     for (index, kind) in plan.kinds.iter().enumerate() {
-        // Use fresh client processes so that memory retained from one server's run does not count
-        // toward the next.
+        // Start new client processes for each server, so that memory retained from the previous run
+        // is not counted.
         let exe =
             std::env::current_exe().with_context(|| "locate the current executable".into())?;
         let mut clients = [
@@ -165,8 +168,8 @@ pub(crate) fn run(
     Ok(rows)
 }
 
-/// Creates `nodes` leaves, rounded up to a multiple of 1,000. Returns the total node count,
-/// including inner nodes.
+/// Creates the test tree with `nodes` leaves, rounded up to a multiple of 1,000. Returns the total
+/// node count, including inner nodes.
 fn create_nodes(server: &str, nodes: usize) -> BenchResult<usize> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -206,7 +209,7 @@ impl Row {
     }
 }
 
-/// Formats the results and verdicts as a table.
+/// Formats the results as a table that also shows whether each goal was met.
 pub(crate) fn text(plan: &Plan, rows: &[Row]) -> String {
     let mut output = Table::new(&[
         "server",

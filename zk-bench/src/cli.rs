@@ -42,7 +42,8 @@ struct CommonArgs {
     server: Option<PathBuf>,
     /// Keep CPU cores awake with idle-priority busy loops.
     ///
-    /// Without this, closed-loop workloads on a quiet machine measure the cores' wake-up latency.
+    /// Without this option, workloads with one request in flight measure how long an idle core
+    /// takes to wake up when the machine is quiet.
     #[arg(long, global = true)]
     awake: bool,
 }
@@ -69,7 +70,7 @@ enum Command {
     },
     /// Compare zk-server with Apache ZooKeeper and check the performance goals.
     Compare {
-        /// Number of rounds; the order of the servers alternates.
+        /// Number of rounds; the order of the servers is reversed after each round.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
         /// Workloads to run (see `list`) [default: all]
@@ -80,13 +81,13 @@ enum Command {
         baseline: Option<PathBuf>,
         /// Compare ensembles of N members instead of standalone servers.
         ///
-        /// Measures startup time, create throughput, write downtime after the leader is killed, and
-        /// the time a new member takes to join.
+        /// Measures startup time, create throughput, how long writes are unavailable after the
+        /// leader is killed, and how long a new member takes to join.
         #[arg(long, value_name = "N", conflicts_with = "workload", value_parser = clap::value_parser!(u8).range(3..=9))]
         members: Option<u8>,
-        /// Number of nodes in the ensemble when a new member joins; 0 skips the join.
+        /// Number of znodes in the data tree when a new member joins; 0 skips the join benchmark.
         ///
-        /// With a million nodes, Apache ZooKeeper takes about a minute per round.
+        /// With a million znodes, Apache ZooKeeper takes about a minute per round.
         #[arg(
             long,
             value_name = "N",
@@ -109,7 +110,8 @@ enum Command {
         #[command(flatten)]
         peers: PeerArgs,
     },
-    /// Measure resident memory when idle, per idle session and per node.
+    /// Measure an idle server's resident memory and the memory added by each idle session and each
+    /// node.
     Memory {
         /// Number of rounds.
         #[arg(long, default_value_t = 1)]
@@ -150,8 +152,8 @@ enum Command {
     },
     /// Benchmark a three-member embedded ensemble.
     ///
-    /// Measures startup time, write downtime after the leader is killed, and create throughput
-    /// compared with a standalone server.
+    /// Measures startup time and how long writes are unavailable after the leader is killed. Also
+    /// compares create throughput between the ensemble and a standalone server.
     Ensemble {
         /// Number of times to start the ensemble.
         #[arg(long, default_value_t = 20)]
@@ -165,22 +167,24 @@ enum Command {
         #[command(flatten)]
         span: SpanArgs,
     },
-    /// Compare zk-client with other client libraries on the null server.
+    /// Compare zk-client with other client libraries, using a null server that sends canned
+    /// replies.
     Client {
         /// Number of rounds.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
-        /// Measurement time in seconds for each client and window size.
+        /// Measurement time in seconds for each client at each number of requests in flight.
         #[arg(long, default_value_t = 2.0)]
         seconds: f64,
-        /// Path to the binary built from zk-bench/peers [default: its build output]
+        /// Path to the zk-bench-peers binary [default: next to this executable, or in
+        /// zk-bench/peers/target/release]
         #[arg(long, value_name = "PATH", conflicts_with = "without_peers")]
         peers: Option<PathBuf>,
         /// Measure only zk-client.
         #[arg(long)]
         without_peers: bool,
     },
-    /// Compare the zk-recipes mutex with the same algorithm written with raw operations.
+    /// Compare the zk-recipes mutex with the same algorithm written as raw ZooKeeper operations.
     Mutex {
         /// Number of rounds.
         #[arg(long, default_value_t = 5)]
@@ -208,8 +212,9 @@ enum Command {
     /// Compare leader election in zk-recipes and Apache Curator.
     ///
     /// Measures the time until the next leader takes over, both when the leader closes its latch
-    /// and when its session is closed from another connection. A run with raw operations shows the
-    /// server's share of that time. Runs against both zk-server and Apache ZooKeeper.
+    /// and when its session is closed from another connection. The election is also run with raw
+    /// ZooKeeper operations, to show how much of that time is spent in the server. Runs against
+    /// both zk-server and Apache ZooKeeper.
     Leader {
         /// Number of rounds.
         #[arg(long, default_value_t = 5)]
@@ -221,8 +226,8 @@ enum Command {
     },
     /// Compare the work queues of zk-recipes and Apache Curator.
     ///
-    /// Measures items put per second, and items taken and acknowledged per second. Runs against
-    /// both zk-server and Apache ZooKeeper.
+    /// Measures how many items per second producers can put, and how many per second consumers can
+    /// take and acknowledge. Runs against both zk-server and Apache ZooKeeper.
     Queue {
         /// Number of rounds.
         #[arg(long, default_value_t = 5)]
@@ -259,7 +264,8 @@ enum Command {
     Spin,
     /// Run the null server, which sends canned replies.
     ///
-    /// It provides an upper bound for server benchmarks and a backend for client benchmarks.
+    /// Its throughput is an upper bound for real servers. The client benchmarks also run against
+    /// it.
     Null {
         /// Address to listen on; port 0 picks a free port.
         #[arg(long, default_value = "127.0.0.1:0")]
@@ -539,8 +545,8 @@ impl CommonArgs {
         Programs::find(self.server.clone())
     }
 
-    /// Returns the binaries and server kinds to measure, including the baseline build if one was
-    /// given.
+    /// Returns the server binaries and the kinds of server to measure, including the baseline build
+    /// if `--baseline` was given.
     fn with_baseline(
         &self,
         baseline: Option<&Path>,

@@ -2,8 +2,9 @@
 //!
 //! Each library runs in a separate process, one at a time. `zk-client` runs in `zk-client-probe`.
 //! The other libraries are in the `zk-bench/peers` package, which keeps their dependencies out of
-//! the workspace. All use the workload in `client_load.rs`. The raw load generator, which uses no
-//! library, shows the limit set by the server and the socket.
+//! the workspace. All libraries run the workload in `client_load.rs`. The built-in load generator,
+//! which uses no client library, is measured too, to show the best result that the server and the
+//! socket allow.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,7 +24,8 @@ use crate::workload::{Span, Workload};
 const OURS: &str = "zk-client";
 const RAW: &str = "raw protocol";
 const PEERS: [&str; 3] = ["zookeeper-client", "tokio-zookeeper", "zookeeper-async"];
-/// Numbers of requests in flight: a closed loop, and the two window sizes that have goals.
+/// The window sizes (requests in flight) to measure. A window of 1 measures latency; the larger
+/// windows have throughput goals.
 const WINDOWS: [usize; 3] = [1, 64, 512];
 
 pub(crate) struct Plan {
@@ -236,14 +238,14 @@ fn goals_table(rows: &[Row]) -> Table {
             .filter_map(|peer| median(peer, window, "rate"))
             .max_by(f64::total_cmp);
         add_goal(
-            format!("{window} in flight: rate / best peer's"),
+            format!("{window} in flight: rate / fastest other client's"),
             ours.zip(best).map(|(ours, best)| ours / best),
             true,
             2.0,
             None,
         );
-        // The aim is an absolute rate, so it applies only to an otherwise idle machine comparable
-        // to the reference machine.
+        // This target is an absolute rate, so it is meaningful only on an idle machine about as
+        // fast as the one it was set on.
         add_goal(
             format!("{window} in flight: rate"),
             ours,

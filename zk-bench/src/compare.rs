@@ -2,8 +2,8 @@
 //!
 //! Every server is started once with fsync and once without. For each workload, the servers are
 //! warmed up and then measured over several rounds in alternating order. The null server and the
-//! machine's limits are measured as well. The report lists medians with their ranges and shows
-//! which goals are met.
+//! machine's raw loopback, disk and memory performance are measured as well. The report lists
+//! medians with their ranges and shows which goals are met.
 //!
 //! An earlier build of `zk-server` can be included to show the effect of a change. Ratios to that
 //! baseline are computed per round, because the machine's speed varies between rounds.
@@ -46,8 +46,8 @@ fn should_run(kind: ServerKind, fsync: Fsync, workload: Workload) -> bool {
         (ServerKind::Null, Fsync::On) => false,
         (ServerKind::Null, Fsync::Off) => workload.supports_null_server(),
         (_, Fsync::On) => true,
-        // Without fsync, run only pipelined creates and the workloads that have a goal for this
-        // mode.
+        // With fsync off, run only the pipelined create workloads and any workload that has a goal
+        // defined for fsync off.
         (_, Fsync::Off) => {
             GOALS
                 .iter()
@@ -90,7 +90,8 @@ pub(crate) fn run(
             let mut order: Vec<_> = servers.iter().filter(is_included).collect();
             let measure = |server: &Server, span| -> BenchResult<Sample> {
                 let run = workload.run(server.target(), span)?;
-                // Otherwise the faster server would continue with a larger tree.
+                // Delete the run's nodes, or the faster server would start the next run with a
+                // larger data tree.
                 run.clean_up()?;
                 Ok(run.sample)
             };
@@ -148,7 +149,8 @@ impl Results {
         )
     }
 
-    /// Computes a goal's metric from the medians. Returns `None` if an input was not measured.
+    /// Computes the value to check against `goal` from the medians of all rounds. Returns `None` if
+    /// a required measurement is missing.
     fn goal_value(&self, plan: &Plan, goal: &Goal) -> Option<f64> {
         let index = plan
             .workloads
@@ -274,7 +276,8 @@ impl Results {
         out
     }
 
-    /// Returns the spread of the per-round ratios of `zk-server` to the baseline build.
+    /// Divides the `zk-server` result by the baseline build's in each round, and returns the median
+    /// and range of these ratios.
     fn baseline_ratio(
         &self,
         index: usize,
@@ -369,7 +372,7 @@ impl Results {
     }
 }
 
-/// Summarizes the machine limits across all rounds as a table.
+/// Formats the machine's loopback, disk and memory measurements from all rounds as a table.
 pub(crate) fn limits_table(limits: &[Limits]) -> Table {
     let cell = |field: fn(&Limits) -> f64| table::spread(Spread::of(limits.iter().map(field)));
     let mut rows = Table::new(&["machine limits during this run", ""]);

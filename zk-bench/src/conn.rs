@@ -14,14 +14,14 @@ use mio::{Events, Interest, Poll, Token};
 use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::wire;
 
-/// Large enough for 4 connections x 64 requests in flight x 1 KiB.
+/// Initial read buffer size for a busy connection. Fits 4 x 64 replies of 1 KiB each.
 const LARGE_BUFFER_BYTES: usize = 256 * 1024;
 
-/// Connections per source address. Rotating the address keeps session churn from exhausting the
-/// ephemeral ports.
+/// Number of connections to open from one source address before switching to the next. Switching
+/// keeps workloads that open many sessions from running out of ephemeral ports.
 const CONNS_PER_SOURCE_ADDR: u32 = 10_000;
 
-/// Maximum number of concurrent handshakes. Apache ZooKeeper's listen backlog is 50.
+/// Maximum number of concurrent handshakes. Kept below Apache ZooKeeper's listen backlog of 50.
 const CONNECT_BATCH_SIZE: usize = 32;
 
 /// A nonblocking connection with its read and write buffers.
@@ -202,8 +202,8 @@ impl ConnPool {
         Ok(sessions)
     }
 
-    /// Opens a connection, sends its connect request and returns its slot, without waiting for the
-    /// reply.
+    /// Opens a connection and sends the connect request without waiting for the reply. Returns the
+    /// connection's slot (its index in the pool).
     pub(crate) fn connect(&mut self, addr: SocketAddr, buffer: BufferSize) -> BenchResult<usize> {
         let slot = self.conns.len();
         self.conns.push(None);
@@ -338,7 +338,7 @@ impl BufferSize {
     }
 }
 
-/// The timeout that every session requests.
+/// The session timeout that the load generator requests for every session.
 pub(crate) const SESSION_TIMEOUT_MS: i32 = 40_000;
 
 /// How long to wait for a reply before failing the run.
@@ -346,8 +346,9 @@ pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Connects to `addr`.
 ///
-/// On loopback, `source` selects the source address. Each address has only about 28,000 ephemeral
-/// ports, and a closed connection keeps its port in `TIME_WAIT` for a minute.
+/// On loopback, `source` selects the source address. Several addresses are needed because each has
+/// only about 28,000 ephemeral ports, and a closed connection keeps its port in `TIME_WAIT` for a
+/// minute.
 fn connect_socket(addr: SocketAddr, source: u32) -> BenchResult<StdStream> {
     use socket2::{Domain, Socket, Type};
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)
@@ -506,8 +507,8 @@ impl BlockingConn {
 
     /// Deletes a subtree that is at most `levels` deep.
     ///
-    /// Nodes at the deepest level are assumed to be leaves, which saves a `getChildren` round trip
-    /// for each of up to a million nodes.
+    /// Nodes at the deepest level are assumed to be leaves. This saves one `getChildren` round trip
+    /// per leaf, and there can be a million leaves.
     pub(crate) fn remove_tree(&mut self, path: &str, levels: usize) -> BenchResult<()> {
         if levels > 0 {
             for name in self.children(path)? {

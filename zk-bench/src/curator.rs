@@ -1,11 +1,11 @@
 //! The `locks`, `leader` and `queue` subcommands: `zk-recipes` versus Apache Curator 5.4.
 //!
 //! The two libraries take turns on the same server. Each runs in a separate process that lives for
-//! the whole benchmark, so the JIT warm-up is paid only once. Both run the same workload,
+//! the whole benchmark, so the JIT has to warm up only once. Both run the same workload,
 //! implemented in [`recipes`](crate::recipes) and `zk-bench/java/CuratorLoad.java`.
 //!
-//! `leader` also measures [raw operations](crate::raw_election). If they miss a goal, the server is
-//! the bottleneck and no client library can meet it.
+//! `leader` also runs the election with [raw ZooKeeper operations](crate::raw_election). If even
+//! that run misses a goal, the server is the bottleneck and no client library can meet the goal.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
@@ -32,7 +32,7 @@ const OURS: &str = "zk-recipes";
 const CURATOR: &str = "Curator 5.4";
 const RAW: &str = "raw operations";
 
-/// A label, a recipe and the number of contenders.
+/// A benchmark scenario: its label, the recipe to run and the number of contenders.
 pub(crate) type Scenario = (&'static str, Recipe, usize);
 
 /// Scenarios of the `locks` subcommand.
@@ -82,8 +82,9 @@ pub(crate) struct Plan {
     pub(crate) span: Span,
 }
 
-/// Per-round results of one scenario on one server, for both libraries and, in elections, raw
-/// operations.
+/// Per-round results of one scenario on one server, for both libraries.
+///
+/// Election scenarios also have results for raw ZooKeeper operations.
 pub(crate) struct Row {
     kind: ServerKind,
     fsync: Fsync,
@@ -140,7 +141,8 @@ pub(crate) fn run(
                 rate.ok_or_else(|| BenchError::Setup(format!("{name} did not report a rate")))
             })
         };
-        // Elections run too few operations to warm up the JIT in the Java client and server.
+        // Warm up with the mutex workload first, because elections run too few operations to warm
+        // up the JIT in the Java client and server.
         let mutex = ("mutex", Recipe::Mutex, 8);
         warm_client(&mut curator, "Curator", mutex, warm_up::JVM_MIN_DURATION)?;
         for &scenario in plan.scenarios {
@@ -249,40 +251,45 @@ pub(crate) fn start_curator(jars: &[PathBuf], dir: &Path) -> BenchResult<LoadPro
     LoadProcess::start(command.args(["-cp", &java::class_path(&class_path), "CuratorLoad"]))
 }
 
-/// Returns the client's CPU time per grant or item, in microseconds.
+/// Returns the client's CPU time per lock acquisition or queue item, in microseconds.
 fn cpu_us(result: &Value) -> Option<f64> {
     let rate = result["rate"].as_f64().filter(|rate| *rate > 0.0)?;
     Some(result["cores"].as_f64()? * 1e6 / rate)
 }
 
 impl Row {
-    /// Returns the spread of `metric` for `zk-recipes`, Curator and raw operations, in that order.
+    /// Returns the median and range of `metric` for `zk-recipes`, Curator and raw operations, in
+    /// that order.
     fn spreads(&self, metric: impl Fn(&Value) -> Option<f64>) -> [Option<Spread>; 3] {
         let clients = [&self.ours, &self.curator, &self.raw];
         clients.map(|rounds| Spread::of(rounds.iter().filter_map(&metric)))
     }
 
-    /// Returns the `zk-recipes` median divided by Curator's.
+    /// Returns the median of `metric` for `zk-recipes` divided by the median for Curator.
     fn ratio(&self, metric: impl Fn(&Value) -> Option<f64>) -> Option<f64> {
         let [ours, curator, _] = self.spreads(metric);
         Some(ours?.median / curator?.median)
     }
 
-    /// Returns the handoff latency of raw operations divided by Curator's, a lower bound for any
-    /// client on this server.
+    /// Returns the best handoff latency that any client could achieve on this server, as a fraction
+    /// of Curator's.
+    ///
+    /// The latency of raw ZooKeeper operations is taken as the best achievable.
     fn raw_ratio(&self) -> Option<f64> {
         let [_, curator, raw] = self.spreads(|result| result["p50_us"].as_f64());
         Some(raw?.median / curator?.median)
     }
 
-    /// Elections pause during each term, so only their handoff latency is meaningful, not their
-    /// rate or CPU time.
+    /// Returns `true` if this row is a leader election scenario.
+    ///
+    /// Each leader sleeps before it steps down, so the rate and CPU time of an election are not
+    /// meaningful. Only the handoff latency is reported.
     fn is_election(&self) -> bool {
         matches!(self.scenario.1, Recipe::Latch(_))
     }
 
-    /// Returns each goal's label, measured value, direction (`true` if higher is better) and
-    /// optional bound.
+    /// Returns the goals for this row. Each is a tuple of the label, the measured value, whether
+    /// higher is better, and the required bound, if any.
     fn goals(&self) -> Vec<(&'static str, Option<f64>, bool, Option<f64>)> {
         let mut goals = Vec::new();
         match (self.scenario.1, self.scenario.2) {
@@ -324,7 +331,7 @@ pub(crate) fn text(rows: &[Row]) -> String {
     ]);
     let mut heading = vec!["server", "scenario", "goal", "value", "must", "verdict"];
     if rows.iter().any(Row::is_election) {
-        heading.extend([RAW, "raw verdict"]);
+        heading.extend([RAW, "verdict for raw operations"]);
     }
     let mut goals = Table::new(&heading);
     for row in rows {
@@ -402,7 +409,8 @@ pub(crate) fn json(rows: &[Row]) -> Value {
 mod tests {
     use super::*;
 
-    /// Builds an election row in which raw operations have a median of 40 us.
+    /// Builds the results of an election scenario. The median handoff latency for raw operations is
+    /// fixed at 40 us.
     fn election_row(step_down: StepDown, ours: [f64; 3], curator: [f64; 3]) -> Row {
         let rounds = |p50s: [f64; 3]| {
             let result =
@@ -419,7 +427,8 @@ mod tests {
         }
     }
 
-    /// Returns the cells of the row's only goal: value, bound, verdict, raw value and raw verdict.
+    /// Formats `row` and returns the cells for its handoff goal: the measured ratio, the bound and
+    /// the verdict, followed by the ratio and verdict for raw ZooKeeper operations.
     fn goal_cells(row: Row) -> Vec<String> {
         let text = text(&[row]);
         let line = text.lines().find(|line| line.contains("handoff p50 / "));

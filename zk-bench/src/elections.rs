@@ -1,9 +1,9 @@
 //! The `LeaderLatch` workload: each participant leads briefly, steps down and rejoins.
 //!
-//! A leader steps down only after all other participants have queued and had time to settle, so the
-//! measured handoff covers only the election. `zk-bench/java/CuratorLoad.java` runs the same
-//! workload with Apache Curator, and [`raw_election`](crate::raw_election) runs it without a client
-//! library.
+//! A leader steps down only after all other participants have joined and had time to set their
+//! watches, so the measured handoff time includes only the election itself.
+//! `zk-bench/java/CuratorLoad.java` runs the same workload with Apache Curator, and
+//! [`raw_election`](crate::raw_election) runs it without a client library.
 
 use std::error::Error;
 use std::io::{Read as _, Write as _};
@@ -18,7 +18,7 @@ use zk_recipes::LeaderLatch;
 use crate::recipes::{self, GrantTracker, Load};
 use crate::wire;
 
-/// How long a leader keeps leadership after all other participants have queued.
+/// How long a leader keeps leadership after all other participants have joined the election.
 pub(crate) const TERM_DURATION: Duration = Duration::from_millis(20);
 
 /// How a leader gives up leadership.
@@ -53,8 +53,8 @@ pub(crate) async fn run_participant(
             tracker.on_release();
             latch.close().await?;
         } else {
-            // Connect the replacement first, so that the next leader does not wait long for it to
-            // rejoin.
+            // Open this participant's next session before killing the current one, so that the next
+            // leader does not have to wait long for the participant to rejoin.
             let next_client = recipes::connect(&load.server).await?;
             let kill_task = {
                 let (tracker, server) = (Arc::clone(&tracker), load.server.parse()?);
@@ -71,7 +71,7 @@ pub(crate) async fn run_participant(
 }
 
 /// Closes the client's session from another connection. The handoff timer starts just before the
-/// request is sent.
+/// close request is sent.
 fn kill_leader_session(
     server: SocketAddr,
     client: &Client,
@@ -85,7 +85,7 @@ fn kill_leader_session(
     tracker.on_release();
     connection.write_all(&requests)?;
     connection.read_to_end(&mut Vec::new())?;
-    // The client may have won the race and reattached to the session, so make sure that it is
-    // closed.
+    // The client may have reconnected to its session before the close request was processed, so
+    // close the session again to be sure.
     Ok(kill_session(server, session, password.as_bytes())?)
 }

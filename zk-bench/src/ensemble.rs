@@ -1,8 +1,12 @@
-//! The `ensemble` subcommand: startup, failover and create throughput of a three-member ensemble.
+//! The `ensemble` subcommand: startup time, failover time and create throughput of a three-member
+//! ensemble.
 //!
-//! Startup time and write downtime after a leader kill are measured in process, the way tests use
-//! an ensemble. For create throughput, which is compared with a standalone server, the servers run
-//! in a child process so that their CPU time is separate from the load generator's; see [`serve`].
+//! Startup and failover are measured on an in-process ensemble, like the ones that tests use.
+//! Failover time is how long writes are unavailable after the leader is killed.
+//!
+//! Create throughput is measured on both an ensemble and a standalone server. For this measurement,
+//! the servers run in a child process so that their CPU time is separate from the load generator's;
+//! see [`serve`].
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::SocketAddr;
@@ -262,7 +266,8 @@ impl ServerProcess {
 
 impl Drop for ServerProcess {
     fn drop(&mut self) {
-        // If the child has already exited, the workload saw that as a connection loss.
+        // Ignore errors: if the child exited early, the workload has already failed with a
+        // connection error.
         let _status = self.child.kill().and_then(|()| self.child.wait());
     }
 }

@@ -32,9 +32,10 @@ impl std::error::Error for BenchError {}
 
 pub(crate) type BenchResult<T> = Result<T, BenchError>;
 
-/// Extension trait that adds the attempted operation to an I/O error.
+/// Extension trait that annotates an I/O error with the operation that failed.
 pub(crate) trait Context<T> {
-    /// Prefixes the error with "failed to" and the verb phrase that `action` returns.
+    /// Prefixes the error message with "failed to {action}". `action` should return a verb phrase,
+    /// such as "create a socket".
     fn with_context(self, action: impl FnOnce() -> String) -> BenchResult<T>;
 }
 

@@ -1,7 +1,7 @@
 //! The project's performance goals.
 //!
-//! Each goal sets up to two bounds on a metric. "Must" is the minimum that justifies claiming to
-//! outperform Apache ZooKeeper, and "aim" is the project's target.
+//! Each goal sets up to two bounds on a metric. The `must` bound has to be met before the project
+//! can claim to outperform Apache ZooKeeper. The stricter `aim` bound is the project's target.
 
 use crate::server::Fsync;
 
@@ -10,18 +10,21 @@ use crate::server::Fsync;
 pub(crate) enum Metric {
     /// The `zk-server` throughput divided by Apache ZooKeeper's.
     RateToApache,
-    /// The Apache ZooKeeper median latency divided by the `zk-server` median.
+    /// The latency speedup over Apache ZooKeeper: Apache's median latency divided by `zk-server`'s.
     ApacheLatencyToOurs,
     /// The `zk-server` throughput divided by the null server's.
     RateToNull,
     /// The `zk-server` median latency divided by the null server's.
     LatencyToNull,
-    /// The `zk-server` median latency minus the null server's, minus one fsynced write to a
-    /// zero-filled region, in microseconds.
+    /// The latency that `zk-server` adds beyond the unavoidable network and disk time, in
+    /// microseconds.
+    ///
+    /// Computed as its median latency minus the null server's, minus the time to write and fsync a
+    /// block in a preallocated file.
     AboveFloorUs,
     /// The `zk-server` CPU time per operation, in microseconds.
     CpuUs,
-    /// The `zk-server` p99.9 latency divided by its median.
+    /// The tail latency of `zk-server` relative to its median: p99.9 divided by p50.
     TailRatio,
 }
 
@@ -196,8 +199,8 @@ pub(crate) enum Verdict {
 }
 
 impl Verdict {
-    /// Compares `value` with both bounds. Without a `must` bound, a value that misses the aim still
-    /// passes.
+    /// Compares `value` with the `must` and `aim` bounds. If there is no `must` bound, a value that
+    /// misses `aim` still passes.
     pub(crate) fn evaluate(
         value: f64,
         higher_is_better: bool,

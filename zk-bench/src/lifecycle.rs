@@ -21,7 +21,8 @@ use crate::table::{self, Table};
 use crate::wire;
 use crate::workload;
 
-/// The per-round values of one metric on one server, with the bounds for `zk-server`.
+/// The values of one metric on one server, one per round, and the goal that `zk-server` should
+/// meet.
 pub(crate) struct Series {
     label: &'static str,
     kind: ServerKind,
@@ -29,17 +30,19 @@ pub(crate) struct Series {
     bounds: Bounds,
 }
 
-/// The "must" and "aim" bounds for `zk-server`, in that order.
+/// The goal that `zk-server` should meet for a metric. The first value is the required bound
+/// (`must`), and the second is the stricter target (`aim`).
 #[derive(Clone, Copy)]
 enum Bounds {
-    /// Two upper bounds.
+    /// Both values are upper bounds on the metric.
     AtMost(f64, f64),
-    /// A lower bound on the ratio of Apache ZooKeeper to `zk-server`, and an absolute upper bound.
+    /// `must` is the minimum speedup over Apache ZooKeeper, and `aim` is an upper bound on the
+    /// metric itself.
     SpeedupOverApache(f64, f64),
     None,
 }
 
-/// All series, in insertion order.
+/// The results for every metric and server, in the order they were first recorded.
 #[derive(Default)]
 pub(crate) struct Results {
     series: Vec<Series>,
@@ -155,8 +158,8 @@ pub(crate) struct Harness<'a> {
 }
 
 impl Harness<'_> {
-    /// Calls `measure` with a fresh directory for each server in each round, alternating the server
-    /// order.
+    /// Calls `measure` once per server in each round, with a new directory every time. The order of
+    /// the servers alternates between rounds.
     fn run_rounds(
         &self,
         mut measure: impl FnMut(ServerKind, &Path, &mut Results) -> BenchResult<()>,
@@ -207,7 +210,8 @@ pub(crate) fn start(harness: &Harness<'_>) -> BenchResult<Results> {
     })
 }
 
-/// Measures resident memory when idle, per idle session and per 100-byte node.
+/// Measures an idle server's resident memory, and the memory added by each idle session and each
+/// 100-byte node.
 pub(crate) fn memory(harness: &Harness<'_>, nodes: usize, sessions: usize) -> BenchResult<Results> {
     harness.run_rounds(|kind, dir, results| {
         let (server, _) = Server::start(kind, harness.programs, dir, Fsync::On)?;
@@ -282,8 +286,10 @@ fn live_heap(pid: u32) -> Option<u64> {
     total.split_whitespace().nth(2)?.parse().ok()
 }
 
-/// Kills a server holding a large data tree with SIGKILL, and measures the time from restart to the
-/// first read of the last node.
+/// Measures crash recovery time for a large data tree.
+///
+/// Kills the server with SIGKILL, restarts it, and times how long it takes to serve a read of the
+/// most recently created node.
 pub(crate) fn recovery(harness: &Harness<'_>, nodes: usize, kills: usize) -> BenchResult<Results> {
     harness.run_rounds(|kind, dir, results| {
         let (mut server, _) = Server::start(kind, harness.programs, dir, Fsync::On)?;
@@ -303,7 +309,7 @@ pub(crate) fn recovery(harness: &Harness<'_>, nodes: usize, kills: usize) -> Ben
             let found = count_descendants(&server, &filled.root)?;
             ensure!(
                 found == filled.nodes + 4,
-                "found {found} nodes after recovery, but {} were acknowledged",
+                "found {found} nodes after recovery, but the server had acknowledged {} creates",
                 filled.nodes + 4
             );
             results.add(

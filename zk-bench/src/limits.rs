@@ -1,7 +1,7 @@
 //! Measures the machine's raw loopback, disk and memory performance, without a server.
 //!
-//! Every comparison reports these limits with its results, because they vary with other load on the
-//! machine.
+//! These hardware limits vary with other load on the machine, so every comparison reports them
+//! along with its results.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -26,12 +26,12 @@ const LOG_ENTRY_BYTES: usize = 200;
 /// The size of the region that is zero-filled before fsync is timed.
 const PREALLOC_BYTES: u64 = 16 << 20;
 
-/// One measurement of all limits.
+/// One measurement of the machine's loopback, disk and memory performance.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
     /// Median loopback round-trip time for 100 bytes between two threads, in microseconds.
     pub(crate) round_trip_us: f64,
-    /// Median time to write and fsync 4 KiB in a zero-filled region, in microseconds.
+    /// Median time to write and fsync 4 KiB in a preallocated (zero-filled) file, in microseconds.
     pub(crate) sync_zeroed_us: f64,
     /// Median time to append and fsync 4 KiB in a growing file, in microseconds.
     pub(crate) sync_growing_us: f64,
@@ -40,7 +40,7 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// Measures each limit for about `duration`, using `dir` for temporary files.
+    /// Runs each measurement for about `duration`, using `dir` for temporary files.
     pub(crate) fn measure(dir: &Path, duration: Duration) -> BenchResult<Self> {
         fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
         Ok(Self {
@@ -114,8 +114,8 @@ fn create_file(path: &Path, zeroed: bool) -> BenchResult<File> {
     Ok(file)
 }
 
-/// Returns the median time, in microseconds, to append a small entry to `files` files and fsync
-/// them in parallel.
+/// Returns the median time, in microseconds, to write and fsync a small log entry in several files
+/// in parallel. `files` is the number of files.
 ///
 /// This is a lower bound on the write latency of an ensemble whose members share one disk.
 pub(crate) fn parallel_fsync_us(dir: &Path, files: usize, duration: Duration) -> BenchResult<f64> {
@@ -135,7 +135,8 @@ pub(crate) fn parallel_fsync_us(dir: &Path, files: usize, duration: Duration) ->
             if stop.load(Ordering::Relaxed) {
                 return result;
             }
-            // Keep joining the barriers after an error, or the other threads would deadlock.
+            // After an error, skip the write but still wait on both barriers, or the other threads
+            // would deadlock.
             if result.is_ok() {
                 let written = file.write_all_at(&[b'x'; LOG_ENTRY_BYTES], offset);
                 result = written.and_then(|()| file.sync_data());
@@ -194,7 +195,7 @@ fn fsync_us(path: &Path, zeroed: bool, duration: Duration) -> BenchResult<f64> {
 
 #[expect(
     clippy::cast_precision_loss,
-    reason = "the bytes copied in a measurement are far below 2^52"
+    reason = "the number of bytes copied is far below 2^52"
 )]
 fn memcpy_gib_per_sec(duration: Duration) -> f64 {
     let from = vec![1_u8; MEMCPY_BLOCK_BYTES];

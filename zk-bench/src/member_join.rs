@@ -1,8 +1,8 @@
-//! Measures how long an empty member takes to join an ensemble with a large data tree, and the
-//! ensemble's memory use afterward.
+//! Measures how long a member with no data takes to join an ensemble that holds a large data tree,
+//! and the ensemble's memory use afterward.
 //!
-//! A standalone `zk-server` writes the nodes once. Both `zk-server` and Apache ZooKeeper members
-//! start from copies of its files.
+//! The tree is created once, on a standalone `zk-server`. Both the `zk-server` and the Apache
+//! ZooKeeper ensembles then start from copies of that server's data files.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -25,7 +25,8 @@ pub(crate) struct Dataset {
 /// The measurements from one join.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct JoinResult {
-    /// Milliseconds from the new member's process start until it serves a read of the last node.
+    /// Milliseconds from starting the new member's process until it serves a read of the last node
+    /// created.
     pub(crate) elapsed_ms: f64,
     /// The total resident memory of all members when idle, in MiB.
     pub(crate) resident_mib: f64,
@@ -60,8 +61,9 @@ impl Dataset {
         Ok(())
     }
 
-    /// Starts all members but the first from this dataset, then measures the first member joining
-    /// with no data.
+    /// Measures how long a member with no data takes to join a running ensemble.
+    ///
+    /// The other members are started first, each from a copy of this dataset.
     pub(crate) fn measure_join(
         &self,
         kind: ServerKind,

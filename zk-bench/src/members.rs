@@ -33,7 +33,7 @@ pub(crate) struct Plan {
     pub(crate) members: usize,
     pub(crate) kinds: Vec<ServerKind>,
     pub(crate) span: Span,
-    /// Number of nodes in the ensemble when a new member joins. Zero skips the join.
+    /// Number of znodes in the data tree when a new member joins. Zero skips the join benchmark.
     pub(crate) nodes: usize,
 }
 
@@ -48,7 +48,8 @@ struct Round {
     cpu_us: f64,
     /// Median create latency with no concurrent writes.
     write_us: f64,
-    /// The disk's [lower bound](parallel_fsync_us) on `write_us`, measured immediately before it.
+    /// Time to fsync one log file per member in parallel, which is a [lower
+    /// bound](parallel_fsync_us) on `write_us`. Measured immediately before `write_us`.
     parallel_fsync_us: f64,
     /// Time from killing the leader until the next write is acknowledged.
     failover_ms: f64,
@@ -184,7 +185,8 @@ fn measure_round(
     let label = format!("{kind}, {} members", plan.members);
     let step = || Ok(create_on_all(&members, warm_up::STEP)?.0);
     warm_up::until_stable(label, warm_up::min_duration(kind), step)?;
-    // Skip the warm-up period so that the CPU time and the rate cover the same creates.
+    // Use no warm-up period here, so that the CPU time and the rate are measured over the same
+    // requests.
     let span = Span {
         warm_up: Duration::ZERO,
         ..plan.span
@@ -285,7 +287,7 @@ impl Results {
         Spread::of(rounds.iter().filter_map(metric.value))
     }
 
-    /// Returns our median divided by Apache ZooKeeper's.
+    /// Returns the median of `metric` for `zk-server` divided by the median for Apache ZooKeeper.
     fn ratio(&self, metric: &Metric) -> Option<f64> {
         let ours = self.spread(ServerKind::Ours, metric)?;
         Some(ours.median / self.spread(ServerKind::Apache, metric)?.median)

@@ -1,9 +1,10 @@
-//! The `mutex` benchmark: `InterProcessMutex` versus the same algorithm written with raw
+//! The `mutex` benchmark: `InterProcessMutex` versus the same algorithm written as raw ZooKeeper
 //! operations.
 //!
-//! The two alternate on the same server. In both, each contender has its own session, a holder
-//! releases immediately and contends again, and all contenders share one thread. Handoff latency is
-//! the time from a call to `release` until the next contender returns from `acquire`.
+//! The two implementations take turns on the same server. Each contender has its own session, and
+//! all contenders share one thread. A contender that acquires the lock releases it immediately and
+//! tries to acquire it again. Handoff latency is the time from a call to `release` until the next
+//! contender returns from `acquire`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,7 +25,7 @@ use crate::workload::{Span, Workload};
 const RAW: &str = "raw operations";
 const RECIPE: &str = "InterProcessMutex";
 
-/// Runs the contention load with `InterProcessMutex`.
+/// Runs the lock contention workload with `InterProcessMutex`.
 fn run_recipe(addr: SocketAddr, contenders: usize, span: Span) -> BenchResult<Sample> {
     let result = recipes::run(&Load {
         server: addr.to_string(),

@@ -1,4 +1,5 @@
-//! The null server: a single thread that sends canned replies, as an upper bound on server speed.
+//! The null server: a single-threaded server that sends canned replies. Its speed is an upper bound
+//! for any real server.
 //!
 //! It selects the reply by opcode and writes once per readiness event. There is no data tree:
 //! getData returns 1 KiB of filler, setData returns a fixed `Stat`, and create echoes its path. It
@@ -36,7 +37,8 @@ struct CannedReplies {
     last_session_id: i64,
 }
 
-/// Serves clients until the process exits, calling `on_ready` with the address once it is bound.
+/// Serves clients until the process exits. Calls `on_ready` with the local address once the
+/// listener is bound.
 pub(crate) fn serve(addr: SocketAddr, on_ready: impl FnOnce(SocketAddr)) -> BenchResult<()> {
     let mut poll = Poll::new().with_context(|| "create a poll instance".into())?;
     let mut listener = TcpListener::bind(addr).with_context(|| format!("listen on {addr}"))?;
@@ -237,7 +239,8 @@ impl CannedReplies {
     }
 }
 
-/// Appends the results of a multi that contains only creates, echoing each path.
+/// Appends the reply body for a multi request, echoing the path of each create operation. Fails if
+/// the request contains any other operation.
 fn echo_creates(request: &mut Cursor<'_>, out: &mut Vec<u8>) -> BenchResult<()> {
     loop {
         let (op, done, _) = (request.int()?, request.byte()?, request.int()?);
@@ -247,7 +250,7 @@ fn echo_creates(request: &mut Cursor<'_>, out: &mut Vec<u8>) -> BenchResult<()> 
         }
         if op != op::CREATE {
             return Err(BenchError::Validation(
-                "the null server supports only creates in a multi".into(),
+                "the null server does not support multi operations other than create".into(),
             ));
         }
         wire::put_multi_header(out, op::CREATE, false, 0);

@@ -17,7 +17,8 @@ pub(crate) fn process_cpu_time(pid: u32) -> BenchResult<Duration> {
         .ok_or_else(|| BenchError::Setup(format!("failed to parse the CPU time in {path}")))
 }
 
-/// Sums `utime` and `stime` (fields 14 and 15).
+/// Parses the CPU time from the contents of `/proc/PID/stat`: the sum of `utime` and `stime`
+/// (fields 14 and 15).
 ///
 /// Fields are counted from the end of the command name, which may contain spaces and parentheses.
 fn parse_cpu_time(stat: &str) -> Option<Duration> {

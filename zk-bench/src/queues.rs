@@ -1,9 +1,10 @@
-//! The `DistributedQueue` load: producers put items sequentially, or consumers drain a full queue.
+//! The `DistributedQueue` workloads: either producers put items one at a time, or consumers drain a
+//! prefilled queue.
 //!
 //! Each producer and consumer has its own session. Consumers pipeline their acknowledgments and
 //! wait for all of them at the end. They lock the items that they take (Curator's "lock safety"),
 //! so an item is redelivered if its consumer dies. `zk-bench/java/CuratorLoad.java` runs the same
-//! load with Apache Curator.
+//! workloads with Apache Curator.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ const ITEM: [u8; 100] = [b'x'; 100];
 
 type TaskResult = Result<(), Box<dyn Error + Send + Sync>>;
 
-/// Measures each client putting `items` items.
+/// Measures put throughput. Each client adds `items` items to the queue, one at a time.
 pub(crate) async fn put(
     load: &Load,
     clients: Vec<Client>,
@@ -38,7 +39,7 @@ pub(crate) async fn put(
     measure(total, clients, &load.path, put).await
 }
 
-/// Fills a queue with `items` items, then measures all clients draining it concurrently.
+/// Fills a queue with `items` items, then measures how fast the clients drain it concurrently.
 pub(crate) async fn take(
     load: &Load,
     clients: Vec<Client>,

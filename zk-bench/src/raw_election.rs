@@ -1,10 +1,10 @@
-//! The [`elections`](crate::elections) workload with raw operations, which isolates the server's
-//! share of the handoff time.
+//! The [`elections`](crate::elections) workload written as raw ZooKeeper operations, to show how
+//! much of the handoff time is spent in the server.
 //!
-//! One session per latch queues with an ephemeral node, and the next in line watches the leader's
-//! node. The handoff is timed from the leader stepping down until its successor receives the watch
-//! notification, which is a lower bound for any latch. Everything runs on one thread with blocking
-//! sockets to minimize client overhead.
+//! Each participant has its own session and creates an ephemeral node. The next participant in line
+//! watches the leader's node. The handoff is timed from when the leader steps down until its
+//! successor receives the watch notification; no latch implementation can be faster. Everything
+//! runs on one thread with blocking sockets to minimize client overhead.
 
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
@@ -32,7 +32,8 @@ struct Queue {
     participants: VecDeque<Participant>,
 }
 
-/// Measures handoffs for the duration of `span`. Returns `None` if none completed in that time.
+/// Measures the latency of leadership handoffs for the duration of `span`. Returns `None` if no
+/// handoff completed in that time.
 pub(crate) fn run(
     server: SocketAddr,
     path: &str,
@@ -85,8 +86,8 @@ impl Queue {
         Ok(())
     }
 
-    /// Passes leadership to the next participant and requeues the old leader. Returns the time
-    /// without a leader.
+    /// Passes leadership to the next participant and moves the old leader to the back of the queue.
+    /// Returns how long there was no leader.
     fn hand_off(&mut self, step_down: StepDown) -> BenchResult<Duration> {
         let leader = self.participants.pop_front();
         let (Some(leader), Some(next)) = (leader, self.participants.front_mut()) else {
@@ -112,7 +113,8 @@ impl Queue {
                 (elapsed, old_leader)
             }
             StepDown::KillSession => {
-                // Connect the replacement first, as the latch workload does.
+                // Open the participant's next session before killing the current one, as the
+                // `LeaderLatch` workload does.
                 let replacement = BlockingConn::open(self.server)?;
                 let (session, password) = old_leader.session;
                 let requests = wire::kill_session(session, &password);
@@ -132,8 +134,10 @@ impl Queue {
     }
 }
 
-/// Pauses as long as the latch workload does, because an otherwise idle server completes the
-/// handoff faster.
+/// Sleeps for as long as a leader in the `LeaderLatch` workload does.
+///
+/// Handoff latency depends on how long the server has been idle, so both workloads must pause
+/// equally to be comparable.
 #[expect(
     clippy::disallowed_methods,
     reason = "the sleep is part of the workload, not a wait for a condition"

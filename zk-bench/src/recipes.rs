@@ -1,10 +1,11 @@
-//! The `zk-recipes` load: contenders that acquire a lock, release it immediately and contend again.
+//! The `zk-recipes` lock workload: each contender repeatedly acquires a lock and releases it
+//! immediately.
 //!
-//! The leader election load is in [`elections`], and the work queue load is in [`queues`].
+//! The leader election workload is in [`elections`], and the queue workloads are in [`queues`].
 //!
-//! Each contender has its own session, and all share one thread. `zk-bench/java/CuratorLoad.java`
-//! runs the same load with Apache Curator. Both programs read a [`Load`] as a line of text and
-//! reply with a line of JSON; see [`run_from_stdin`].
+//! Each contender has its own session, and all contenders share one thread.
+//! `zk-bench/java/CuratorLoad.java` runs the same workload with Apache Curator. Both programs read
+//! a [`Load`] as a line of text and reply with a line of JSON; see [`run_from_stdin`].
 
 use std::error::Error;
 use std::fmt;
@@ -30,20 +31,21 @@ use crate::workload::Span;
 /// The session timeout of every contender, for both `zk-recipes` and Curator.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The recipe under load.
+/// The recipe to benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Recipe {
     /// `InterProcessMutex`.
     Mutex,
     /// `InterProcessSemaphoreV2` with the given number of leases.
     Semaphore(u32),
-    /// `LeaderLatch`, with the way in which each leader gives up leadership.
+    /// `LeaderLatch`, where each leader steps down in the given way.
     Latch(StepDown),
     /// `DistributedQueue`, where each producer puts the given number of items.
     Put(u32),
     /// `DistributedQueue` prefilled with the given number of items, which the consumers drain.
     Take(u32),
-    /// `CuratorCache` on the load's path. [`Load::contenders`] is the number of nodes instead.
+    /// `CuratorCache` on [`Load::path`]. For this recipe, [`Load::contenders`] holds the expected
+    /// number of cached nodes.
     Cache,
 }
 
@@ -60,8 +62,8 @@ impl Recipe {
 
 /// The parameters of one run.
 ///
-/// The `Display` form is the line sent to the process that runs the load. Queue loads ignore `span`
-/// and run until all items have been put or taken.
+/// The `Display` output is the line sent to the process that runs the workload. Queue workloads
+/// ignore `span` and run until all items have been put or taken.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Load {
     /// The server address, as `host:port`.
@@ -132,7 +134,7 @@ impl FromStr for Load {
 /// The measurements from one run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct LoadResult {
-    /// Grants per second.
+    /// Acquisitions per second, or items per second for a queue workload.
     pub(crate) rate: f64,
     /// Time from a call to `release` until the next contender returns from `acquire`.
     ///
@@ -154,7 +156,8 @@ impl LoadResult {
     }
 }
 
-/// Runs one load per line of stdin and writes each result to stdout as a line of JSON.
+/// Reads one [`Load`] per line from stdin, runs it, and writes the result to stdout as a line of
+/// JSON.
 pub(crate) fn run_from_stdin() -> BenchResult<()> {
     for line in std::io::stdin().lock().lines() {
         let load: Load = line
@@ -170,7 +173,8 @@ pub(crate) fn run_from_stdin() -> BenchResult<()> {
     Ok(())
 }
 
-/// State shared by all contenders, which checks the holder limit and records grants.
+/// A tracker, shared by all contenders, that records each acquisition and checks that the recipe
+/// never has too many holders.
 pub(crate) struct GrantTracker {
     start: Instant,
     end: Instant,
@@ -186,7 +190,7 @@ struct GrantStats {
     histogram: Histogram<u64>,
 }
 
-/// Runs one load on the calling thread.
+/// Runs the workload described by `load` on the calling thread.
 pub(crate) fn run(load: &Load) -> BenchResult<LoadResult> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -243,7 +247,7 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
                 tokio::spawn(contend(client, tracker, acquire))
             }
             Recipe::Put(_) | Recipe::Take(_) | Recipe::Cache => {
-                unreachable!("queue and cache loads have no contenders")
+                unreachable!("queue and cache workloads have no contenders")
             }
             Recipe::Latch(step_down) => {
                 let contender =
@@ -299,10 +303,10 @@ impl GrantTracker {
         self.stats.lock()
     }
 
-    /// Records a grant.
+    /// Records that a contender acquired the lock, a lease or leadership.
     ///
-    /// Fails if the holder limit is exceeded, or if an exclusive recipe's fencing token did not
-    /// increase.
+    /// Fails if there are now more holders than the recipe allows. For a recipe that allows only
+    /// one holder, also fails if the fencing token did not increase.
     pub(crate) fn on_grant(&self, now: Instant, token: u64) -> Result<(), String> {
         let mut stats = self.stats();
         stats.holders += 1;
@@ -334,7 +338,7 @@ impl GrantTracker {
         Ok(())
     }
 
-    /// Records that a holder is about to release.
+    /// Records that a holder is about to release its lock, lease or leadership.
     pub(crate) fn on_release(&self) {
         let mut stats = self.stats();
         stats.holders -= 1;

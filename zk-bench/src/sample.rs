@@ -12,10 +12,11 @@ pub(crate) struct Sample {
     pub(crate) latency: Option<Latency>,
     /// Server CPU time per operation, in microseconds.
     ///
-    /// `None` if the server's PID is unknown or its CPU time was below the kernel's clock
-    /// resolution.
+    /// `None` if the server's PID is unknown, or if the server used too little CPU time for the
+    /// kernel to report.
     pub(crate) cpu_us: Option<f64>,
-    /// CPU usage of the load generator, in cores. Above 0.5, the generator affects the result.
+    /// CPU usage of the load generator, in cores. Above 0.5, the generator's own overhead affects
+    /// the result.
     pub(crate) generator_cores: f64,
 }
 

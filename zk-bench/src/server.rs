@@ -17,13 +17,15 @@ use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::wire;
 use crate::workload::Target;
 
-/// Long enough to recover a million nodes on a busy machine.
+/// How long to wait for a server to start. Long enough to recover a million nodes on a busy
+/// machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for one attempt to open a session. Short, because a starting server may never reply.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Delay between attempts, and therefore the resolution of startup and recovery times.
+/// Delay between attempts to connect to a starting server. This limits the resolution of the
+/// measured startup and recovery times.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Debian's directory for Java libraries.
@@ -32,7 +34,8 @@ const JAR_DIR: &str = "/usr/share/java";
 /// The subdirectory of the data directory that holds transaction logs and snapshots.
 pub(crate) const VERSION_DIR: &str = "version-2";
 
-/// The manifest of `zookeeper.jar` pulls in its dependencies; `slf4j-nop.jar` disables logging.
+/// The jars on Apache ZooKeeper's class path. The manifest of `zookeeper.jar` pulls in its
+/// dependencies, and `slf4j-nop.jar` disables logging.
 const APACHE_JARS: [&str; 2] = ["zookeeper.jar", "slf4j-nop.jar"];
 
 /// A server implementation.
@@ -80,7 +83,8 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
-    /// Resolves the path of `zk-server`, which defaults to the directory of this executable.
+    /// Resolves the path of `zk-server`. By default, the binary is expected next to this
+    /// executable.
     pub(crate) fn find(ours: Option<PathBuf>) -> BenchResult<Self> {
         let exe = current_exe()?;
         let ours = ours.unwrap_or_else(|| exe.with_file_name("zk-server"));
@@ -92,7 +96,7 @@ impl Programs {
         })
     }
 
-    /// Adds an earlier build of `zk-server`.
+    /// Adds an earlier build of `zk-server` as the baseline to compare against.
     pub(crate) fn with_baseline(mut self, path: &Path) -> BenchResult<Self> {
         let path =
             std::path::absolute(path).with_context(|| format!("resolve {}", path.display()))?;
@@ -105,8 +109,8 @@ impl Programs {
         self.baseline.as_deref().ok_or_else(missing)
     }
 
-    /// Checks that every server in `kinds` is installed. The error explains how to get a missing
-    /// one.
+    /// Checks that every server in `kinds` is available. If a server is missing, the error explains
+    /// how to build or install it.
     pub(crate) fn require(&self, kinds: &[ServerKind]) -> BenchResult<()> {
         for kind in kinds {
             match kind {
@@ -164,7 +168,8 @@ fn current_exe() -> BenchResult<PathBuf> {
 
 /// Configures an ensemble in `dir` without starting it.
 ///
-/// If all members have the same history, the last one wins the election.
+/// If all members have the same transaction history, the last member in the returned list wins the
+/// election.
 pub(crate) fn prepare_ensemble(
     kind: ServerKind,
     dir: &Path,
@@ -206,14 +211,15 @@ impl Server {
         Ok(server)
     }
 
-    /// Spawns the process, without waiting for it to serve.
+    /// Spawns the server process without waiting for it to start serving.
     pub(crate) fn launch(&mut self, programs: &Programs) -> BenchResult<()> {
         let command_for = |program| self.process.command(&program).map_err(BenchError::Setup);
         let mut command = match self.kind {
             ServerKind::Ours => command_for(Program::Ours(programs.ours.clone()))?,
             ServerKind::Baseline => command_for(Program::Ours(programs.baseline()?.to_owned()))?,
             ServerKind::Apache => {
-                // Unlike in tests, the JIT compiler and garbage collector keep their defaults.
+                // Use the JVM's default JIT compiler and garbage collector settings, which the
+                // tests override.
                 let class_path = APACHE_JARS.map(|jar| format!("{JAR_DIR}/{jar}")).join(":");
                 command_for(Program::Apache {
                     java: "java".into(),
@@ -263,7 +269,7 @@ impl Server {
                 Ok(err) => {
                     ensure!(
                         err == 0,
-                        "{} failed a read of {path} with error code {err}",
+                        "reading {path} from {} failed with error code {err}",
                         self.kind
                     );
                     return Ok(());
@@ -308,7 +314,7 @@ impl Server {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "another process cannot signal readiness, so its port is polled until a deadline"
+    reason = "the server process does not signal readiness, so its port is polled until a deadline"
 )]
 fn sleep_before_retry() {
     std::thread::sleep(RETRY_INTERVAL);

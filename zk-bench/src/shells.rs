@@ -18,12 +18,14 @@ use crate::sample::Spread;
 use crate::server::{Fsync, Programs, Server, ServerKind};
 use crate::table::{self, Table};
 
-/// The path at which Debian's `zookeeper` package installs the script.
+/// The path at which Debian's `zookeeper` package installs `zkCli.sh`.
 const ZKCLI: &str = "/usr/share/zookeeper/bin/zkCli.sh";
 const SHELLS: [&str; 2] = ["zk", "zkCli.sh 3.8"];
-/// The goal for a single command, as a fraction of `zkCli.sh`'s time, which includes JVM startup.
+/// The maximum time that `zk` may take for a single command, as a fraction of `zkCli.sh`'s time
+/// (including JVM startup).
 const MAX_COMMAND_RATIO: f64 = 0.1;
-/// The goal for a script, whose time is dominated by round trips to the server.
+/// The maximum time that `zk` may take for a script, as a fraction of `zkCli.sh`'s time. Both
+/// shells spend most of that time on round trips to the server.
 const MAX_SCRIPT_RATIO: f64 = 1.0;
 
 /// Benchmark parameters.
@@ -93,7 +95,8 @@ pub(crate) fn run(
             for round in 0..plan.rounds {
                 bar.set_message(format!("{kind}: {}", row.label));
                 let mut turns: Vec<_> = shells.iter().zip(&mut row.times_ms).enumerate().collect();
-                // Alternate the order, because the first shell runs against an idle server.
+                // Alternate which shell runs first, because only the first one starts against an
+                // idle server.
                 turns.rotate_left(round % 2);
                 for (shell_index, (shell, times_ms)) in turns {
                     let mut command = Command::new(shell);
@@ -144,7 +147,7 @@ fn run_timed(mut command: Command, input: &str) -> BenchResult<f64> {
     }
 }
 
-/// Formats the report, with a verdict for each goal.
+/// Formats the report, showing whether each goal was met.
 pub(crate) fn text(plan: &Plan, rows: &[Row]) -> String {
     let [ours, theirs] = SHELLS.map(|shell| format!("{shell}, ms"));
     let mut report = Table::new(&[

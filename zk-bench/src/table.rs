@@ -60,7 +60,8 @@ impl Table {
     }
 }
 
-/// Formats a number with about three significant digits, keeping all integer digits.
+/// Formats a number with about three significant digits. Digits before the decimal point are never
+/// dropped.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
         magnitude if magnitude >= 1_000.0 => with_thousands_separators(value),
@@ -82,7 +83,7 @@ fn with_thousands_separators(value: f64) -> String {
     out
 }
 
-/// Formats a spread as `median [min-max]`, or `None` as a dash.
+/// Formats a [`Spread`] as `median [min-max]`, or `None` as a dash.
 pub(crate) fn spread(spread: Option<Spread>) -> String {
     spread.map_or_else(
         || "-".to_owned(),

@@ -1,7 +1,7 @@
-//! Warm-up that continues until throughput is stable.
+//! Warms up a server or client until its throughput is stable.
 //!
 //! A JVM that shares two cores with the load generator spends a minute or more on JIT compilation,
-//! and is several times slower until it finishes.
+//! and is several times slower until compilation finishes.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
@@ -16,12 +16,15 @@ pub(crate) const STEP: Span = Span {
     warm_up: Duration::ZERO,
     measure: Duration::from_secs(1),
 };
-/// A JVM's throughput plateaus between JIT tiers. A shorter warm-up would mistake such a plateau
-/// for the steady state.
+/// The minimum warm-up time for a JVM.
+///
+/// A JVM's throughput levels off between JIT tiers, and a shorter warm-up could mistake such a
+/// plateau for the steady state.
 pub(crate) const JVM_MIN_DURATION: Duration = Duration::from_secs(30);
 const MAX_DURATION: Duration = Duration::from_secs(300);
 const MIN_STEPS: usize = 6;
-/// The largest throughput ratio between the last two thirds of the warm-up that counts as stable.
+/// Throughput counts as stable if the last third of the warm-up is faster than the middle third by
+/// at most this factor.
 const TOLERANCE: f64 = 1.05;
 
 /// Returns the minimum warm-up duration for a server kind.
@@ -32,8 +35,8 @@ pub(crate) fn min_duration(kind: ServerKind) -> Duration {
     }
 }
 
-/// Repeats `step`, which returns a rate, for at least `min_duration` and until the rate stops
-/// rising.
+/// Calls `step` repeatedly until the rate that it returns stops rising and at least `min_duration`
+/// has passed.
 ///
 /// Prints the rates to stderr. Fails if the rate is still rising after [`MAX_DURATION`].
 pub(crate) fn until_stable(
@@ -58,8 +61,10 @@ pub(crate) fn until_stable(
     Ok(())
 }
 
-/// Compares the medians of the last two thirds of `rates`, which detects a ramp too slow to show
-/// between consecutive steps.
+/// Returns `true` if `rates` has stopped rising.
+///
+/// Compares the median of the last third with the median of the middle third. This detects an
+/// increase that is too gradual to show between consecutive steps.
 fn is_stable(rates: &[f64]) -> bool {
     if rates.len() < MIN_STEPS {
         return false;
@@ -75,7 +80,7 @@ mod tests {
 
     #[test]
     fn warm_up_continues_while_rate_is_rising_slowly() {
-        // Near the end of the ramp, each step gains less than 2%.
+        // The rate rises for 60 steps. Near the end, each step adds less than 2%.
         let mut steps = 0;
         let ramp = || {
             steps += 1;

@@ -21,12 +21,12 @@ pub(crate) mod op {
     pub(crate) const CLOSE_SESSION: i32 = -11;
 }
 
-/// Create flags.
+/// The create flag for a persistent node.
 pub(crate) const PERSISTENT: i32 = 0;
 pub(crate) const EPHEMERAL: i32 = 1;
 pub(crate) const EPHEMERAL_SEQUENTIAL: i32 = 3;
 
-/// Watch event types.
+/// The watch event type `NodeDeleted`.
 pub(crate) const EVENT_DELETED: i32 = 2;
 pub(crate) const EVENT_DATA_CHANGED: i32 = 3;
 
@@ -187,7 +187,8 @@ pub(crate) fn close_session() -> Vec<u8> {
     request(op::CLOSE_SESSION, |_| {})
 }
 
-/// Builds the frames that take over another client's session on a new connection and close it.
+/// Builds a connect request followed by a closeSession request. Sending them on a new connection
+/// takes over another client's session and closes it.
 pub(crate) fn kill_session(session_id: i64, password: &[u8]) -> Vec<u8> {
     let mut requests = resume_session(10_000, session_id, password);
     put_request(&mut requests, &close_session(), 1);
@@ -241,7 +242,7 @@ impl<'a> Cursor<'a> {
     fn take(&mut self, len: usize) -> BenchResult<&'a [u8]> {
         if self.rest.len() < len {
             return Err(BenchError::Validation(format!(
-                "reply is truncated by {} bytes",
+                "reply is {} bytes shorter than expected",
                 len - self.rest.len()
             )));
         }

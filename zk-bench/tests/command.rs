@@ -1,5 +1,5 @@
-//! End-to-end tests of the `zk-bench` binary, against a real server and one that sends wrong
-//! replies.
+//! End-to-end tests of the `zk-bench` binary, against both a real server and a server that sends
+//! wrong replies.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 

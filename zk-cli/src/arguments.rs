@@ -20,7 +20,7 @@ pub(crate) mod help;
 mod suggestions;
 mod zkcli;
 
-/// A parsed command, with the session and output that it runs against.
+/// A parsed command, together with the session it runs in and the output it prints to.
 pub(crate) struct Invocation {
     pub(crate) session: Session,
     pub(crate) output: Output,
@@ -61,10 +61,10 @@ struct Arguments {
         value_name = "FORMAT"
     )]
     output: Format,
-    /// Suppress status messages about holding and waiting
+    /// Suppress status messages, such as "acquired" and "waiting for"
     #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     quiet: bool,
-    /// How long the session and its locks survive a lost connection
+    /// Time after a connection loss until the session and its locks expire
     #[arg(
         long,
         global = true,
@@ -74,15 +74,17 @@ struct Arguments {
         value_name = "DURATION"
     )]
     session_timeout: Duration,
-    /// Authenticate, e.g. with digest:user:password (repeatable) [default: $ZK_AUTH, one per line]
+    /// Credentials, such as digest:user:password [default: $ZK_AUTH]
+    ///
+    /// Repeat the option to add more credentials, or put one entry per line in ZK_AUTH.
     ///
     /// Prefer ZK_AUTH for passwords, because other users can see the command line.
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_name = "SCHEME:CREDENTIALS")]
     auth: Vec<SecretString>,
-    /// Fall back to a read-only server if no server with a quorum is reachable
+    /// Fall back to a read-only server if no quorum is reachable
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     read_only: bool,
-    /// Read TLS settings from a Java client properties file [default: $ZK_CLIENT_CONFIGURATION]
+    /// Java properties file for TLS [default: $ZK_CLIENT_CONFIGURATION]
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_name = "FILE")]
     client_configuration: Option<PathBuf>,
     #[command(subcommand)]
@@ -213,7 +215,8 @@ pub(crate) fn session_from_partial_args(args: &[OsString]) -> Result<Session, Fa
     let (mut servers, mut configuration) = (None, None);
     while let Some(arg) = args.next() {
         let text = arg.to_string_lossy();
-        // In commands such as `ls` and `get`, `-s` is a different flag and is followed by a path.
+        // Commands such as `ls` and `get` have their own `-s` flag. If a path follows `-s`, it is
+        // not the short form of `--servers`.
         let is_path = |next: &OsString| next.as_encoded_bytes().starts_with(b"/");
         if text == "--servers" || text == "-s" && !args.peek().is_some_and(is_path) {
             servers = args.next().or(servers);
@@ -249,7 +252,8 @@ pub(crate) fn cli_definition() -> clap::Command {
     help::group_commands(Arguments::command().mut_subcommands(add_servers_arg))
 }
 
-/// Adds `--servers` to `command` and its subcommands, with the short form `-s` where it is unused.
+/// Adds `--servers` to `command` and its subcommands. The short form `-s` is added only to commands
+/// that do not already define it.
 fn add_servers_arg(command: clap::Command) -> clap::Command {
     let is_short_flag_free = command
         .get_arguments()
@@ -271,8 +275,9 @@ fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Converts a clap error into a one-line failure with a hint, or prints the requested help or
-/// version.
+/// Converts a clap error into a one-line failure with a hint.
+///
+/// clap also reports `--help` and `--version` as errors. For those, prints the requested text.
 fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => match error.print() {

@@ -16,9 +16,11 @@ use zk_client::Client;
 use crate::arguments;
 use crate::failure::Failure;
 
-/// The variable that names the shell requesting completions. The name is `clap_complete`'s default.
+/// The environment variable that identifies the shell requesting completions. `COMPLETE` is the
+/// default in `clap_complete`.
 const COMPLETE_ENV_VAR: &str = "COMPLETE";
-/// Timeout for listing a node's children, kept short because the prompt blocks until it completes.
+/// Timeout for listing a node's children. It is short because the prompt is blocked during the
+/// request.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Value names of the arguments that are completed as node paths.
 const PATH_VALUE_NAMES: [&str; 5] = ["PATH", "FROM", "TO", "FIRST", "SECOND"];
@@ -53,7 +55,7 @@ pub(crate) async fn fetch_children(client: &Client, path: &str) -> Vec<String> {
     }
 }
 
-/// Prints completions if a shell requested them, and returns whether it did.
+/// Prints completions if a shell started `zk` to request them. Returns `false` for a normal run.
 pub(crate) fn try_complete() -> Result<bool, Failure> {
     if std::env::var_os(COMPLETE_ENV_VAR).is_none() {
         return Ok(false);
@@ -80,7 +82,8 @@ pub(crate) fn try_complete() -> Result<bool, Failure> {
     completed.map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// Lists a node's children in a temporary session with the servers on the partial command line.
+/// Lists a node's children in a temporary session, using the servers named on the command line
+/// typed so far.
 fn fetch_children_blocking(typed: &[OsString], path: &str) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -131,8 +134,8 @@ fn with_path_completion(
 
 /// Returns the node paths that start with `typed`.
 ///
-/// A unique match is returned together with its children, so that the shell does not end the
-/// argument with a space.
+/// If only one path matches, its children are returned too. Given a single candidate, the shell
+/// would append a space, and the user could not continue typing the path.
 fn complete_path(typed: &str, children: impl Fn(&str) -> Vec<String>) -> Vec<String> {
     let (parent, name) = typed.rsplit_once('/').unwrap_or_default();
     if !typed.is_empty() && !typed.starts_with('/') {
@@ -156,7 +159,8 @@ fn complete_path(typed: &str, children: impl Fn(&str) -> Vec<String>) -> Vec<Str
     paths.into_iter().collect()
 }
 
-/// Removes quotes and backslash escapes from an argument, which bash and zsh pass exactly as typed.
+/// Removes quotes and backslash escapes from an argument. Bash and zsh pass arguments to the
+/// completer exactly as they were typed.
 fn unquote(arg: OsString) -> OsString {
     // Typed input is valid UTF-8 in practice, so leave anything else unchanged.
     let Some(text) = arg.to_str() else {

@@ -11,7 +11,8 @@ use crate::session::Session;
 pub(crate) const EXIT_FAILURE: u8 = 1;
 /// The command line is invalid.
 pub(crate) const EXIT_USAGE: u8 = 2;
-/// The failure status of `grep` and `diff`, which use 1 for "no match" and "differences found".
+/// The exit status for errors in `grep` and `diff`, where 1 means "no match" or "differences
+/// found".
 const EXIT_TROUBLE: u8 = 2;
 /// No server was reachable or responded in time (`EX_UNAVAILABLE` in `sysexits.h`).
 pub(crate) const EXIT_UNREACHABLE: u8 = 69;
@@ -26,7 +27,7 @@ pub(crate) const EXIT_NOT_FOUND: u8 = 127;
 /// Added to the signal number when a signal terminates a command (shell convention).
 pub(crate) const EXIT_SIGNAL_BASE: u8 = 128;
 
-/// The phrase that messages use for the source of the connect string.
+/// The phrase that error messages use to refer to the connect string setting.
 const SERVERS_SOURCE: &str = "-s or ZK_SERVERS";
 const NO_NODE_MESSAGE: &str =
     "the node does not exist (NoNode); use `ls` to list the existing nodes";
@@ -34,7 +35,8 @@ const NO_AUTH_MESSAGE: &str =
     "permission denied (NoAuth); use --auth SCHEME:CREDENTIALS to authenticate";
 /// Substitutions that make a message refer to the `--to` ensemble instead of `--servers`.
 ///
-/// Each pattern must match the original message exactly, including those in `command::transfer`.
+/// Keep each pattern in sync with the message that it matches. Some of those messages are in
+/// `command::transfer`.
 const TARGET_REPLACEMENTS: [(&str, &str); 4] = [
     (SERVERS_SOURCE, "--to"),
     (
@@ -42,7 +44,7 @@ const TARGET_REPLACEMENTS: [(&str, &str); 4] = [
         "permission denied (NoAuth); use --to-auth SCHEME:CREDENTIALS to authenticate as another \
          user",
     ),
-    ("with --auth who", "with --to-auth who"),
+    ("with --auth as", "with --to-auth as"),
     (
         NO_NODE_MESSAGE,
         "the node does not exist on the --to servers (NoNode); use `ls` to list the existing nodes",
@@ -134,7 +136,8 @@ impl Failure {
         self
     }
 
-    /// If the chroot is missing, appends the command that creates it on the servers of `session`.
+    /// If the failure is a missing chroot, appends the `zk` command that would create the chroot on
+    /// the servers of `session`.
     pub(crate) fn with_chroot_hint(mut self, session: &Session) -> Self {
         let command = session
             .create_chroot_command()
@@ -226,8 +229,8 @@ impl From<zk_client::Error> for Failure {
 
 impl From<zk_recipes::Error> for Failure {
     fn from(error: zk_recipes::Error) -> Self {
-        // Commands check for conflicting recipes before they queue, so this is a race with another
-        // client.
+        // Commands check for conflicting recipes before they join the queue, so this error means
+        // that another client joined after the check.
         if let zk_recipes::ErrorKind::RecipeConflict { node } = error.kind() {
             let path = error.path();
             let message = format!(
@@ -245,7 +248,8 @@ impl From<zk_recipes::Error> for Failure {
 
 /// Returns a CLI-specific message for `error`, if there is one.
 ///
-/// The client library's hints refer to Rust methods, whereas these refer to `zk` commands.
+/// The client library's messages suggest Rust methods. The CLI's messages suggest `zk` commands
+/// instead.
 fn cli_message(error: &zk_client::Error) -> Option<&'static str> {
     let is_create = matches!(
         error.op(),
@@ -287,8 +291,8 @@ fn cli_message(error: &zk_client::Error) -> Option<&'static str> {
         }
         ErrorCode::NO_AUTH => NO_AUTH_MESSAGE,
         ErrorCode::INVALID_ACL => {
-            "the server rejected the ACL (InvalidACL); the auth scheme requires credentials, and \
-             every scheme must be supported by the server"
+            "the server rejected the ACL (InvalidACL); check that the server supports every \
+             scheme, and authenticate first if the ACL uses the `auth` scheme"
         }
         _ => return None,
     })

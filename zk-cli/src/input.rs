@@ -1,4 +1,4 @@
-//! Line-by-line input from stdin or a file that does not block the runtime.
+//! Reads lines from stdin or a file without blocking the runtime.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -9,9 +9,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::failure::Failure;
 
-/// Line count at which a batch stops growing.
+/// Soft limit on the number of lines in a batch.
 const MAX_BATCH_LINES: usize = 256;
-/// Size at which a batch stops growing. The last chunk added may take it over this limit.
+/// Soft limit on the size of a batch. The last chunk added may exceed it.
 const MAX_BATCH_BYTES: usize = 4 << 20;
 /// Number of chunks to read ahead. A chunk is about one buffer of lines, or a single longer line.
 const READ_AHEAD_CHUNKS: usize = 4;

@@ -40,8 +40,8 @@ pub(crate) fn parse_acl(text: &str) -> Result<Vec<Acl>, String> {
     let entries = (1..).zip(text.split(','));
     entries
         .map(|(number, entry)| {
-            // A password may contain commas or colons, so quoting any fragment could leak part of
-            // it.
+            // Do not quote the entry if the ACL may contain a password. Passwords can contain
+            // commas and colons, so any entry could be part of one.
             parse_entry(entry).map_err(|reason| match suggests_credentials(text) {
                 true => format!(
                     "invalid ACL entry {number}: expected scheme:id:perms, where perms is a subset \

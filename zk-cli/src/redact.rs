@@ -1,8 +1,8 @@
 //! Detection of arguments that may contain a password, to keep them out of errors and shell
 //! history.
 //!
-//! The check works on raw text, because errors quote exactly those command lines that fail to
-//! parse.
+//! The check works on raw text because it must also cover command lines that fail to parse, which
+//! are the ones that error messages quote.
 
 /// The placeholder for redacted text.
 pub(crate) const HIDDEN: &str = "<hidden>";

@@ -45,7 +45,8 @@ pub(crate) struct Session {
     tls: OnceCell<Option<Arc<ClientConfig>>>,
     /// A second session with the same servers but no chroot.
     root_session: OnceCell<Box<Self>>,
-    /// The active watches in `zk shell`, where the session outlives each command. `None` otherwise.
+    /// The active watches of `zk shell`, whose session outlives each command. `None` outside the
+    /// shell.
     watches: Option<Watches>,
 }
 
@@ -102,8 +103,8 @@ impl Session {
 
     /// Adds credentials to the session and to its [`settings`](Self::settings).
     ///
-    /// The credentials are first tested in a temporary session, because the server closes the
-    /// connection if it rejects them, and this session would be lost.
+    /// The credentials are tested in a temporary session first. A server that rejects credentials
+    /// closes the connection, which would end this session.
     pub(crate) async fn add_auth(&self, scheme: &str, auth: &SecretString) -> Result<(), Failure> {
         let probe = Self::new(Settings {
             auth: vec![(scheme.to_owned(), auth.clone())],

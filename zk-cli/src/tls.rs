@@ -112,7 +112,8 @@ impl TlsSettings {
             "zookeeper.clientCnxnSocket" => {}
             "zookeeper.sasl.client" if !parse_bool()? => {}
             "zookeeper.sasl.client" => return Err("SASL is not supported".to_owned()),
-            // Unencrypted PEM files need no password, and other stores are rejected when loaded.
+            // Passwords are ignored: only unencrypted PEM files are supported, and any other store
+            // is rejected when it is loaded.
             "zookeeper.ssl.keyStore.password"
             | "zookeeper.ssl.keyStore.passwordPath"
             | "zookeeper.ssl.trustStore.password"
@@ -241,10 +242,12 @@ fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
     }
 }
 
-/// Adds the certificate's public point to an EC key that has none. Returns `None` for other keys.
+/// Returns a copy of an EC private key with the public point from `certificate` added.
+///
+/// Returns `None` if `key` is not an EC key or already includes the point.
 ///
 /// The point is optional (RFC 5915, section 3) and Java omits it, but `ring` requires it. `ring`
-/// also checks that it matches the private key, so a wrong certificate is still rejected.
+/// also checks that the point matches the private key, so a wrong certificate is still rejected.
 fn with_public_point(
     key: &PrivateKeyDer<'_>,
     certificate: &CertificateDer<'_>,
@@ -275,7 +278,7 @@ fn with_public_point(
 
 /// Returns whether a trusted certificate may sign other certificates.
 ///
-/// Version 1 certificates have no extensions to indicate this. As in OpenSSL, they count as CAs if
+/// Version 1 certificates lack the extensions that mark a CA. As in OpenSSL, they count as CAs if
 /// they are self-issued.
 fn is_ca(certificate: &[u8]) -> x509_cert::der::Result<bool> {
     let certificate = CertificateInner::<Raw>::from_der(certificate)?;

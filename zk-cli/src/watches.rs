@@ -1,8 +1,8 @@
-//! Reporting of events from the watches that commands set.
+//! Reporting of watch events.
 //!
-//! A standalone command waits for its watch to fire, prints the event and exits. In `zk shell`, the
-//! command returns immediately and [`Watches`] prints the event when it arrives, either alongside
-//! the prompt or between the outputs of a script's commands.
+//! Outside `zk shell`, a command that sets a watch waits for it to fire, prints the event and
+//! exits. In the shell, the command returns immediately and [`Watches`] prints the event when it
+//! arrives. The event appears above the prompt, or between commands when running a script.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

@@ -9,9 +9,9 @@ use crate::listeners::{BackgroundError, BackgroundErrors};
 impl Client {
     /// Returns a stream of errors from background tasks.
     ///
-    /// Examples are a background delete that the server rejects, or a node that a recipe fails to
-    /// maintain. These errors are always logged; subscribe if you also want to count them or alert
-    /// on them.
+    /// For example, an error is reported when the server rejects a background delete, or when a
+    /// recipe fails to keep its node in place. These errors are always logged; subscribe if you
+    /// also want to count them or alert on them.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -26,9 +26,10 @@ impl Client {
     /// # Ok(()) }
     /// ```
     ///
-    /// All clones and views of a client share the same errors. Each call returns an independent
-    /// stream of the errors reported after that call. Up to 256 errors are buffered for a slow
-    /// reader; any more are only logged. The stream ends when the client is closed or dropped.
+    /// The stream includes errors from all clones and views of the client. Each call returns an
+    /// independent stream of the errors reported after that call. Up to 256 errors are buffered for
+    /// a slow reader; once the buffer is full, further errors are logged but not delivered. The
+    /// stream ends when the client is closed or dropped.
     #[doc(alias("UnhandledErrorListener", "getUnhandledErrorListenable"))]
     pub fn background_errors(&self) -> BackgroundErrors {
         self.listeners().subscribe()

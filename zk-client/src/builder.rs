@@ -41,19 +41,22 @@ use crate::view::View;
 /// The default session and connection timeouts match Curator's.
 const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const DEFAULT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// Servers do not limit reply size. This leaves ample room for a node of the default maximum size
-/// or a long list of children.
+/// The default maximum reply size.
+///
+/// Servers do not limit the size of replies. This value is large enough for a node of the default
+/// maximum size or a long list of children.
 const DEFAULT_MAX_REPLY_BYTES: usize = 64 << 20;
-/// Headroom for the reply header and `Stat`, which can make a read reply larger than the request
-/// that wrote the data.
+/// The extra space that a reply needs for its header and `Stat`. Because of these, reading a node's
+/// data can take more bytes than writing it.
 const REPLY_OVERHEAD_BYTES: usize = 1024;
 /// The largest frame length that the protocol can encode.
 const MAX_FRAME_BYTES: usize = i32::MAX as usize;
-/// Enough to saturate any connection. Beyond this, the request queue fills up and applies
-/// backpressure to callers.
+/// The default limit on in-flight requests, which is enough to saturate any connection. At the
+/// limit, the request queue fills up and applies backpressure to callers.
 const DEFAULT_MAX_IN_FLIGHT: usize = 4096;
 const REQUEST_QUEUE_CAPACITY: usize = 1024;
-/// Staggers reconnects after a server failure without adding a noticeable delay.
+/// The default maximum delay before the first reconnect attempt. It staggers reconnects after a
+/// server failure but is too short to be noticeable.
 const DEFAULT_RECONNECT_JITTER: Duration = Duration::from_millis(100);
 
 /// The client's behavior after its session expires.
@@ -221,8 +224,8 @@ impl ClientBuilder {
     /// queued requests wait for the next session.
     ///
     /// `Duration::MAX` waits forever. `Duration::ZERO` makes requests fail immediately while
-    /// disconnected; use it with [`start`](Self::start), because [`connect`](Self::connect) would
-    /// also fail immediately.
+    /// disconnected; with a zero timeout, create the client with [`start`](Self::start), because
+    /// [`connect`](Self::connect) would also fail immediately.
     #[doc(alias = "connectionTimeoutMs")]
     pub fn connection_timeout(mut self, timeout: Duration) -> Self {
         self.connection_timeout = timeout;
@@ -255,13 +258,17 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets whether [`safe_for`](Client::safe_for), and so every lock, relies on
-    /// [quorum heartbeats](Client::quorum_heartbeat). Enabled by default.
+    /// Sets whether the client sends [quorum heartbeats](Client::quorum_heartbeat) to confirm that
+    /// its session is alive. Enabled by default.
     ///
-    /// If disabled, any reply extends the safety deadline and no heartbeats are sent. That is safe
-    /// with a standalone server. In an ensemble, a lock holder that is partitioned together with
-    /// its server keeps working after the next client has acquired the lock, for longer than
-    /// `syncLimit` ticks, so the resource must check fencing tokens.
+    /// This affects the safety deadline reported by [`safe_for`](Client::safe_for), which every
+    /// lock relies on. If the option is disabled, no heartbeats are sent and any reply extends the
+    /// deadline.
+    ///
+    /// Disabling it is safe with a standalone server. In an ensemble, however, a lock holder and
+    /// its server can be partitioned from the quorum together. The holder then keeps working after
+    /// another client has acquired the lock, and the overlap can exceed `syncLimit` ticks. The
+    /// protected resource must therefore check fencing tokens.
     pub fn quorum_heartbeat(mut self, enabled: bool) -> Self {
         self.quorum_heartbeat = enabled;
         self
@@ -321,8 +328,8 @@ impl ClientBuilder {
     /// Sets the maximum random delay before the first reconnect attempt. Defaults to 100 ms.
     ///
     /// The jitter keeps the clients of a failed server from all reconnecting at once. Increase it
-    /// if you run tens of thousands of clients. Later attempts back off further, up to five seconds
-    /// once every host has been tried.
+    /// if you run tens of thousands of clients. Later attempts back off further: after trying every
+    /// host, the client waits for up to five seconds.
     pub fn reconnect_jitter(mut self, max_jitter: Duration) -> Self {
         self.reconnect_jitter = max_jitter;
         self
@@ -349,14 +356,15 @@ impl ClientBuilder {
     /// # Ok(()) }
     /// ```
     ///
-    /// Unlike in Curator, this is disabled by default. The configuration contains the addresses
-    /// that the servers use among themselves, which may be unreachable for clients that use port
-    /// forwarding or run in another network.
+    /// Unlike in Curator, this option is disabled by default. The configuration contains the
+    /// addresses that the servers use among themselves, which may be unreachable for clients that
+    /// use port forwarding or run in another network.
     ///
     /// The option has no effect with a standalone server, or if the configuration has no usable
-    /// client addresses. That is the case when `clientPort` is a separate setting in `zoo.cfg`, or
-    /// when a server is listed as `0.0.0.0`. If the servers' configurations disagree about each
-    /// other's names, each distinct list is applied only once.
+    /// client addresses. The addresses are unusable when `clientPort` is a separate setting in
+    /// `zoo.cfg`, or when a server is listed as `0.0.0.0`. If the servers report different lists
+    /// because they use different host names for each other, the client applies each distinct list
+    /// only once.
     #[doc(alias("ensembleTracker", "EnsembleProvider", "EnsembleTracker"))]
     pub fn follow_ensemble(mut self, follow: bool) -> Self {
         self.follow_ensemble = follow;
@@ -478,7 +486,8 @@ impl ClientBuilder {
 
     /// Opens a raw connection to `host`, without a session, for sending four-letter words.
     ///
-    /// The connection uses the same transport that a client from this builder would use.
+    /// The connection uses the transport configured on this builder: TCP, TLS or a custom
+    /// connector.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -617,9 +626,9 @@ impl ClientBuilder {
         let hosts: Arc<[Host]> = self.connect_string.hosts.into();
         let origin = Instant::now();
         let (request_queue, requests) = request_channel(REQUEST_QUEUE_CAPACITY);
-        // Unbounded because `Drop` cannot wait. It carries one message per dropped watch, close
-        // call and timed-out connect, and the session task always drains it without waiting on
-        // anything else.
+        // The channel is unbounded because `Drop` cannot wait for capacity. It stays small: one
+        // message is sent each time a watch is dropped, `close` is called or `connect` times out,
+        // and the session task always drains the channel promptly.
         let (control, control_receiver) = mpsc::unbounded_channel();
         let (states_sender, states) = watch::channel(StateHistory::new());
         let liveness = Arc::new(Liveness::new(origin));
@@ -650,8 +659,8 @@ impl ClientBuilder {
             credentials: credentials_sender,
             sinks: EventSinks::default(),
         });
-        // The watchdog thread reads the system clock. Against a paused clock, it would expire
-        // sessions whenever a test runs slowly or stops in a debugger.
+        // Skip the watchdog if tokio's time is paused. The watchdog thread reads the system clock,
+        // so it would expire sessions whenever a test runs slowly or stops in a debugger.
         if !time_is_paused() {
             watchdog::register(
                 shared.request_queue.monitor(),

@@ -1,4 +1,4 @@
-//! The `Client` handle: a channel to the session task plus a view of the data tree.
+//! The `Client` handle, which combines a channel to the session task with a view of the data tree.
 //!
 //! The operations are implemented in `ops`. This module has no socket or protocol logic.
 
@@ -52,10 +52,11 @@ use crate::view::View;
 ///
 /// When the runtime shuts down, for example because `main` returns or panics, the client closes the
 /// session after all previously submitted requests. Other processes therefore don't have to wait
-/// for this one's locks to time out. If replies are outstanding, this delays shutdown by up to 100
-/// ms in total across all clients in the process. The state then becomes
-/// [`Closed`](SessionState::Closed). If another thread is still working under a lock, the session
-/// is closed when its [session guard](Self::session_guard) is dropped.
+/// for the session to time out before they can acquire its locks. If replies are outstanding,
+/// closing delays shutdown by up to 100 ms in total across all clients in the process. The state
+/// then becomes [`Closed`](SessionState::Closed). If another thread is still doing work that a lock
+/// protects, the session stays open until that thread's [session guard](Self::session_guard) is
+/// dropped.
 ///
 /// In the following cases, the session and its ephemeral nodes remain until the session times out.
 /// Call `close` first if that matters.
@@ -66,9 +67,9 @@ use crate::view::View;
 ///   profile, every panic aborts.
 /// * The runtime is never dropped (for example, because it is in a `static`), or is [shut down in
 ///   the background](tokio::runtime::Runtime::shutdown_background) just before the process exits.
-/// * The client is disconnected at that moment, or its socket's send buffer is full.
-/// * The client uses TLS or a custom connector, and a thread working under a lock outlives the
-///   runtime.
+/// * The client is disconnected when the runtime shuts down, or its socket's send buffer is full.
+/// * The client uses TLS or a custom connector, and a thread that holds a session guard outlives
+///   the runtime.
 ///
 /// # Request ordering and connection loss
 ///
@@ -77,12 +78,13 @@ use crate::view::View;
 /// connection is lost:
 ///
 /// * In-flight reads are [retried](crate::retry#by-default) on the next connection, as are writes
-///   marked `protected` or `idempotent`. A retried write can be applied after later writes, or even
-///   though earlier ones failed, so await a write before sending another that depends on it.
+///   marked `protected` or `idempotent`. A retried write can be applied after writes that were sent
+///   later. It can also succeed even though an earlier write failed. If one write depends on
+///   another, await the first before sending the second.
 /// * Other in-flight writes fail with [`ConnectionLost`](ErrorKind::ConnectionLost) and an unknown
 ///   outcome, because only the caller knows whether applying them twice is safe. Writes queued
-///   after them fail with the same error and do not take effect. So if one of these writes was
-///   applied, all earlier writes on the same connection were applied too.
+///   after them fail with the same error and do not take effect. As a result, if a write that is
+///   not retried was applied, all earlier writes on the same connection were applied too.
 /// * Other unsent requests wait for the next connection, which may belong to a new session. After
 ///   the [`connection_timeout`](crate::ClientBuilder::connection_timeout) (15 seconds by default),
 ///   they fail with [`Unreachable`](ErrorKind::Unreachable) and do not take effect. Use
@@ -97,10 +99,10 @@ use crate::view::View;
 ///
 /// # Runtime requirements
 ///
-/// The session is driven by a task on the runtime that started the client. If that runtime stalls,
-/// because its thread is blocked or nothing is driving a `current_thread` runtime, requests from
-/// other threads still fail with `Unreachable` after the connection timeout, and session expiry is
-/// still reported based on the clock.
+/// The session is driven by a task on the runtime that started the client. That runtime can stall
+/// if its thread is blocked, or if it is a `current_thread` runtime that nothing is driving.
+/// Timeouts still apply during a stall: requests from other threads fail with `Unreachable` after
+/// the connection timeout, and the session is reported as lost once its expiry time passes.
 ///
 /// Blocking a runtime thread can also expire the session, along with its locks and ephemeral nodes,
 /// because no pings are sent while the task cannot run. This can happen even on a multi-threaded
@@ -163,8 +165,8 @@ impl Client {
 
     /// Returns the current session state.
     ///
-    /// This checks the clock, so a session that has received nothing for too long is reported as
-    /// [`Lost`](SessionState::Lost) even if the session task has not noticed yet. Use
+    /// If the client has received nothing from a server for too long, this returns
+    /// [`Lost`](SessionState::Lost) even if the session task has not detected the expiry yet. Use
     /// [`state_changes`](Self::state_changes) to be notified of changes.
     #[doc(alias("getState", "client_state"))]
     pub fn state(&self) -> SessionState {
@@ -199,13 +201,16 @@ impl Client {
         StateChanges::new(self.shared.states.clone(), || self.state())
     }
 
-    /// Returns how much longer the connection counts as healthy if the server sends nothing more.
+    /// Returns how much longer the connection will be considered healthy if no more data arrives
+    /// from the server.
     ///
     /// The result is zero while the client is disconnected or connected to a read-only server.
+    /// Otherwise, it is the time until the earlier of these deadlines:
     ///
-    /// The period ends two thirds of the session timeout after the last byte was received, or one
-    /// session timeout after the last completed request was sent, whichever is earlier. A server
-    /// that is partitioned from its quorum keeps replying for a while, so use
+    /// * Two thirds of the session timeout after the last byte was received.
+    /// * One session timeout after the most recently completed request was sent.
+    ///
+    /// A server that is partitioned from its quorum keeps replying for a while, so use
     /// [`safe_for`](Self::safe_for) to decide whether a lock is still held.
     pub fn healthy_for(&self) -> Duration {
         match self.with_state(Liveness::healthy_for) {
@@ -225,17 +230,19 @@ impl Client {
     /// over its locks.
     ///
     /// Only activity confirmed by a quorum extends the deadline; replies to pings and reads do not.
-    /// If the session does not write, the remaining time therefore drops to zero unless you hold a
-    /// [`quorum_heartbeat`](Self::quorum_heartbeat), which keeps it above a third of the session
-    /// timeout on a healthy connection. It keeps counting down while the client is disconnected,
-    /// and is zero if there is no session or the client is closing.
+    /// If the session does not write, the remaining time therefore drops to zero. To prevent this,
+    /// hold the guard returned by [`quorum_heartbeat`](Self::quorum_heartbeat). On a healthy
+    /// connection, heartbeats keep the remaining time above a third of the session timeout. The
+    /// time keeps counting down while the client is disconnected, and is zero if there is no
+    /// session or the client is closing.
     ///
-    /// After the client replaces an expired session, the result describes the new session. To guard
-    /// an ephemeral node, call this on a [`with_session`](Self::with_session) view pinned to the
-    /// node's owner, where it stays zero once that session ends.
+    /// After the client replaces an expired session, the result describes the new session. If you
+    /// rely on an ephemeral node, use [`with_session`](Self::with_session) to pin a view to the
+    /// session that owns the node, and call this method on that view. It then always returns zero
+    /// once that session has ended.
     ///
-    /// Stop any work under a lock when this reaches zero. The state changes to
-    /// [`Lost`](SessionState::Lost) only later.
+    /// Stop any work that a lock protects when the remaining time reaches zero. Do not wait for the
+    /// [`Lost`](SessionState::Lost) state, which is reported later.
     ///
     /// # Assumptions
     ///
@@ -278,7 +285,8 @@ impl Client {
         &self.shared
     }
 
-    /// Returns the session state together with a consistent reading of `Liveness`.
+    /// Returns the session state and a value that `read` takes from `Liveness`, as a consistent
+    /// pair.
     fn with_state<T>(&self, read: impl Fn(&Liveness) -> T) -> (SessionState, T) {
         read_consistent(
             || self.shared.states.borrow().latest(),
@@ -413,12 +421,13 @@ impl Client {
     /// Returns a guard that keeps the session open through a runtime shutdown.
     ///
     /// When the runtime shuts down, the client normally closes the session immediately so that
-    /// other processes don't have to wait for it to time out. However, work on another thread can
-    /// continue until its next await point, and no other client may acquire its lock before then.
-    /// The client therefore defers the close until the last guard is dropped. An explicit
-    /// [`close`](Self::close) does not wait for guards.
+    /// other processes don't have to wait for it to time out. However, a task on another thread
+    /// keeps running until its next await point. If that task relies on a lock, the lock must not
+    /// pass to another client in the meantime. The client therefore defers the close until the last
+    /// guard is dropped. An explicit [`close`](Self::close) does not wait for guards.
     ///
-    /// The lock guards in `zk-recipes` hold a session guard while they run work.
+    /// The lock guards in `zk-recipes` hold a session guard while they run the work that the lock
+    /// protects.
     pub fn session_guard(&self) -> SessionGuard {
         SessionGuard::new(&self.shared.guards)
     }
@@ -465,7 +474,8 @@ impl Client {
         &self.shared.request_queue
     }
 
-    /// Returns how many times requests have been lost. See [`Liveness::loss_count`].
+    /// Returns the number of failures that have caused pending requests to be lost. See
+    /// [`Liveness::loss_count`].
     pub(crate) fn loss_count(&self) -> u64 {
         self.shared.liveness.loss_count()
     }

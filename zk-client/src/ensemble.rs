@@ -1,6 +1,6 @@
-//! Server list updates, either manual or tracked from `/zookeeper/config`.
+//! Updates to the server list, made either manually or by watching `/zookeeper/config`.
 //!
-//! `core::rebalance` decides whether a new list moves the client to another server.
+//! `core::rebalance` decides whether the client moves to another server after an update.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -93,9 +93,9 @@ impl Host {
     /// server of the form `server.1=host:2888:3888:participant;clientHost:2181`. Servers without a
     /// client address are skipped.
     ///
-    /// Returns an empty list if any server is listed only as `0.0.0.0`, which is common in that
-    /// server's own configuration file. Using such a list would make clients replace a working
-    /// address with one that points at their own host.
+    /// Returns an empty list if any server has no address other than `0.0.0.0`. Servers often list
+    /// themselves this way in their own configuration files. Using such a list would make clients
+    /// replace a working address with one that points at their own host.
     ///
     /// ```
     /// let config = "server.1=zk1:2888:3888:participant;0.0.0.0:2181\nversion=0";
@@ -161,7 +161,8 @@ struct SeenConfigs {
 }
 
 impl SeenConfigs {
-    /// Records a list. Returns false if it was already applied or its version is outdated.
+    /// Records a server list as applied. Returns false if the list was already applied or its
+    /// configuration version is outdated.
     fn insert(&mut self, session: SessionId, version: u64, hosts: &[Host]) -> bool {
         if session != self.session || version > self.version {
             *self = Self {
@@ -205,14 +206,16 @@ pub(crate) async fn follow(client: WeakClient) {
         let Some(mut states) = client.upgrade().map(|client| client.state_changes()) else {
             return;
         };
-        // Hold no strong handle while waiting, so that dropping the last one closes the client.
+        // Don't hold a `Client` while waiting, or the session would stay open after the application
+        // drops its last handle.
         let connected = states.wait_for(|state| state.is_connected()).await;
         let (Some(_), Some(strong)) = (connected, client.upgrade()) else {
             return;
         };
         let read = tokio::select! {
             biased;
-            // An upgraded handle has no chroot, so the absolute path works.
+            // A `Client` upgraded from a `WeakClient` has no chroot, so `CONFIG_PATH` can be used
+            // as is.
             read = strong.get_data(CONFIG_PATH).watch().send() => read,
             // Release the strong handle on disconnect, so that dropping the client does not have to
             // wait for a reconnect.

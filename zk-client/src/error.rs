@@ -24,8 +24,8 @@ pub enum Outcome {
     ///
     /// This typically means that the connection was lost while the request was in flight.
     Unknown,
-    /// The server confirmed that the operation took effect, but the rest of its reply is
-    /// unavailable.
+    /// The server confirmed that the operation took effect, but the client could not read the
+    /// result, for example because the reply was too large.
     Done,
 }
 
@@ -64,8 +64,8 @@ pub enum ErrorKind {
     RequestTooLarge {
         /// The request size in bytes.
         ///
-        /// For a read that sets a watch, this is at least the size of the request that restores the
-        /// watch after a reconnect.
+        /// If the request sets a watch, the client must also be able to restore that watch after a
+        /// reconnect. The size is then the larger of the original request and the restore request.
         bytes: usize,
         /// The maximum request size in bytes.
         limit: usize,
@@ -79,9 +79,9 @@ pub enum ErrorKind {
         /// The maximum reply size in bytes.
         limit: usize,
     },
-    /// The node's data is gzip-compressed but could not be decompressed, for the given reason.
+    /// The node's data is gzip-compressed but could not be decompressed. Contains the reason.
     ///
-    /// Only views created with `Client::with_gzip` (feature `gzip`) return this.
+    /// Only views created with `Client::with_gzip` (feature `gzip`) return this error.
     BadGzip(Arc<str>),
     /// The request is invalid, for example because its options conflict. It was not sent.
     InvalidRequest(Arc<dyn StdError + Send + Sync>),
@@ -116,7 +116,7 @@ pub enum ErrorKind {
 #[doc(alias("KeeperException", "KazooException", "ZookeeperError"))]
 pub struct Error(Box<ErrorInner>);
 
-/// Boxed so that `Result<T, Error>` stays small on the success path.
+/// The fields of an `Error`, boxed to keep `Result<T, Error>` small.
 #[derive(Clone, Debug)]
 struct ErrorInner {
     op: OpCode,
@@ -125,7 +125,8 @@ struct ErrorInner {
     outcome: Outcome,
     /// A human-readable reason for the loss of the connection, session or client.
     reason: Option<Arc<str>>,
-    /// Retrying cannot succeed: the client is closed, or the request's pinned session has ended.
+    /// Whether retrying is pointless, because the client is closed or the session that the request
+    /// was pinned to has ended.
     permanent: bool,
     /// The zero-based index of the failed operation in a multi, and the total operation count.
     multi_position: Option<(usize, usize)>,
@@ -140,12 +141,12 @@ struct Hints {
     expected_version: Option<i64>,
     /// The client's authenticated identities; empty if it has no credentials.
     identities: Option<Vec<String>>,
-    /// The chroot, if that is the node that does not exist.
+    /// The chroot path, if the request failed because the chroot node does not exist.
     missing_chroot: Option<String>,
 }
 
-/// Prints the same message as `Display`, so that `unwrap` and a `main` that returns the error
-/// produce readable output. Use `{:#?}` to see the fields.
+/// Prints the same message as `Display`, so that the output is readable when `unwrap` panics or
+/// `main` returns the error. Use `{:#?}` to see the fields.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if f.alternate() {
@@ -183,7 +184,8 @@ impl Error {
 
     /// Returns true if the server replied with `NoNode`.
     ///
-    /// The node does not exist or, for a create, its parent does not.
+    /// This means that the node does not exist. For a create, it means that the parent does not
+    /// exist.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -274,7 +276,7 @@ impl Error {
         }))
     }
 
-    /// Adds the explanation for a client that closed because its runtime shut down.
+    /// Adds a message explaining that the client closed because its runtime shut down.
     pub(crate) fn with_runtime_shutdown_reason(self) -> Self {
         let reason = "the runtime that started it has shut down (each #[tokio::test] has its own \
             runtime); start the client on the runtime that uses it";
@@ -326,10 +328,10 @@ impl Error {
         self
     }
 
-    /// Accounts for earlier attempts in the final error of a retried operation.
+    /// Adjusts the outcome of a retried operation to account for its earlier attempts.
     ///
     /// If an earlier attempt may have been applied, the outcome is unknown even if the last attempt
-    /// definitely was not.
+    /// had no effect.
     pub(crate) fn with_earlier_attempts(self, maybe_applied: bool) -> Self {
         match self.outcome() {
             Outcome::NotDone if maybe_applied => self.with_outcome(Outcome::Unknown),
@@ -337,7 +339,8 @@ impl Error {
         }
     }
 
-    /// Replaces the operation and path with the ones that the caller used, relative to its view.
+    /// Replaces the operation and path with those of the original call. `path` is relative to the
+    /// caller's view.
     pub(crate) fn with_op_and_path(mut self, op: OpCode, path: Option<String>) -> Self {
         (self.0.op, self.0.path) = (op, path);
         self
@@ -363,7 +366,8 @@ impl Error {
     }
 
     pub(crate) fn server(op: OpCode, path: Option<String>, code: ErrorCode) -> Self {
-        // With these codes the server aborted partway, so the request may still have been applied.
+        // These codes mean that the server aborted the request partway, so it may have been applied
+        // despite the error.
         let outcome = match code {
             ErrorCode::CONNECTION_LOSS
             | ErrorCode::OPERATION_TIMEOUT

@@ -38,8 +38,10 @@ impl ErrorContext {
     }
 }
 
-/// Returns a name that is safe to print: `digest:<user>` for digest credentials, otherwise only the
-/// scheme, because any part of other credentials may be secret.
+/// Returns a name for the credentials that is safe to print.
+///
+/// For the `digest` scheme, the name is `digest:<user>`. For other schemes it is just the scheme
+/// name, because any part of their credentials may be secret.
 fn identity_name(scheme: &str, auth: &[u8]) -> String {
     let colon = auth.iter().position(|byte| *byte == b':');
     match colon {

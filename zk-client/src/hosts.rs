@@ -42,14 +42,15 @@ pub enum HostsError {
     BadPort(String),
     /// The entry is not a valid address.
     ///
-    /// It has an unclosed bracket, something other than a port after the closing bracket, or
-    /// several colons without being an IPv6 address.
+    /// This is returned if a bracket is not closed, if something other than a port follows the
+    /// closing bracket, or if the entry has several colons but is not an IPv6 address.
     BadAddress(String),
-    /// The entry is an IPv6 address without brackets whose last group could also be a port.
+    /// The entry is an IPv6 address without brackets, and its last group could be either a port or
+    /// part of the address.
     Ambiguous(String),
     /// The entry separates hosts with a semicolon or whitespace instead of a comma.
     BadSeparator(String),
-    /// A host is prefixed with this URL scheme.
+    /// A host starts with a URL scheme, such as `zk://`. Contains the scheme name.
     Scheme(String),
     /// The two entries have different chroots, or only one of them has a chroot.
     DifferentChroots(String, String),
@@ -118,9 +119,9 @@ impl std::error::Error for HostsError {}
 /// A parsed connect string: `host[:port][,host[:port]...][/chroot]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectString {
-    /// Never empty.
+    /// The servers, in the order given. Never empty.
     pub(crate) hosts: Vec<Host>,
-    /// `/` if the connect string has no chroot.
+    /// The chroot, or `/` if the connect string has none.
     pub(crate) chroot: ZPathBuf,
 }
 
@@ -145,7 +146,7 @@ impl ConnectString {
     }
 }
 
-/// Returns the first URL scheme, without `://`.
+/// Returns the first URL scheme in `text`, if any, without the `://`.
 ///
 /// The rest of the URL is dropped so that any credentials in it stay out of error messages.
 fn scheme(text: &str) -> Option<&str> {
@@ -154,8 +155,9 @@ fn scheme(text: &str) -> Option<&str> {
     (!scheme.is_empty() && !scheme.contains('/')).then_some(scheme)
 }
 
-/// Splits a connect string into its host entries and its chroot, which may follow the last host or
-/// every host.
+/// Splits a connect string into its host entries and its chroot.
+///
+/// The chroot may appear once after the last host, or be repeated after every host.
 fn split_chroot(text: &str) -> Result<(Vec<&str>, &str), HostsError> {
     let (hosts, chroot) = split_entry(text);
     for entry in entries(chroot) {
@@ -264,8 +266,9 @@ fn parse_unbracketed_ipv6(entry: &str) -> Result<(&str, Option<&str>), HostsErro
             if !is_address(entry) {
                 Ok((address, Some(port)))
             } else if port.len() < 4 {
-                // Manually assigned addresses often end in a small number, whereas ZooKeeper ports
-                // rarely have fewer than four digits.
+                // Treat a short last group as part of the address. Manually assigned addresses
+                // often end in a small number, whereas ZooKeeper ports rarely have fewer than four
+                // digits.
                 Ok((entry, None))
             } else {
                 Err(HostsError::Ambiguous(entry.to_owned()))
@@ -301,8 +304,8 @@ mod tests {
                 vec!["[::1]:5", "[fe80::1]:2181", "[::2]:2181"],
                 "/",
             ),
-            // Unambiguous without brackets: nine groups, a five-digit port, or a last group that is
-            // not a plausible ZooKeeper port.
+            // These addresses are unambiguous without brackets, because the entry has nine groups,
+            // ends in a five-digit port, or ends in a group that is not a plausible ZooKeeper port.
             ("0:0:0:0:0:0:0:1:2181", vec!["[0:0:0:0:0:0:0:1]:2181"], "/"),
             ("::1:21810", vec!["[::1]:21810"], "/"),
             ("1:2:3:4:5:6:7:8", vec!["[1:2:3:4:5:6:7:8]:2181"], "/"),

@@ -12,7 +12,8 @@ use tokio::sync::mpsc::error::TrySendError;
 
 use crate::sync::Mutex;
 
-/// The number of errors buffered per subscriber. Any more are only logged.
+/// The number of errors buffered per subscriber. Once the buffer is full, further errors are logged
+/// but not delivered.
 const CHANNEL_CAPACITY: usize = 256;
 
 /// An error from a background task, yielded by

@@ -14,7 +14,8 @@ use crate::session::SessionState;
 /// The scheduling delay to tolerate on a busy machine before reporting a stall.
 const SCHEDULING_TOLERANCE: Duration = Duration::from_millis(500);
 
-/// The `expiry_ms` value of a session that was declared expired. It is always in the past.
+/// The `expiry_ms` value that marks a session as declared expired. As a timestamp, it is always in
+/// the past.
 const DECLARED_EXPIRED: u64 = 0;
 
 /// Session deadlines and counters that handles can read without involving the session task.
@@ -25,29 +26,33 @@ const DECLARED_EXPIRED: u64 = 0;
 #[derive(Debug)]
 pub(crate) struct Liveness {
     origin: Instant,
-    /// When the client considers the session expired.
+    /// The time at which the client will consider the session expired.
     expiry_ms: AtomicU64,
     /// The earliest time at which the ensemble could expire the session.
     safety_deadline_ms: AtomicU64,
-    /// When the connection counts as dead or the session may have expired, whichever is first.
+    /// The time at which the connection stops being healthy, either because the read timeout
+    /// elapses or because the session may have expired.
     health_deadline_ms: AtomicU64,
-    /// The number of live `QuorumHeartbeat`s.
+    /// The number of `QuorumHeartbeat` guards that currently exist.
     holders: AtomicUsize,
-    /// Notified when `safety_deadline_ms` changes while there are holders.
+    /// Notified when `safety_deadline_ms` changes while a `QuorumHeartbeat` guard exists.
     extended: Notify,
-    /// How many times requests were lost along with their connection or session.
+    /// The number of failures, such as a lost connection or session, that have caused pending
+    /// requests to be lost.
     loss_count: AtomicU64,
-    /// The client has terminated and its last session is known to have ended.
+    /// Whether the client has terminated and its last session is known to have ended on the server.
     close_confirmed: AtomicBool,
-    /// The client terminated because its runtime shut down.
+    /// Whether the client terminated because its runtime shut down.
     runtime_shut_down: AtomicBool,
     /// The negotiated session timeout, or the requested one before the first handshake.
     timeout_ms: AtomicU64,
-    /// The latest time by which the session task is due to run again.
+    /// The deadline for the session task's next wakeup.
     next_wake_ms: AtomicU64,
-    /// The duration of a task stall that may have expired the session, or 0 if there was none.
+    /// How long the session task was stalled, if the stall may have caused the session to expire.
+    /// Otherwise 0.
     stall_ms: AtomicU64,
-    /// Wakes callers that are waiting on the session task when it is found to be stalled.
+    /// Notified when the watchdog detects that the session task is stalled, so that callers stop
+    /// waiting for the task.
     stalled: Notify,
 }
 
@@ -70,7 +75,7 @@ impl Liveness {
         }
     }
 
-    /// Registers a heartbeat holder. Returns true if it is the only one.
+    /// Registers a `QuorumHeartbeat` guard. Returns true if no other guard exists.
     pub(crate) fn add_holder(&self) -> bool {
         self.holders.fetch_add(1, Ordering::SeqCst) == 0
     }
@@ -100,12 +105,14 @@ impl Liveness {
         self.origin.elapsed() > Duration::from_millis(self.next_wake_ms.load(Ordering::Relaxed))
     }
 
-    /// Records the duration of a stall. The task clears it once the connection has survived.
+    /// Records how long the session task was stalled. The task passes `None` if the connection is
+    /// still alive after the stall.
     pub(crate) fn set_stall(&self, ms: Option<u64>) {
         self.stall_ms.store(ms.unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Returns the duration of an ongoing or recent stall that could explain missing replies.
+    /// Returns the duration of a current or recent stall of the session task, if there is one that
+    /// could explain missing replies.
     pub(crate) fn stall_ms(&self) -> Option<u64> {
         let next_wake = Duration::from_millis(self.next_wake_ms.load(Ordering::Relaxed));
         let late = self.origin.elapsed().saturating_sub(next_wake);
@@ -123,7 +130,8 @@ impl Liveness {
         &self.stalled
     }
 
-    /// Records, on termination, whether the session is known to have ended on the server.
+    /// Records whether the session is known to have ended on the server. Called when the client
+    /// terminates.
     pub(crate) fn set_close_confirmed(&self, confirmed: bool) {
         self.close_confirmed.store(confirmed, Ordering::Release);
     }
@@ -172,7 +180,8 @@ impl Liveness {
         self.expiry_ms.swap(expiry_ms, Ordering::AcqRel) == DECLARED_EXPIRED
     }
 
-    /// Marks the session as expired if its deadline has passed. Returns true if this call did so.
+    /// Marks the session as expired if its deadline has passed. Returns true if the session was
+    /// newly marked.
     ///
     /// The next call to [`set_deadlines`](Self::set_deadlines) reports the expiry to the session
     /// task.
@@ -191,7 +200,8 @@ impl Liveness {
                 .is_ok()
     }
 
-    /// Returns the time until the session expires locally, or `None` if there is no live session.
+    /// Returns the time until the client considers the session expired, or `None` if there is no
+    /// live session.
     pub(crate) fn expires_in(&self) -> Option<Duration> {
         match self.expiry_ms.load(Ordering::Acquire) {
             DECLARED_EXPIRED | u64::MAX => None,
@@ -216,10 +226,11 @@ impl Liveness {
         }
     }
 
-    /// Returns how many times requests have been lost.
+    /// Returns the number of failures that have caused pending requests to be lost.
     ///
-    /// Each request records this count when it is first polled. A request that was already pending
-    /// when others were lost must not be sent after them (fs C18).
+    /// Each request records this count when it is first polled. If the count changes while the
+    /// request is queued, earlier requests were lost, and sending this one could break request
+    /// ordering (fs C18).
     pub(crate) fn loss_count(&self) -> u64 {
         self.loss_count.load(Ordering::Acquire)
     }
@@ -238,10 +249,10 @@ impl Liveness {
     }
 }
 
-/// Returns the session state together with a matching result of `read`.
+/// Returns the session state and the result of `read` as a consistent pair.
 ///
 /// The state and the liveness values are not published atomically. If the state changes during
-/// `read`, the value could belong to either state, so the read is retried.
+/// `read`, the result could belong to either the old or the new state, so the read is retried.
 pub(crate) fn read_consistent<T>(
     mut state: impl FnMut() -> SessionState,
     mut read: impl FnMut() -> T,
@@ -271,8 +282,8 @@ mod tests {
             read_only: false,
         };
         let lost = SessionState::Lost { session };
-        // The session has expired by the clock. Between the two state reads, the task publishes
-        // `Lost` and clears the expiry deadline.
+        // The session's expiry deadline has passed. Between the two state reads, the session task
+        // publishes `Lost` and clears the deadline.
         let mut states = [connected, lost, lost].into_iter();
         let mut expired = [false, false].into_iter();
         let (state, expired) =
@@ -302,7 +313,7 @@ mod tests {
     fn fs_k3_session_task_is_notified_of_expiry_only_once() {
         let origin = Instant::now()
             .checked_sub(Duration::from_secs(1))
-            .expect("system uptime exceeds one second");
+            .expect("system uptime should exceed one second");
         let liveness = Liveness::new(origin);
         assert!(!liveness.declare_expired(), "there is no session to expire");
         assert!(!liveness.set_deadlines(2_000, 2_000, 3_600_000));

@@ -8,8 +8,8 @@ use bytes::Bytes;
 /// Returns this host's outbound IP address as text, or the loopback address if there is no network.
 ///
 /// This is Curator's default payload, which shows operators which host owns a lock node. As in
-/// Curator, the result is cached: the lookup takes five system calls and every lock acquisition
-/// needs it.
+/// Curator, the result is cached, because every lock acquisition needs the address and a lookup
+/// takes five system calls.
 pub(crate) fn local_address() -> Bytes {
     static CACHED: OnceLock<Bytes> = OnceLock::new();
     if let Some(cached) = CACHED.get() {

@@ -1,8 +1,8 @@
 //! Client views: handles that share a session but differ in namespace, retry policy, defaults or
 //! session pinning.
 //!
-//! Creating a view needs no round trip. Path translation is in `view`. The only operation here,
-//! `ensure_namespace`, is built on those in `ops`.
+//! Creating a view needs no round trip. Path translation is in `view`. `ensure_namespace` is the
+//! only method here that sends requests, and it uses the operations in `ops`.
 
 use std::sync::Arc;
 
@@ -70,8 +70,9 @@ impl Client {
     ///
     /// # Panics
     ///
-    /// If `retry` has a deadline, the view's operations panic when polled outside a tokio runtime
-    /// with the time driver enabled. Without a deadline, they can be awaited on any executor.
+    /// If `retry` has a deadline, the view's operations must be polled inside a tokio runtime that
+    /// has the time driver enabled. They panic otherwise. Without a deadline, they can be awaited
+    /// on any executor.
     #[must_use]
     #[doc(alias("retryPolicy", "KazooRetry"))]
     pub fn with_retry(&self, retry: impl Into<Retry>) -> Self {
@@ -98,8 +99,8 @@ impl Client {
     /// Returns a view that uses `acl` as the default ACL for new nodes.
     ///
     /// The ACL also applies to automatically created parents. An ACL set on an individual create
-    /// takes precedence. Without a default ACL, new nodes are open to everyone. `acl` must not be
-    /// empty, or creates will fail.
+    /// takes precedence. Without a default ACL, new nodes are open to everyone. If `acl` is empty,
+    /// create requests fail.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -124,9 +125,9 @@ impl Client {
 
     /// Returns a view that chooses the default ACL for new nodes by path.
     ///
-    /// `rule` is called for every node created, including parents, unless the create sets an ACL
-    /// explicitly. The path passed to `rule` includes the [namespace](Self::with_namespace), but
-    /// not the chroot or a sequence number.
+    /// `rule` is called for every node created, including parents, unless the create request
+    /// specifies an ACL. The path passed to `rule` includes the [namespace](Self::with_namespace),
+    /// but not the chroot or a sequence number.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -248,8 +249,8 @@ impl Client {
     /// Returns the data that recipes store in their nodes when the caller provides none.
     ///
     /// Like Curator's `defaultData`, this is the host's IP address as text, unless overridden with
-    /// [`with_default_data`](Self::with_default_data). It is never substituted for empty data
-    /// passed to a create.
+    /// [`with_default_data`](Self::with_default_data). Creating a node with empty data does not use
+    /// this default; the node stays empty.
     #[doc(alias = "getDefaultData")]
     pub fn default_data(&self) -> Bytes {
         self.view()
@@ -277,8 +278,8 @@ impl Client {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. Ancestors that were already created may remain, empty, until the server deletes
-    /// them.
+    /// Cancel safe. Any ancestors that were already created may remain as empty containers until
+    /// the server deletes them.
     #[doc(alias("EnsurePath", "createContainers", "ensure_path"))]
     pub async fn ensure_namespace(&self) -> Result<(), Error> {
         let mut budget = self.retry_budget();
@@ -300,7 +301,8 @@ impl Client {
         Err(error.with_method("ensure_namespace"))
     }
 
-    /// Returns a view rooted at the chroot, without the namespace but with the same options.
+    /// Returns a view that has the same options but no namespace, so that it is rooted at the
+    /// chroot.
     pub(crate) fn base_view(&self) -> Self {
         self.with_view(self.view().base())
     }

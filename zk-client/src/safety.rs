@@ -11,8 +11,8 @@ use crate::liveness::Liveness;
 
 /// A guard that keeps extending the session's [safety deadline](Client::safe_for) until dropped.
 ///
-/// The locks, elections and queue deliveries in `zk-recipes` hold one for you. Use it directly to
-/// build your own recipe on ephemeral nodes:
+/// The locks, elections and queue deliveries in `zk-recipes` hold this guard for you. Use it
+/// directly to build your own recipe on ephemeral nodes:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -51,11 +51,12 @@ impl Client {
     /// Starts the quorum heartbeat, which extends [`safe_for`](Self::safe_for) until the returned
     /// guard is dropped.
     ///
-    /// A heartbeat is a multi that only checks a node. It changes nothing, but is committed and
-    /// logged like a write. All guards in a session share the same heartbeats. One is sent only
-    /// when `safe_for` drops to half the session timeout. This results in up to about a dozen
-    /// heartbeats per session timeout, and none while the application's own writes keep extending
-    /// the deadline.
+    /// A heartbeat is a multi that contains only a check operation. It changes nothing, but is
+    /// committed and logged like a write. All guards in a session share the same heartbeats.
+    ///
+    /// The client sends a heartbeat only when `safe_for` has dropped to half the session timeout.
+    /// Expect at most about a dozen heartbeats per session timeout. No heartbeats are sent while
+    /// the application's own writes keep extending the deadline.
     pub fn quorum_heartbeat(&self) -> QuorumHeartbeat {
         let shared = self.shared();
         if shared.liveness.add_holder() {
@@ -65,14 +66,16 @@ impl Client {
         QuorumHeartbeat(Arc::clone(&shared.liveness))
     }
 
-    /// Waits until a quorum has recently confirmed `session`. Returns false if the session ends
-    /// first.
+    /// Waits until a quorum has recently confirmed that `session` is alive. Returns false if the
+    /// session ends first.
     ///
     /// If [`safe_for`](Self::safe_for) already exceeds a third of the session timeout, this returns
-    /// without sending anything. Otherwise it runs the [heartbeat](Self::quorum_heartbeat), which
-    /// normally reaches that margin in one or two commits. If commits are too slow to reach it, any
-    /// safety deadline in the future is accepted. The call keeps waiting while there is no quorum,
-    /// or while commits take longer than about a quarter of the session timeout.
+    /// without sending anything. Otherwise, it sends [heartbeats](Self::quorum_heartbeat) until
+    /// `safe_for` exceeds that threshold, which normally takes one or two commits. If commits are
+    /// too slow to reach the threshold, the call returns once `safe_for` is above zero.
+    ///
+    /// The call keeps waiting while there is no quorum, or while commits take longer than about a
+    /// quarter of the session timeout.
     ///
     /// # Cancellation
     ///
@@ -85,14 +88,15 @@ impl Client {
             let extended = liveness.extended().notified();
             let previous = std::mem::replace(&mut deadline, liveness.safety_deadline());
             extensions += u32::from(deadline != previous);
-            // The first extension may only confirm old evidence. After the second, waiting longer
-            // would not improve the margin.
+            // The first extension of the deadline may be based on an old reply, so still require
+            // the full margin. After the second extension, waiting longer would not improve the
+            // margin, so accept any deadline in the future.
             let required = match extensions {
                 0 | 1 => self.session_timeout() / 3,
                 _ => Duration::ZERO,
             };
-            // Read the deadline before the state. If the state still refers to this session, the
-            // deadline did too.
+            // Read the deadline before the state. If the state still refers to `session`, then the
+            // deadline also belonged to that session.
             let is_safe = self.safe_for() > required;
             if self.state().session_id() != Some(session) {
                 return false;

@@ -76,14 +76,14 @@ impl Schema {
         self
     }
 
-    /// Forbids watching matching nodes.
+    /// Forbids watches on nodes that match this schema.
     #[doc(alias = "watched")]
     pub fn cannot_be_watched(mut self) -> Self {
         self.can_be_watched = false;
         self
     }
 
-    /// Forbids deleting matching nodes.
+    /// Forbids deletion of nodes that match this schema.
     #[doc(alias = "canBeDeleted")]
     pub fn cannot_be_deleted(mut self) -> Self {
         self.can_be_deleted = false;
@@ -110,8 +110,8 @@ impl Schema {
     fn matches(&self, path: &str) -> bool {
         let (pattern, path) = (segments(&self.path), segments(path));
         let (mut pattern_index, mut path_index) = (0, 0);
-        // The index of the last `**`, and the number of path segments matched up to and including
-        // it.
+        // Where to resume after a mismatch: the index of the most recent `**` in the pattern, and
+        // the index of the first path segment that this `**` has not consumed.
         let mut backtrack = None;
         while let Some(name) = path.get(path_index) {
             match (pattern.get(pattern_index), backtrack) {
@@ -182,8 +182,8 @@ impl fmt::Debug for Schema {
 /// # Ok(()) }
 /// ```
 ///
-/// If several schemas match a path, an exact path takes precedence over wildcard patterns;
-/// otherwise the first match wins. By default, paths that match no schema are unrestricted.
+/// If several schemas match a path, a schema without wildcards takes precedence. Otherwise, the
+/// first matching schema applies. By default, paths that match no schema are unrestricted.
 #[derive(Clone, Debug, Default)]
 pub struct SchemaSet {
     schemas: Vec<Schema>,
@@ -267,7 +267,8 @@ fn segments(path: &str) -> Vec<&str> {
     }
 }
 
-/// An operation to validate. The data is as the caller provided it, before compression.
+/// An operation to validate against a schema. Any data is the caller's original data, before
+/// compression.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SchemaAction<'d> {
     Create(CreateMode, &'d Bytes),

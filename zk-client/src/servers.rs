@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::hosts::Host;
 use crate::sync::Mutex;
 
-/// The handles' copy of the server list. The session task keeps a separate one.
+/// The copy of the server list that client handles share. The session task keeps its own copy.
 #[derive(Debug)]
 pub(crate) struct ServerList(Mutex<Arc<[Host]>>);
 

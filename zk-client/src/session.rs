@@ -93,8 +93,8 @@ pub(crate) struct StateHistory {
     last_loss: Option<(SessionId, Arc<str>)>,
 }
 
-/// The number of state changes retained for slow readers. This can be small because the state
-/// changes per connection, not per request.
+/// The number of state changes retained for slow readers. A small limit is enough because the state
+/// only changes with the connection, not with each request.
 const MAX_RETAINED_STATES: usize = 256;
 
 impl StateHistory {
@@ -176,9 +176,10 @@ impl StateHistory {
 /// # Ok(()) }
 /// ```
 ///
-/// A reader that falls more than 256 changes behind misses the oldest ones, but always receives
-/// [`Lost`](SessionState::Lost) for a session that it has seen. A clone continues from the
-/// original's position.
+/// A reader that falls more than 256 changes behind misses the oldest changes. However, if a
+/// session that the reader has seen expires, the reader always receives
+/// [`Lost`](SessionState::Lost) for it. A cloned stream starts at the same position as the
+/// original.
 pub struct StateChanges {
     history: watch::Receiver<StateHistory>,
     /// The sequence number of the next state to yield.
@@ -187,13 +188,15 @@ pub struct StateChanges {
     last: Option<SessionState>,
     /// The initial state, until it has been yielded.
     current: Option<SessionState>,
-    /// The pending wait for a change in [`poll_next`](Self::poll_next).
+    /// The future that [`poll_next`](Self::poll_next) uses to wait for the next change.
     changed: Option<Pin<Box<dyn Future<Output = bool> + Send + Sync>>>,
 }
 
 impl StateChanges {
-    /// Creates a stream that starts at the latest published state, or at `Lost` if `current`
-    /// reports that its session has already expired by the clock.
+    /// Creates a stream that starts at the latest published state.
+    ///
+    /// If `current` reports that the session has already expired according to the local clock, the
+    /// stream starts at `Lost` instead.
     pub(crate) fn new(
         mut history: watch::Receiver<StateHistory>,
         current: impl FnOnce() -> SessionState,
@@ -233,8 +236,8 @@ impl StateChanges {
 
     /// Waits for a state that satisfies `predicate` and returns it.
     ///
-    /// The current state counts if the stream has not yielded it yet. Returns `None` if the client
-    /// is closed or dropped first.
+    /// The current state is also tested, unless the stream has already yielded it. Returns `None`
+    /// if the client is closed or dropped first.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -247,7 +250,8 @@ impl StateChanges {
     ///
     /// # Cancellation
     ///
-    /// States that did not satisfy `predicate` remain consumed if the future is dropped.
+    /// If the future is dropped, any states that `predicate` has already rejected are not yielded
+    /// again.
     pub async fn wait_for(
         &mut self,
         mut predicate: impl FnMut(&SessionState) -> bool,
@@ -269,14 +273,16 @@ impl StateChanges {
         let history = self.history.borrow_and_update();
         while let Some((seq, state)) = history.first_since(self.next) {
             match self.last {
-                // Already reported as lost based on the clock, before the session task noticed.
+                // Skip this state. The stream already yielded `Lost` for this session, based on the
+                // local clock, before the session task detected the expiry.
                 Some(SessionState::Lost { session })
                     if state.session_id() == Some(session)
                         || state == (SessionState::Lost { session }) =>
                 {
                     self.next = seq + 1;
                 }
-                // This reader lagged and missed the loss of its session, so synthesize it.
+                // This reader lagged and missed the loss of its session, so synthesize a `Lost`
+                // state.
                 Some(
                     SessionState::Connected { session, .. } | SessionState::Suspended { session },
                 ) if seq > self.next
@@ -303,8 +309,8 @@ impl Stream for StateChanges {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<SessionState>> {
         loop {
-            // The stored `changed` future has not seen states taken here, so it may complete once
-            // without a new state. The loop handles that.
+            // The stored `changed` future has its own receiver, so it may complete for a state that
+            // `try_next` has already returned. In that case, the loop waits again.
             if let Some(state) = self.try_next() {
                 return Poll::Ready(Some(state));
             }

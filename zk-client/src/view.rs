@@ -38,8 +38,8 @@ impl fmt::Debug for AclRule {
 pub(crate) struct View {
     /// The prefix for every path: either empty or an absolute path other than `/`.
     pub(crate) root: String,
-    /// The length of the chroot prefix of `root`. The client never creates that part; the
-    /// administrator does.
+    /// The length of the chroot at the start of `root`. The client never creates the chroot; that
+    /// is left to the administrator.
     pub(crate) chroot_len: usize,
     pub(crate) retries: RetryMode,
     pub(crate) default_data: Option<Bytes>,
@@ -136,7 +136,7 @@ impl View {
         data.clone()
     }
 
-    /// Converts stored data back, decompressing it if gzip is enabled.
+    /// Converts stored data to its original form, decompressing it if gzip is enabled.
     pub(crate) fn decode_data(&self, data: Bytes) -> Result<Bytes, Arc<str>> {
         #[cfg(feature = "gzip")]
         if let Some(limit) = self.gzip {
@@ -145,7 +145,8 @@ impl View {
         Ok(data)
     }
 
-    /// Returns a minimal copy for deferred deletes, with only the root, schemas and pinned session.
+    /// Returns a copy of this view for background deletes. The copy keeps only the root, the
+    /// schemas and the pinned session.
     pub(crate) fn for_deletes(&self) -> Self {
         Self {
             root: self.root.clone(),

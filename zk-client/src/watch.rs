@@ -6,19 +6,20 @@
 //!
 //! # Connection loss
 //!
-//! * **One-shot watches** miss nothing. After reconnecting, the client restores them with the last
-//!   zxid it saw, and they fire immediately if the node has changed since. A node that was deleted
-//!   and recreated in the meantime appears as a single change.
+//! * **One-shot watches** do not miss changes. After reconnecting, the client restores them with
+//!   the last zxid it saw, and they fire immediately if the node has changed since. A node that was
+//!   deleted and recreated in the meantime appears as a single change.
 //! * **Persistent watches** are also restored, but servers do not replay missed events. The stream
 //!   yields a [`Gap`](EventKind::Gap) instead; reread the watched nodes when you receive one.
-//! * **The end of the session** ends all watches. Each yields a final [`Closed`](EventKind::Closed)
-//!   event. Watches do not carry over to a new session.
+//! * **All watches** end when the session ends. Each watch yields a final
+//!   [`Closed`](EventKind::Closed) event. Watches do not carry over to a new session.
 //!
 //! # Multiple watches on one path
 //!
 //! Watches on the same path are independent, and dropping one does not remove the others. Servers
 //! before 3.9 keep only one watch per path and client, so the client registers a single watch that
-//! covers all of them. If one of them is recursive, this has two visible effects on those servers:
+//! covers all of its local watches on that path. If one of the local watches is recursive, you may
+//! notice two effects on those older servers:
 //!
 //! * [`ChildrenChanged`](EventKind::ChildrenChanged) is not reported for a child that the client
 //!   has no permission to read.
@@ -63,7 +64,7 @@ pub enum EventKind {
     Gap,
     /// The watch has ended because the session expired or the client was closed.
     ///
-    /// Use [`Client::state`](crate::Client::state) to find out which.
+    /// Use [`Client::state`](crate::Client::state) to tell the two cases apart.
     Closed,
 }
 
@@ -89,7 +90,7 @@ pub struct WatchedEvent {
 impl WatchedEvent {
     /// Creates a [`Gap`](EventKind::Gap) event for `path`.
     ///
-    /// This lets code that forwards events signal that some were dropped.
+    /// If you forward events to another consumer, use this to signal that some events were dropped.
     pub fn gap(path: ZPathBuf) -> Self {
         Self {
             kind: EventKind::Gap,
@@ -101,8 +102,8 @@ impl WatchedEvent {
 
 /// A future that resolves when a one-shot watch fires. Created by calling `.watch()` on a read.
 ///
-/// Dropping it removes the watch locally, and also on the server once no other watch of this client
-/// needs it.
+/// Dropping the future removes the watch. The client also removes the server-side watch once none
+/// of its other watches depend on it.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -153,7 +154,7 @@ impl Future for OneshotWatch {
     type Output = WatchedEvent;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<WatchedEvent> {
-        // A registration that ends without an event means that the client was closed.
+        // If the registration ends without an event, the client was closed.
         self.inner
             .poll(cx)
             .map(|event| event.unwrap_or_else(|| self.inner.closed_event()))
@@ -162,8 +163,8 @@ impl Future for OneshotWatch {
 
 /// A [`Stream`] of watch events that lasts until the session ends.
 ///
-/// Created by [`Client::watch`](crate::Client::watch). Dropping it removes the watch. Unread events
-/// are buffered without limit unless you set one with [`buffer`](crate::Watch::buffer).
+/// Created by [`Client::watch`](crate::Client::watch). Dropping it removes the watch. By default,
+/// the buffer for unread events is unbounded; set a limit with [`buffer`](crate::Watch::buffer).
 ///
 /// # Cancellation
 ///
@@ -233,8 +234,8 @@ impl Inner {
     }
 
     fn to_watched_event(&self, event: SessionEvent) -> WatchedEvent {
-        // Event paths should lie inside the view. If the server sends one that does not, pass it
-        // through unchanged; if it is malformed, fall back to the watched path.
+        // Event paths should lie inside the view. A path outside the view is passed through
+        // unchanged, and a malformed path is replaced with the watched path.
         let path =
             ZPathBuf::new(self.view.strip_root(&event.path)).unwrap_or_else(|_| self.path.clone());
         WatchedEvent {

@@ -14,14 +14,14 @@ use crate::jute::{
 
 /// A set of permissions.
 ///
-/// Undefined bits are preserved, as they are by ZooKeeper servers.
+/// Like ZooKeeper servers, this type preserves bits that do not correspond to any known permission.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Perms(pub i32);
 
 impl Perms {
     /// Permission to read a node's data and list its children.
     ///
-    /// Newer servers also require it for `exists`.
+    /// Newer servers also require this permission for `exists`.
     pub const READ: Self = Self(1);
     /// Permission to set a node's data.
     pub const WRITE: Self = Self(2);
@@ -203,7 +203,7 @@ fn intern(text: Ustring<'_>) -> Cow<'static, str> {
         Some("ip") => Cow::Borrowed("ip"),
         Some("sasl") => Cow::Borrowed("sasl"),
         Some("x509") => Cow::Borrowed("x509"),
-        // Treat null as empty; servers reject both.
+        // Treat null as an empty string, since servers reject either value.
         Some("") | None => Cow::Borrowed(""),
         Some(other) => Cow::Owned(other.to_owned()),
     }

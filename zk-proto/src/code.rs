@@ -1,7 +1,7 @@
 //! Operation codes and error codes.
 //!
-//! Both are newtypes with associated constants rather than enums, so that unknown codes round-trip
-//! unchanged. Known codes display as the name of their constant.
+//! Both types are newtypes with associated constants rather than enums, so that unknown codes
+//! round-trip unchanged. A known code is displayed as the name of its constant.
 
 use std::fmt;
 
@@ -170,8 +170,8 @@ codes! {
         /// The server does not recognize the session.
         #[doc(alias = "UnknownSessionException")]
         UNKNOWN_SESSION = -12, "UNKNOWNSESSION";
-        /// The reconfiguration failed because no quorum of the new members is in sync with the
-        /// leader.
+        /// The reconfiguration failed because too few members of the new configuration are in sync
+        /// with the leader to form a quorum.
         #[doc(alias("NewConfigNoQuorumException", "NewConfigNoQuorumError"))]
         NEW_CONFIG_NO_QUORUM = -13, "NEWCONFIGNOQUORUM";
         /// Another reconfiguration is in progress.

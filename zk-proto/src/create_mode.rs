@@ -111,15 +111,15 @@ impl EphemeralOwner {
 
     /// Decodes a stored `ephemeralOwner` value.
     ///
-    /// If `extended_types` is `false`, a TTL value is interpreted as a session id, as on a server
-    /// with extended types disabled.
+    /// If `extended_types` is `false`, a value that encodes a TTL is interpreted as a session id
+    /// instead. This matches a server that has extended types disabled.
     #[must_use]
     pub const fn from_stored(owner: i64, extended_types: bool) -> Self {
         match owner {
             0 => Self::None,
             Self::CONTAINER => Self::Container,
-            // A top byte of 0xff marks an extended type, and bits 40 to 55 select which one. The
-            // only type defined is TTL (0).
+            // A top byte of 0xff marks an extended node type, and bits 40 to 55 identify the type.
+            // The only extended type defined is TTL (0).
             _ if extended_types && (owner as u64) >> 40 == 0xff_0000 => {
                 Self::Ttl(owner & MAX_TTL_MS)
             }

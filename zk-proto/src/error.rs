@@ -21,8 +21,8 @@ pub enum DecodeErrorKind {
 
 /// An error returned when a frame, log entry or snapshot does not contain the expected record.
 ///
-/// Decoders check that the input is present before allocating for it, so a bogus length cannot
-/// trigger a large allocation.
+/// Decoders check a declared length against the remaining input before they allocate, so a bogus
+/// length cannot trigger a large allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DecodeError {
     /// The name of the record being decoded.

@@ -90,7 +90,8 @@ impl From<String> for Ustring<'_> {
 pub struct Reader<'a> {
     frame: &'a Bytes,
     position: usize,
-    /// The read limit: the end of the frame or of a nested record. Never exceeds `frame.len()`.
+    /// The offset at which reading must stop: the end of the frame or of a nested record. Never
+    /// exceeds `frame.len()`.
     end: usize,
     record: &'static str,
 }
@@ -132,7 +133,8 @@ impl<'a> Reader<'a> {
         self.frame.slice(self.position..self.end)
     }
 
-    /// Consumes `expected` and returns `true` if the unread input starts with it.
+    /// Skips `expected` if the unread input starts with those bytes. Returns `true` if they were
+    /// skipped.
     pub(crate) fn skip_if(&mut self, expected: &[u8]) -> bool {
         let matches = self.frame[self.position..self.end].starts_with(expected);
         if matches {
@@ -141,7 +143,7 @@ impl<'a> Reader<'a> {
         matches
     }
 
-    /// Limits reads to offset `end` and returns the previous limit.
+    /// Prevents reads past offset `end` and returns the previous limit.
     ///
     /// `end` must lie between the current position and the current limit.
     pub(crate) fn push_limit(&mut self, end: usize) -> usize {
@@ -361,8 +363,8 @@ pub fn put_vector<T>(
 
 /// Appends a length or count, saturating at `i32::MAX`.
 ///
-/// A saturated count implies a frame that exceeds the maximum frame size. The caller is responsible
-/// for rejecting such a frame before sending it.
+/// If the value saturates, the frame being built necessarily exceeds the maximum frame size. The
+/// caller must reject such a frame instead of sending it.
 pub fn put_count(out: &mut BytesMut, count: usize) {
     out.put_i32(i32::try_from(count).unwrap_or(i32::MAX));
 }
@@ -415,8 +417,8 @@ impl<'a> Field<'a> for bool {
     }
 }
 
-/// An optional trailing boolean that older peers omit. It decodes as `None` at the end of the
-/// frame, and `None` encodes as zero bytes.
+/// An optional trailing boolean that older peers omit. It decodes as `None` if no input remains,
+/// and nothing is written for `None`.
 impl<'a> Field<'a> for Option<bool> {
     fn read(reader: &mut Reader<'a>, field: &'static str) -> Result<Self, DecodeError> {
         if reader.remaining() == 0 {

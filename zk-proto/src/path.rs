@@ -4,8 +4,8 @@
 //! it again. [`ZPath`] is borrowed and `Copy`, [`ZPathBuf`] is owned, and [`zpath!`](crate::zpath)
 //! validates a literal at compile time.
 //!
-//! The rules match ZooKeeper's `PathUtils.validatePath`, so no server rejects a path accepted here
-//! as malformed.
+//! The rules match ZooKeeper's `PathUtils.validatePath`, so a server never considers one of these
+//! paths malformed.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -49,8 +49,8 @@ impl fmt::Display for PathError {
             PathErrorKind::Relative => "does not start with '/'",
             PathErrorKind::TrailingSlash => "ends with '/'",
             PathErrorKind::EmptyComponent => "has an empty component",
-            PathErrorKind::DotComponent => "has a component '.' or '..'",
-            PathErrorKind::BadCharacter => "has a character that ZooKeeper refuses",
+            PathErrorKind::DotComponent => "has a '.' or '..' component",
+            PathErrorKind::BadCharacter => "contains a character that ZooKeeper does not allow",
         };
         write!(f, "path {:?} {problem} (byte {})", self.path, self.offset)
     }
@@ -81,7 +81,7 @@ pub const fn check_path(path: &str) -> Result<(), (usize, PathErrorKind)> {
             }
         }
         let byte = bytes[pos];
-        // Fast path for the common case: a printable ASCII character that sorts after the slash.
+        // Fast path for the common case: a printable ASCII character greater than `/`.
         if byte > b'/' && byte < 0x7f {
             pos += 1;
             continue;
@@ -111,14 +111,16 @@ pub const fn check_path(path: &str) -> Result<(), (usize, PathErrorKind)> {
 
 /// Counts the leading bytes of `chunk` that are printable ASCII other than `/`.
 ///
-/// Path validation is hot and most paths are plain ASCII, so all eight bytes are tested at once.
+/// Validation is performance-critical and most paths are plain ASCII, so all eight bytes are tested
+/// at once.
 const fn count_plain_ascii(chunk: [u8; 8]) -> usize {
     const fn splat(byte: u8) -> u64 {
         u64::from_le_bytes([byte; 8])
     }
     let chunk = u64::from_le_bytes(chunk);
-    // Each test leaves its result in the high bit of every byte. Only bytes >= 0x80 can carry into
-    // the next byte, which is harmless because the count stops at them anyway.
+    // Each of these expressions sets the high bit of every byte that matches. An addition carries
+    // into the next byte only from a byte >= 0x80. Such a carry is harmless, because counting stops
+    // at the first non-ASCII byte.
     let control = !chunk.wrapping_add(splat(0x80 - b' '));
     let delete = chunk.wrapping_add(splat(0x80 - 0x7f));
     let slash = !(chunk ^ splat(b'/')).wrapping_add(splat(0x7f));
@@ -459,7 +461,8 @@ mod tests {
         }
     }
 
-    /// Covers every position within the eight-byte chunks scanned by `count_plain_ascii`.
+    /// Places each character at every position within the eight-byte chunks that
+    /// `count_plain_ascii` scans.
     #[test]
     fn check_path_agrees_with_reference_impl_at_every_offset() {
         for character in ('\0'..='\u{a0}').chain(['\u{d7ff}', '\u{e000}', '\u{ffff}', '\u{10000}'])

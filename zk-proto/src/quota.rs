@@ -39,10 +39,11 @@ pub fn parse_quota_node_path(path: &str) -> Option<(&str, &str)> {
     (!target.is_empty() && matches!(name, LIMITS_NODE | STATS_NODE)).then_some((target, name))
 }
 
-/// The maximum size of quota data that is parsed; valid data needs about a quarter of this.
+/// The maximum size of quota data that will be parsed. Valid data is at most about a quarter of
+/// this size.
 ///
-/// Clients control the data and every write under the quota's path parses it, so the cost must be
-/// bounded.
+/// The limit bounds the cost of parsing: clients control the data, and the server parses it on
+/// every write to the subtree that the quota covers.
 const MAX_TEXT_BYTES: usize = 512;
 
 /// The values stored in a limits or stats node, where -1 means unset.
@@ -104,7 +105,8 @@ impl StatsTrack {
 
 /// Formats the data of a limits node.
 ///
-/// The output is compatible with servers before 3.7, which ignore everything after the extra `=`.
+/// For compatibility with servers before 3.7, the hard limits follow an extra `=`. Those servers
+/// ignore everything after that character.
 impl fmt::Display for StatsTrack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {

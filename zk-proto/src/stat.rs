@@ -48,7 +48,8 @@ record! {
         pub mtime: i64,
         /// The data version.
         pub version: i32,
-        /// The number of child creations. Clients see `2 * cversion - num_children` instead.
+        /// The number of children ever created. The `cversion` reported to clients also counts
+        /// deletions, and is computed as `2 * cversion - num_children`.
         pub cversion: i32,
         /// The ACL version.
         pub aversion: i32,

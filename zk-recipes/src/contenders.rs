@@ -1,7 +1,7 @@
-//! Inspection of the contenders at a path, for tools that do not know which recipe uses it.
+//! Lists the contenders at a path, for tools that do not know which recipe uses that path.
 //!
-//! Node names identify the recipe. The wait order comes from [`order`](crate::kit::order), as it
-//! does in the recipes themselves.
+//! The recipe is inferred from the node names. As in the recipes themselves,
+//! [`order`](crate::kit::order) determines which contender waits for which.
 
 use std::fmt;
 
@@ -32,8 +32,8 @@ pub enum RecipeKind {
     LeaderLatch,
     /// A kazoo `Lock`, `ReadLock` or `WriteLock`, or a recipe built on them, such as `Election`.
     ///
-    /// A `WriteLock` waits for a `ReadLock` and a `Lock` does not, but the two cannot be
-    /// distinguished by their node names.
+    /// Kazoo's `WriteLock` and `Lock` use the same node names, so they cannot be distinguished,
+    /// even though only a `WriteLock` waits for a `ReadLock`.
     KazooLock,
     /// An [`InterProcessSemaphoreV2`](crate::InterProcessSemaphoreV2) or
     /// `InterProcessSemaphoreMutex`, from this crate or Curator.
@@ -43,7 +43,7 @@ pub enum RecipeKind {
 }
 
 impl RecipeKind {
-    /// The kinds whose contender nodes are direct children of the path.
+    /// The recipe kinds that create their contender nodes directly under the recipe's path.
     const WITH_DIRECT_CHILDREN: [Self; 4] = [
         Self::Mutex,
         Self::ReadWriteLock,
@@ -53,8 +53,8 @@ impl RecipeKind {
 
     /// Returns the kinds of recipe that currently have participants at `path`.
     ///
-    /// Use this before acquiring a lock to detect contenders of another kind, which would not wait
-    /// for it.
+    /// Call this before acquiring a lock to check that no other kind of recipe uses the path.
+    /// Contenders of another kind would not wait for your lock.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -106,14 +106,17 @@ impl RecipeKind {
         Ok(kinds)
     }
 
-    /// Returns the recipe that names its nodes this way, or `None` if `name` is not a contender.
+    /// Returns the recipe that a child called `name` belongs to, or `None` if the child is not a
+    /// contender node.
     fn from_child_name(name: &str) -> Option<Self> {
         let mut kinds = Self::WITH_DIRECT_CHILDREN.into_iter();
         kinds.find(|kind| kind.rules().is_contender(name))
     }
 
     /// Returns the recipe that owns the node named in a
-    /// [`RecipeConflict`](crate::ErrorKind::RecipeConflict) error, which may be a semaphore lease.
+    /// [`RecipeConflict`](crate::ErrorKind::RecipeConflict) error.
+    ///
+    /// The node is either a direct child or a semaphore lease.
     pub(crate) fn from_conflicting_node(node: &str) -> Option<Self> {
         match node.split_once('/') {
             Some(_) => Some(Self::Semaphore),
@@ -164,7 +167,7 @@ fn queue(client: &Client, path: &str, kind: RecipeKind) -> Result<Queue, Error> 
 
 /// Returns the validated path and the names of its children.
 async fn list_children(client: &Client, path: &str) -> Result<(ZPathBuf, Vec<String>), Error> {
-    // Any kind will do, because listing children does not interpret their names.
+    // The recipe kind is irrelevant here, because listing children does not interpret their names.
     let any_queue = queue(client, path, RecipeKind::Mutex)?;
     let names = any_queue.children(client).await;
     let names = names.map_err(|error| Error::from_client(any_queue.path(), error))?;
@@ -173,8 +176,9 @@ async fn list_children(client: &Client, path: &str) -> Result<(ZPathBuf, Vec<Str
 
 /// Returns a semaphore's lease holders, followed by its waiters.
 ///
-/// The lease limit is not stored in ZooKeeper. A pending lease can still be recognized, because its
-/// creator stays at the head of the lock queue until the lease is granted.
+/// The lease limit is not stored in ZooKeeper, so it cannot be used to distinguish granted leases
+/// from pending ones. Instead, this relies on a client staying at the head of the semaphore's
+/// internal lock queue until its lease is granted.
 async fn semaphore_participants(client: &Client, path: &str) -> Result<Vec<Participant>, Error> {
     let [locks, leases] = SEMAPHORE_CHILDREN.map(|child| child_path(path, child));
     // Read the waiters first, so that a client granted a lease between the two reads appears in
@@ -201,8 +205,8 @@ fn merge_waiters_and_leases(
         });
         match pending_lease {
             Some(pending_lease) => {
-                // List the first waiter only once, under its lease node, and point later waiters at
-                // that node.
+                // The first waiter has both a lock node and a lease node. List only the lease node,
+                // and show later waiters as waiting for it.
                 let later = waiting.as_mut_slice().iter_mut();
                 for other in later.filter(|other| other.waits_for.as_ref() == Some(&first.path)) {
                     other.waits_for = Some(pending_lease.path.clone());
@@ -225,8 +229,8 @@ fn merge_waiters_and_leases(
 
 /// A listing of the contenders at a path, grouped by recipe.
 ///
-/// It also includes the children that belong to no recipe. The `Display` output has one line per
-/// node.
+/// The listing also includes children that belong to no recipe. The `Display` output has one line
+/// per node.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -247,7 +251,7 @@ fn merge_waiters_and_leases(
 pub struct Contenders {
     /// The path that was read.
     pub path: ZPathBuf,
-    /// The participants in arrival order, for each recipe that has any.
+    /// Each recipe in use at the path, with its participants in arrival order.
     pub by_recipe: Vec<(RecipeKind, Vec<Participant>)>,
     /// The names of children that belong to no known recipe.
     pub foreign_children: Vec<String>,
@@ -313,7 +317,7 @@ impl fmt::Display for Contenders {
                 0 => write!(f, "{kind}")?,
                 _ => write!(
                     f,
-                    "\n{}: {kind} (the participants above do not wait for these)",
+                    "\n{}: {kind} (independent of the participants listed above)",
                     self.path
                 )?,
             }

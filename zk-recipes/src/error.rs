@@ -1,7 +1,7 @@
 //! The error type shared by all recipes.
 //!
-//! Losing a lock, which another client may now hold, is reported separately from a failed request.
-//! Timing out while waiting is not an error.
+//! A lost lock and a failed request are different error kinds, because a lost lock may now be held
+//! by another client. A wait that times out is not an error.
 
 use std::fmt;
 use std::sync::Arc;
@@ -64,17 +64,17 @@ impl fmt::Debug for Error {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The lock, lease or other hold was lost, and another client may now have it.
+    /// The lock, lease or other ownership was lost, and another client may have acquired it since.
     ///
-    /// A waiter also gets this error if its recipe is configured to fail instead of rejoining the
-    /// queue.
+    /// A waiter that loses its place in the queue also gets this error, if its recipe is configured
+    /// to fail instead of rejoining the queue.
     Lost(LossReason),
     /// The safety deadline has passed, so another client may now hold the lock.
     ///
     /// It is not yet known whether the session survived. Use
     /// [`wait_resolved`](crate::Guard::wait_resolved) to wait for the outcome.
     MayHaveExpired,
-    /// The connection was lost, so ownership of the lock is in doubt.
+    /// The connection was lost, so the client cannot confirm that it still holds the lock.
     ///
     /// See [`HoldState::Suspended`](crate::HoldState::Suspended).
     Suspended,
@@ -83,8 +83,8 @@ pub enum ErrorKind {
     /// A request failed and will not be retried, because the server rejected it or no server was
     /// reachable.
     ///
-    /// If the request was part of an acquisition, nothing is held, and any node created for it is
-    /// being deleted.
+    /// If the request was part of acquiring a lock, the lock is not held. Any node that the attempt
+    /// created is deleted in the background.
     Request(zk_client::Error),
     /// The node of a [`SharedCount`](crate::SharedCount) or
     /// [`DistributedAtomicLong`](crate::DistributedAtomicLong) has too few bytes to decode as a
@@ -152,7 +152,8 @@ pub enum ErrorKind {
     /// The transaction node contains unrelated data, or was written by a newer version of this
     /// crate.
     InvalidTransaction,
-    /// The owner requested the write lock while holding the read lock, which would deadlock.
+    /// The [`Owner`](crate::Owner) requested the write lock while holding the read lock, which
+    /// would deadlock.
     ///
     /// No request was sent. Release the read lock first.
     #[doc(alias = "upgrade")]
@@ -167,8 +168,8 @@ pub enum ErrorKind {
     },
     /// A different recipe, from this crate, Curator or kazoo, is already using the path.
     ///
-    /// The two recipes do not exclude each other, so both could hold the lock at once. This one
-    /// arrived second and has withdrawn. See
+    /// The two recipes do not exclude each other, so both could hold the lock at once. The caller
+    /// arrived second, so it has left the queue. See
     /// [`InterProcessMutex`](crate::InterProcessMutex#other-recipes-on-the-same-path).
     RecipeConflict {
         /// The other recipe's node, relative to the path: a child name, or `leases/<name>` for a
@@ -183,13 +184,13 @@ pub enum ErrorKind {
         /// The requested id.
         id: String,
     },
-    /// A participant queued between the leader and the chosen successor cannot be moved to the
-    /// back.
+    /// A participant that is queued between the leader and the chosen successor cannot be moved to
+    /// the back of the election queue.
     ///
-    /// Java programs, mutexes and older versions of this crate might not rejoin the queue after
-    /// being moved. The election queue is unchanged.
+    /// The participant is a Java program, a mutex or an older version of this crate, and might not
+    /// rejoin the queue after being moved. The election queue is unchanged.
     NotMovable {
-        /// The name of that participant's node.
+        /// The node name of the participant that cannot be moved.
         node: String,
     },
     /// A [`LeaderSelector`](crate::LeaderSelector) job was canceled by
@@ -200,7 +201,8 @@ pub enum ErrorKind {
     /// Writing to the node would consume the watches of waiting latches, which would then miss its
     /// deletion.
     NotRevocable,
-    /// The guard does not belong to this lock's write lock. No request was sent.
+    /// The given guard was not acquired from the write lock of this read-write lock. No request was
+    /// sent.
     WriteLockNotHeld,
     /// The recipe's path, or a node path derived from it, is malformed. No request was sent.
     BadPath(PathError),
@@ -225,18 +227,19 @@ pub enum ErrorKind {
         /// The reason the item is invalid.
         reason: &'static str,
     },
-    /// The session ended while an item was being taken from a queue.
+    /// The session ended while an item was being taken from a queue, so it is unknown whether the
+    /// item was removed.
     ///
-    /// The item may still be in the queue, or this error may carry the only copy. If you cannot
-    /// afford to lose the item, process it and accept that it may be processed twice.
+    /// If it was removed, this error carries the only copy. If you cannot afford to lose the item,
+    /// process it and accept that it may be processed twice.
     TakeOutcomeUnknown {
         /// The item's data.
         data: Bytes,
     },
     /// The data exceeds the server's default request size limit. No request was sent.
     ///
-    /// A server closes the connection when it receives an oversized request, so the recipe would
-    /// retry forever.
+    /// A server closes the connection when it receives an oversized request, so sending the data
+    /// would make the recipe retry forever.
     TooLarge {
         /// The size of the data, in bytes.
         bytes: usize,
@@ -256,15 +259,17 @@ impl Error {
         }
     }
 
-    /// Replaces the default "acquire it again" advice, for holds that the caller does not acquire
-    /// directly.
+    /// Replaces the default "acquire it again" advice with `hint`.
+    ///
+    /// Use this when the caller did not acquire a lock itself, as with a claimed queue item.
     pub(crate) fn with_hint(mut self, hint: &'static str) -> Self {
         self.hint = Some(hint);
         self
     }
 
-    /// Attaches the client's explanation if the error means that `session` has expired or may have
-    /// expired.
+    /// Adds the client's explanation of why `session` expired or may have expired.
+    ///
+    /// Errors that are unrelated to session expiry are returned unchanged.
     pub(crate) fn with_loss_detail(mut self, client: &Client, session: SessionId) -> Self {
         if matches!(
             self.kind,
@@ -344,8 +349,10 @@ impl Error {
         Self::new(path.as_ref(), kind)
     }
 
-    /// Converts the error from a write, preserving an unknown outcome even if the client was
-    /// closed.
+    /// Converts the client error from a failed write.
+    ///
+    /// If the write's outcome is unknown, the result is always a `Request` error, even if the
+    /// client was closed, so that the caller can see that the write may have been applied.
     pub(crate) fn from_write(path: impl AsRef<str>, error: zk_client::Error) -> Self {
         match error.outcome() {
             Outcome::Unknown => Self::new(path.as_ref(), ErrorKind::Request(error)),
@@ -353,7 +360,8 @@ impl Error {
         }
     }
 
-    /// Converts the error from a request whose outcome the caller does not need to know.
+    /// Converts a client error, for requests where it does not matter whether the server applied
+    /// them.
     pub(crate) fn from_client(path: impl AsRef<str>, error: zk_client::Error) -> Self {
         let kind = match error.kind() {
             zk_client::ErrorKind::Closed => ErrorKind::Closed,
@@ -392,8 +400,8 @@ impl fmt::Display for Error {
             }
             ErrorKind::Suspended => write!(
                 f,
-                "ownership of {path} is in doubt: the connection was lost; wait until the session \
-                 recovers or expires"
+                "ownership of {path} cannot be confirmed: the connection was lost; wait until the \
+                 session recovers or expires"
             ),
             ErrorKind::Closed => write!(f, "{path}: the client is closed; use a new client"),
             ErrorKind::Request(error) => write!(f, "{path}: {error}"),
@@ -443,8 +451,8 @@ impl fmt::Display for Error {
             ),
             ErrorKind::TransactionExists => write!(
                 f,
-                "{path}: an unfinished transaction with this id already exists; resume() it, or \
-                 use another id"
+                "{path}: an unfinished transaction with this id already exists; call resume() to \
+                 continue it, or use another id"
             ),
             ErrorKind::TransactionNotFound => write!(
                 f,
@@ -458,13 +466,13 @@ impl fmt::Display for Error {
             ErrorKind::NotCoordinator => write!(
                 f,
                 "{path}: transaction not started: another process has taken over as coordinator; \
-                 run only one coordinator at a time, and create a new TransactionCoordinator to \
-                 take over again"
+                 run only one coordinator at a time (to take the role back, create a new \
+                 TransactionCoordinator)"
             ),
             ErrorKind::InvalidTransaction => write!(
                 f,
-                "{path}: the node is not a transaction record that this version can read; use the \
-                 version that wrote it, or choose another path"
+                "{path}: the node is not a transaction record that this version of zk-recipes can \
+                 read; use the version that wrote it, or choose another path"
             ),
             ErrorKind::UpgradeWouldDeadlock => write!(
                 f,
@@ -479,8 +487,8 @@ impl fmt::Display for Error {
                 };
                 write!(
                     f,
-                    "{path}: {kind} node that does not belong to this recipe is in the way; delete \
-                     it, or choose another path"
+                    "{path}: the path is occupied by {kind} node that does not belong to this \
+                     recipe; delete the node, or choose another path"
                 )
             }
             ErrorKind::RecipeConflict { node } => {
@@ -489,8 +497,9 @@ impl fmt::Display for Error {
                     kind.map_or_else(|| "another recipe".to_owned(), |kind| format!("a {kind}"));
                 write!(
                     f,
-                    "{path}: not acquired: the path is in use by {other} (node {node}), which this \
-                     recipe does not exclude; use a separate path for each recipe"
+                    "{path}: failed to acquire: the path is in use by {other} (node {node}), and \
+                     the two recipes would not exclude each other; use a separate path for each \
+                     recipe"
                 )?;
                 if kind == Some(RecipeKind::KazooLock) {
                     f.write_str(
@@ -502,8 +511,8 @@ impl fmt::Display for Error {
             }
             ErrorKind::NotLeader => write!(
                 f,
-                "{path}: cannot hand over leadership: this participant is not the leader; hand \
-                 over from the leader's process"
+                "{path}: cannot hand over leadership: this participant is not the leader; call \
+                 hand_over() on the current leader"
             ),
             ErrorKind::ParticipantNotFound { id } => write!(
                 f,
@@ -511,9 +520,9 @@ impl fmt::Display for Error {
             ),
             ErrorKind::NotMovable { node } => write!(
                 f,
-                "{path}: cannot move {node} behind the chosen successor: it belongs to Java \
-                 Curator, a mutex or an older version, and might not rejoin the queue; stop that \
-                 participant first, or make it the successor"
+                "{path}: cannot move {node} behind the chosen successor: the node belongs to Java \
+                 Curator, a mutex or an older version of zk-recipes, which might not rejoin the \
+                 queue; stop that participant first, or make it the successor"
             ),
             ErrorKind::Interrupted => write!(
                 f,
@@ -541,13 +550,13 @@ impl fmt::Display for Error {
             ),
             ErrorKind::InvalidItem { node, reason } => write!(
                 f,
-                "{path}: invalid queue item {node}: {reason}; it was moved to the dead-letter path \
-                 for inspection"
+                "{path}: invalid queue item {node}: {reason}; the item was moved to the \
+                 dead-letter path for inspection"
             ),
             ErrorKind::TakeOutcomeUnknown { data } => write!(
                 f,
-                "{path}: the session ended while taking an item ({} bytes), so this may be the \
-                 only copy; process it, or check whether it is still in the queue",
+                "{path}: the session ended while taking an item ({} bytes), so this error may hold \
+                 the only copy; process the item, or check whether it is still in the queue",
                 data.len()
             ),
             ErrorKind::TooLarge { bytes, limit } => write!(
@@ -585,8 +594,8 @@ mod tests {
             ),
             (
                 ErrorKind::Suspended,
-                "ownership of /locks/a is in doubt: the connection was lost; wait until the \
-                 session recovers or expires"
+                "ownership of /locks/a cannot be confirmed: the connection was lost; wait until \
+                 the session recovers or expires"
                     .to_owned(),
             ),
             (

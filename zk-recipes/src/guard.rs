@@ -1,9 +1,9 @@
 //! Guards for acquired locks, leases and leadership.
 //!
-//! All guards from one acquisition share its nodes, of which there may be several (semaphore
-//! leases, or the locks of a multi-lock). The last guard releases them. A [`GuardWatcher`] observes
-//! the same state without keeping the lock held. This module is independent of how the nodes were
-//! acquired.
+//! An acquisition owns one node, or several in the case of semaphore leases or a multi-lock. All
+//! guards from the same acquisition share these nodes, and the last guard releases them. A
+//! [`GuardWatcher`] observes the same state without keeping the lock held. This module is
+//! independent of how the nodes were acquired.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -29,8 +29,8 @@ use crate::revocation::Revocations;
 /// cannot do damage when it resumes.
 ///
 /// The token is the zxid that created the holder's node. Tokens therefore restart when an ensemble
-/// is wiped, and go backward when it is restored from a backup. As part of such a restore, stop all
-/// holders and reset the resource's highest token.
+/// is wiped, and go backward when it is restored from a backup. When you restore a backup, stop all
+/// lock holders and reset the highest token that the resource has recorded.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -102,11 +102,11 @@ impl fmt::Display for FencingToken {
 /// code runs, and another process can then acquire the lock. Use these methods to protect your
 /// work:
 ///
-/// * [`state`](Self::state) returns `Held`, `Suspended` (disconnected, so ownership is in doubt) or
-///   `Lost` (final).
+/// * [`state`](Self::state) returns `Held`, `Suspended` (disconnected, so ownership cannot be
+///   confirmed) or `Lost` (permanent).
 /// * [`run`](Self::run) cancels your work before another client can acquire the lock.
-/// * [`safe_for`](Self::safe_for) returns the remaining safe time. Blocking code should check it
-///   before each step.
+/// * [`safe_for`](Self::safe_for) returns how much longer the lock is safe from being taken over.
+///   Blocking code should check it before each step.
 /// * [`lost`](Self::lost) completes once the loss is certain. By then, another client may already
 ///   have acquired the lock.
 /// * [`fencing_token`](Self::fencing_token) lets the resource reject a former holder, which is the
@@ -117,9 +117,9 @@ impl fmt::Display for FencingToken {
 ///
 /// # Panics
 ///
-/// Methods that contact the server ([`release`](Self::release), [`verify`](Self::verify) and
-/// [`wait_resolved`](Self::wait_resolved)) sleep before retrying after a connection loss, which
-/// panics outside a tokio runtime with timers enabled. Dropping a guard does not require a runtime.
+/// [`release`](Self::release), [`verify`](Self::verify) and [`wait_resolved`](Self::wait_resolved)
+/// sleep before retrying after a connection loss. The sleep panics unless it runs in a tokio
+/// runtime that has timers enabled. Dropping a guard does not require a runtime.
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the lock immediately"]
 #[doc(alias = "MutexGuard")]
@@ -128,7 +128,7 @@ pub struct Guard {
     inner: Arc<GuardInner>,
 }
 
-/// State shared by all guards from one acquisition. Dropping it releases the holds.
+/// State shared by all guards from one acquisition. Dropping it releases the acquired nodes.
 #[derive(Debug)]
 pub(crate) struct GuardInner {
     holds: Vec<Hold>,
@@ -165,7 +165,9 @@ impl Guard {
         Self::new(Arc::new(GuardInner::new(path.as_ref(), holds)))
     }
 
-    /// Combines two guards into one under `path`. Both must be newly acquired and not yet shared.
+    /// Combines two guards into a single guard for the recipe at `path`.
+    ///
+    /// Both guards must be newly acquired and not yet shared.
     pub(crate) fn merge(self, next: Self, path: &str) -> Self {
         let holds = [self, next].map(|guard| Arc::into_inner(guard.inner));
         let holds = holds.into_iter().flatten().flat_map(|inner| inner.holds);
@@ -176,8 +178,8 @@ impl Guard {
         &self.inner.holds
     }
 
-    /// Cancels the work running under any guard from this acquisition, in preparation for a
-    /// handover.
+    /// Prepares for a leadership handover by canceling the work that is running under this
+    /// acquisition's guards.
     ///
     /// The nodes are still released by the last guard, as usual.
     pub(crate) fn hand_over(&self) {
@@ -209,7 +211,9 @@ impl Guard {
         self.inner.watcher.clone()
     }
 
-    /// Returns the path of the holder's node, or of the last one created if there are several.
+    /// Returns the path of the holder's node.
+    ///
+    /// If the guard holds several nodes, this returns the most recently created one.
     pub fn path(&self) -> ZPath<'_> {
         self.inner.watcher.last_hold().path.as_path()
     }
@@ -248,12 +252,12 @@ impl Guard {
         self.state() == HoldState::Held
     }
 
-    /// Returns how much longer no other client can take over the lock, even if every server stops
-    /// responding.
+    /// Returns how much longer the lock is safe from being taken over by another client, even if
+    /// every server stops responding.
     ///
-    /// The result is zero once the lock is lost or another client may hold it. Quorum heartbeats
-    /// keep it above a third of the session timeout, so check it again before each step of the
-    /// work.
+    /// The result is zero once the lock is lost or another client may hold it. While a quorum keeps
+    /// confirming the session, the deadline keeps moving forward and the result stays above a third
+    /// of the session timeout. Call this again before each step of the work.
     ///
     /// This method sends no request, never blocks, and can be called from any thread. Use it to
     /// stop blocking work, which [`run`](Self::run) cannot cancel. `is_held` is stricter: it
@@ -304,7 +308,7 @@ impl Guard {
     /// # Errors
     ///
     /// [`Lost`](ErrorKind::Lost) if the lock is lost, or [`Suspended`](ErrorKind::Suspended) while
-    /// ownership is in doubt.
+    /// the client cannot confirm that it still holds the lock.
     pub fn check_held(&self) -> Result<(), Error> {
         self.state_to_result(self.state())
     }
@@ -330,8 +334,8 @@ impl Guard {
             tokio::select! {
                 biased;
                 state = resolved() => return self.state_to_result(state),
-                // A suspension caused by a silent server triggers no state change event. Only a
-                // reply clears it, so send a request.
+                // If the lock is suspended because the server stopped responding, there will be no
+                // connection state event. Only a reply ends that suspension, so send a request.
                 verified = self.verify_all() => if let Err(error) = verified {
                     tracing::debug!(
                         path = self.recipe_path(),
@@ -437,9 +441,9 @@ impl Guard {
     /// from a value that is dropped with the work, such as a `JoinSet`, or give them a
     /// [`watcher`](Self::watcher) and check [`safe_for`](Self::safe_for) before each step.
     ///
-    /// The deadline is valid under any network partition, given [certain
-    /// assumptions](Client::safe_for). Operations that must never happen twice also need a [fencing
-    /// token](Self::fencing_token).
+    /// The deadline is valid under any network partition, subject to the assumptions listed in
+    /// [`Client::safe_for`]. Operations that must never happen twice also need a
+    /// [fencing token](Self::fencing_token).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -467,7 +471,7 @@ impl Guard {
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with timers enabled.
+    /// Panics unless called within a tokio runtime that has timers enabled.
     ///
     /// # Cancellation
     ///
@@ -497,11 +501,11 @@ impl Guard {
     /// # Errors
     ///
     /// Same as [`run`](Self::run). With [`StopWhen::Suspended`], this also returns
-    /// [`Suspended`](ErrorKind::Suspended) as soon as ownership is in doubt.
+    /// [`Suspended`](ErrorKind::Suspended) as soon as the guard is suspended.
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with timers enabled.
+    /// Panics unless called within a tokio runtime that has timers enabled.
     ///
     /// # Cancellation
     ///
@@ -543,9 +547,9 @@ impl Guard {
 
     /// Releases the lock and waits for the server to confirm the release.
     ///
-    /// The delete is retried across connection losses. At the latest, the call returns when the
-    /// session ends, even if no server is reachable. Multiple nodes are released in reverse
-    /// acquisition order.
+    /// The delete is retried after a connection loss. If no server is reachable, the call returns
+    /// when the session ends. If the guard holds several nodes, they are released in the reverse
+    /// of the order in which they were acquired.
     ///
     /// If other guards from the same acquisition remain, this returns immediately and the lock
     /// stays held.
@@ -575,8 +579,8 @@ impl Guard {
         let mut released = Ok(());
         for hold in inner.holds.iter().rev() {
             let result = match hold.watcher().state() {
-                // A handover is not an error: its node has blocked the successor until now and must
-                // still be deleted.
+                // A handover does not count as a loss here. The node still blocks the successor, so
+                // it must be deleted.
                 HoldState::Lost(loss) if loss != LossReason::HandedOver => {
                     Err(Error::lost(path, loss))
                 }
@@ -593,8 +597,8 @@ impl Guard {
 
 /// A handle that observes a [`Guard`] without keeping the lock held.
 ///
-/// Created by [`Guard::watcher`] and cheap to clone. The lock is released with its last guard, even
-/// if watchers remain.
+/// Watchers are created by [`Guard::watcher`] and are cheap to clone. The lock is released when its
+/// last guard is released or dropped, even if watchers remain.
 ///
 /// A watcher counts as a handle to the client, which stays open until its last handle is dropped.
 ///
@@ -619,7 +623,7 @@ impl Guard {
 /// ```
 #[derive(Clone, Debug)]
 pub struct GuardWatcher {
-    /// The recipe's path, or all paths of a multi-lock.
+    /// The recipe's path. For a multi-lock, this lists the paths of all its locks.
     path: Arc<str>,
     hold_set: HoldSet,
     fence: Arc<Fence>,
@@ -642,9 +646,10 @@ impl Fence {
 }
 
 impl GuardWatcher {
-    /// Creates a watcher for a hold that has no [`Guard`].
+    /// Creates a watcher for ownership that is not represented by a [`Guard`], such as a claimed
+    /// queue item.
     ///
-    /// Fenced multis verify the nodes and versions in `checks`.
+    /// `checks` lists the nodes and versions that [`fenced_multi`](Self::fenced_multi) verifies.
     pub(crate) fn from_hold(hold: HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Self {
         Self {
             path: hold.path.as_str().into(),
@@ -653,13 +658,13 @@ impl GuardWatcher {
         }
     }
 
-    /// Returns the most recently acquired hold, which has the highest zxid.
+    /// Returns the watcher for the most recently acquired node, which has the highest zxid.
     fn last_hold(&self) -> &HoldWatcher {
         let holds = self.hold_set.holds();
         holds.last().expect("a guard holds at least one node")
     }
 
-    /// Attaches the client's explanation to `error` if the session caused the loss.
+    /// Adds the client's explanation to `error` if the session has expired or may have expired.
     fn add_loss_detail(&self, error: Error) -> Error {
         let hold = self.last_hold();
         error.with_loss_detail(&hold.client, hold.session)
@@ -677,7 +682,8 @@ impl GuardWatcher {
         self.state() == HoldState::Held
     }
 
-    /// Returns how much longer no other client can take over the lock, like [`Guard::safe_for`].
+    /// Returns how much longer the lock is safe from being taken over by another client, like
+    /// [`Guard::safe_for`].
     ///
     /// The result is zero once the last guard is gone.
     pub fn safe_for(&self) -> Duration {
@@ -768,8 +774,8 @@ stream! {
 impl HoldStateChanges {
     /// Waits for a state that matches `predicate`, and returns it.
     ///
-    /// The current state counts if the stream has not yielded it yet. Returns `None` if the lock is
-    /// lost or released without a match.
+    /// The current state is tested too, unless the stream has already yielded it. Returns `None` if
+    /// the stream ends without a match because the lock was lost or released.
     ///
     /// # Cancellation
     ///

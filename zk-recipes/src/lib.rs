@@ -41,9 +41,9 @@
 //! * [`InterProcessReadWriteLock`] admits many readers or one writer. Its read and write locks have
 //!   the same methods as the mutex.
 //! * [`InterProcessSemaphoreV2`] limits the number of concurrent holders.
-//! * [`InterProcessMultiLock`] acquires several locks, all or none.
+//! * [`InterProcessMultiLock`] acquires several locks together, or none of them.
 //! * [`Guard::fencing_token`] lets an external resource reject writes from a former holder.
-//!   [`Guard::fenced_multi`] does the same for writes to ZooKeeper.
+//!   [`Guard::fenced_multi`] gives the same protection for writes to ZooKeeper.
 //! * [`Revoker`] requests that a holder release its lock. The holder receives such requests from
 //!   [`Guard::revocations`].
 //! * [`participants`](InterProcessMutex::participants) lists the holder and the waiters, and
@@ -64,8 +64,8 @@
 //! * [`DistributedAtomicLong`] and [`DistributedAtomicInteger`] are counters that many clients
 //!   update atomically. [`DistributedAtomicValue`] does the same for arbitrary bytes.
 //! * [`CachedAtomicLong`] allocates unique numbers.
-//! * `Node` stores a value of your own type, and `Configuration` maps a whole subtree to one. Both
-//!   require the `serde` feature.
+//! * `Node` stores a value of your own type in one znode. `Configuration` deserializes a whole
+//!   subtree into such a value. Both types require the `serde` feature.
 //!
 //! ## Membership and discovery
 //!
@@ -73,8 +73,8 @@
 //!   [`PersistentTtlNode`] if the node needs children.
 //! * [`GroupMember`] joins a group of live processes and reports who joins and leaves. [`Group`]
 //!   watches a group without joining it.
-//! * `ServiceDiscovery` registers and finds service instances, including Java ones. It requires the
-//!   `discovery` feature.
+//! * `ServiceDiscovery` registers and looks up service instances, including those registered by
+//!   Java programs. It requires the `discovery` feature.
 //!
 //! ## Watches and caches
 //!
@@ -94,7 +94,7 @@
 //! * [`DistributedQueue`] distributes work to available consumers. [`DistributedPriorityQueue`],
 //!   [`DistributedDelayQueue`] and [`DistributedIdQueue`] add priorities, delays and item ids.
 //! * [`SimpleDistributedQueue`] is a queue for items that you can afford to lose.
-//! * [`QueueSharder`] spreads a queue over several paths when it is too large for one.
+//! * [`QueueSharder`] spreads a queue over several paths when it outgrows a single path.
 //!
 //! # Cargo features
 //!
@@ -151,15 +151,16 @@
 //!   with the same session, the guard verifies its node and is held again.
 //! * **May have expired**: the [safety deadline](zk_client::Client::safe_for) passed before a
 //!   quorum confirmed the session, so another client may now hold the lock. [`run`](Guard::run)
-//!   cancels its work at this stage. Use [`run_until`](Guard::run_until) to choose a different one.
+//!   cancels its work at this stage. Use [`run_until`](Guard::run_until) to cancel at a different
+//!   stage.
 //! * **Lost**: the session expired, according to a server or the client's own clock, or the node
 //!   was deleted. The guard never recovers. After an expiry the client opens a new session, and a
 //!   new `acquire` starts at the back of the queue.
 //!
 //! The client cannot stop work in a paused process or on a blocked thread, and it cannot detect
 //! that its clock runs slow. In those cases only the protected resource can distinguish the old
-//! holder from the new one. It must reject any [fencing token](FencingToken) lower than the highest
-//! it has seen.
+//! holder from the new one. The resource must reject any [fencing token](FencingToken) lower than
+//! the highest token it has seen.
 //!
 //! # Cancellation
 //!
@@ -167,8 +168,8 @@
 //! by `select!`, a timeout or a task abort. This leaks no node, watch or task, even if connections
 //! or replies were lost.
 //!
-//! Guards can be dropped anywhere, even outside a runtime. If the client is dropped at the same
-//! time, it closes its session provided that it can reach a server within one second. Otherwise,
+//! Guards can be dropped anywhere, even outside a runtime. If the client is dropped along with its
+//! guards, it closes its session, provided that it can reach a server within one second. Otherwise,
 //! any remaining nodes are deleted when the session expires.
 //!
 //! # Node names and data
@@ -179,11 +180,12 @@
 //! not generate. [`hand_over`](LeaderLatch::hand_over) relies on this to recognize candidates from
 //! this crate.
 //!
-//! After 2^31 creates under one parent, the sequence counter overflows and the server gives every
-//! new node the same number. At 2,000 acquisitions per second this takes twelve days, if the path
-//! is never empty for long. The locks in this crate then fall back to creation order. Java Curator
-//! does not, and can grant the lock to two holders at once. If Java programs share the path, delete
-//! it while it is idle, before it reaches the limit. The number of creates so far is
+//! After 2^31 nodes have been created under one parent, the sequence counter overflows and the
+//! server gives every new node the same number. At 2,000 acquisitions per second this takes twelve
+//! days, assuming that the parent is never empty long enough to be deleted. The locks in this crate
+//! then order contenders by when their nodes were created. Java Curator has no such fallback, and
+//! can grant the lock to two holders at once. If Java programs share the lock, delete the parent
+//! while the lock is idle, before the counter overflows. The number of nodes created so far is
 //! `(cversion + num_children) / 2`, using the parent's [`Stat`](zk_client::Stat).
 
 #![cfg_attr(docsrs, feature(doc_cfg))]

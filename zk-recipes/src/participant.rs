@@ -24,19 +24,21 @@ pub struct Participant {
     /// This is 0 for a node that is not ephemeral, such as one created by hand. Session expiry
     /// never removes such a node.
     pub session: SessionId,
-    /// The age of the node.
+    /// The time since the node was created.
     ///
-    /// It compares the server's creation timestamp with the local clock, so it is subject to clock
-    /// skew.
+    /// The creation time comes from the server's clock and the current time from the local clock,
+    /// so the age is subject to clock skew.
     pub age: Duration,
     /// The zero-based position in arrival order.
     pub position: usize,
-    /// The last of the nodes that this participant is waiting for, or `None` for a holder.
+    /// The node that this participant is waiting for, or `None` for a holder.
+    ///
+    /// If the participant is waiting for several nodes, this is the last of them.
     pub waits_for: Option<ZPathBuf>,
     /// The participant's fencing token.
     ///
-    /// For a reader that downgraded from the write lock, this is higher than the token that its
-    /// guard reports.
+    /// If a reader downgraded from the write lock, its guard keeps reporting the write lock's
+    /// token, which is lower than this value.
     pub fencing_token: FencingToken,
 }
 
@@ -94,7 +96,9 @@ impl fmt::Display for Participant {
     }
 }
 
-/// A duration displayed in its two largest units, or in milliseconds if it is under a second.
+/// A duration that is displayed in at most two units, such as `2 h 5 min`.
+///
+/// Durations under one second are displayed in milliseconds.
 struct Age(Duration);
 
 impl fmt::Display for Age {

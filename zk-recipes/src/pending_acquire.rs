@@ -17,8 +17,8 @@ use crate::kit::wait_timeout::WaitTimeout;
 
 /// A position in a lock's wait queue.
 ///
-/// The lock's `enter()` method returns this once the contender's node has been created. Dropping it
-/// leaves the queue.
+/// The lock's `enter()` method returns a `PendingAcquire` once the contender's node has been
+/// created. Dropping it gives up the position.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -49,10 +49,10 @@ impl PendingAcquire {
         Ok(Self { acquisition })
     }
 
-    /// Returns the number of contenders that were ahead of this one when the queue was last read.
+    /// Returns the number of contenders that were ahead of the caller when the queue was last read.
     ///
-    /// The queue is read on entry and whenever the awaited predecessor leaves. For a current view,
-    /// call the recipe's `participants()`.
+    /// The queue is read by `enter()`, and again whenever the contender that the caller is waiting
+    /// for leaves. For an up-to-date view, call the recipe's `participants()`.
     pub fn position(&self) -> usize {
         let contender = self.acquisition.contender();
         contender.map_or(0, Contender::position)
@@ -69,7 +69,8 @@ impl PendingAcquire {
     /// Waits until the lock is granted.
     ///
     /// If the session expires, this rejoins at the back of the queue, unless the recipe is
-    /// configured to fail instead. Calling it again after a grant also rejoins the queue.
+    /// configured to fail instead. Calling `wait` again after the lock has been granted also
+    /// rejoins the queue.
     ///
     /// # Errors
     ///

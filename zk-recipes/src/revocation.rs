@@ -14,7 +14,7 @@ use crate::kit::names::LATCH_NAME;
 use crate::kit::sequence;
 use crate::kit::stream::{Unfold, stream};
 
-/// The data written to a holder's node to request that it release the lock.
+/// The data that a client writes to a holder's node to request that the holder release its lock.
 pub const REVOKE_MESSAGE: &[u8] = b"__REVOKE__";
 
 /// A helper for requesting that a lock holder release its lock.
@@ -92,7 +92,8 @@ stream! {
     Revocations, ()
 }
 
-/// Receivers for the held node's version and data, and for the hold's state.
+/// The stream's inputs: one receiver for the lock node's version and data, and one for the lock's
+/// state.
 type Source = (watch::Receiver<(i32, Bytes)>, watch::Receiver<HoldState>);
 
 impl Revocations {
@@ -107,7 +108,8 @@ impl Revocations {
     }
 }
 
-/// Waits until the node's data is updated to [`REVOKE_MESSAGE`]. Returns `None` once the hold ends.
+/// Waits until the node's data is set to [`REVOKE_MESSAGE`]. Returns `None` once the lock is lost
+/// or released.
 async fn next_request((mut data, mut states): Source) -> Option<((), Source)> {
     loop {
         tokio::select! {

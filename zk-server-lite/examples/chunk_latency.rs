@@ -1,6 +1,6 @@
 //! Measures the longest single engine call for each kind of work that is split into chunks.
 //!
-//! All other clients are blocked for the duration of a call.
+//! An engine call blocks all other clients until it returns.
 //!
 //! `cargo run --release -p zk-server-lite --example chunk_latency`
 

@@ -25,7 +25,7 @@ use zk_server_lite::pipeline::{ConnId, Database, Engine, EngineConfig};
 use zk_server_lite::time::Time;
 
 const CONN: ConnId = ConnId(1);
-/// The number of requests submitted between log flushes, to mimic a driver with a full pipeline.
+/// The number of requests submitted between log flushes, to simulate a busy server.
 const BATCH_SIZE: usize = 64;
 
 fn resident_bytes() -> u64 {
@@ -80,7 +80,9 @@ fn drain(engine: &mut Engine) {
     engine.take_dirty(&mut Vec::new());
 }
 
-/// The measured loop: submits requests, marks their transactions durable and drains the replies.
+/// Submits requests, marks their transactions durable and drains the replies.
+///
+/// This is the loop that the benchmark measures.
 #[inline(never)]
 fn drive(engine: &mut Engine, frames: &[Bytes]) {
     for batch in frames.chunks(BATCH_SIZE) {
@@ -93,7 +95,7 @@ fn drive(engine: &mut Engine, frames: &[Bytes]) {
     }
 }
 
-/// The workload filter and the number of requests per workload.
+/// The command-line options that select which workload to run and how many requests to send.
 struct Workloads {
     filter: Option<String>,
     requests: usize,

@@ -1,4 +1,5 @@
-//! Measures the worst-case read latency on the leader while a wiped member does a SNAP sync.
+//! Measures the worst-case read latency on the leader while it sends a snapshot (SNAP sync) to a
+//! follower whose data was wiped.
 //!
 //! `cargo run --release -p zk-server-lite --example snap_sync_latency [nodes]`
 
@@ -111,8 +112,8 @@ async fn main() -> Result<(), BoxError> {
     let leader = ensemble.wait_for_leader().await;
     let addr = member_addr(&ensemble, leader)?;
     tokio::task::spawn_blocking(move || populate(addr, nodes)).await??;
-    // After a restart, a member has the oldest transactions only in a snapshot, so it must sync an
-    // empty follower with SNAP instead of DIFF.
+    // Restart every member so that the oldest transactions are available only from a snapshot. The
+    // leader then has to sync an empty follower with SNAP instead of DIFF.
     for member in 0..3 {
         ensemble.kill(member).await;
         ensemble.restart(member).await?;

@@ -1,5 +1,5 @@
-//! An embeddable ZooKeeper server for tests that runs in memory, starts in milliseconds and needs
-//! no JVM.
+//! An embeddable ZooKeeper server for tests. It runs in memory, starts in milliseconds and needs no
+//! JVM.
 //!
 //! ```
 //! use zk_server_lite::ZkServer;
@@ -17,8 +17,8 @@
 //! The server implements Apache ZooKeeper's client protocol, so it works with any ZooKeeper client.
 //! [`ZkEnsemble`] runs a multi-server ensemble in a single process.
 //!
-//! The repository's guide to testing your service has complete examples covering session expiry,
-//! connection loss, lost replies, an unresponsive server and tokio's paused time.
+//! The testing guide in the repository has complete examples covering session expiry, connection
+//! loss, lost replies, an unresponsive server and tokio's paused time.
 //!
 //! # Common tasks
 //!
@@ -48,8 +48,8 @@
 //! | Leader crash | [`ZkEnsemble::kill`] |
 //! | Network partition between servers | [`ZkEnsemble::partition`] |
 //!
-//! [`Operation`] selects the requests that a fault applies to, and [`Fault`] reports whether it has
-//! been triggered.
+//! Use [`Operation`] to select the requests that a fault applies to. Use the [`Fault`] handle to
+//! check whether the fault has been triggered.
 //!
 //! # The `zk-server` binary
 //!
@@ -63,15 +63,16 @@
 //! * `unstable-internals` exposes the server's internal modules to this repository's tests.
 //!   **Unstable:** these modules may change or be removed in any release.
 
-// Some internal items are used only by this repository's tests, which enable the feature.
+// Some internal items are used only by this repository's tests, so they appear unused unless
+// `unstable-internals` is enabled.
 #![cfg_attr(
     not(feature = "unstable-internals"),
     allow(
         dead_code,
         unreachable_pub,
         unused_imports,
-        reason = "internal modules contain test-only items, which are linted when the feature is \
-            enabled"
+        reason = "some internal items are used only by tests; these lints still apply when \
+            `unstable-internals` is enabled"
     )
 )]
 

@@ -1,6 +1,8 @@
-//! Adapter that loads the state recovered by `storage` into the `pipeline` database.
+//! Implementation of the `Restore` trait for `Database`, used to load the state recovered from
+//! disk.
 //!
-//! It keeps the two modules independent of each other and contains no logic from either.
+//! It lives here so that the `storage` and `pipeline` modules do not depend on each other. It only
+//! forwards calls and converts errors.
 
 use zk_proto::txn::{NodeEntry, Txn, TxnDigest, TxnHeader};
 use zk_proto::{Acl, SessionId, Zxid};

@@ -5,7 +5,9 @@ use std::time::Duration;
 use crate::pipeline::Latency;
 use crate::sync::Mutex;
 
-/// The count, minimum, maximum and sum of durations, in whole milliseconds as in Apache ZooKeeper.
+/// The count, minimum, maximum and sum of a series of durations.
+///
+/// As in Apache ZooKeeper, each duration is recorded in whole milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Summary(Mutex<Latency>);
 

@@ -1,4 +1,6 @@
-//! Monotonic timestamps, which the driver passes to the engine so that it never reads a clock.
+//! Monotonic timestamps.
+//!
+//! The engine never reads a clock. Instead, the I/O driver passes it the current time.
 
 use std::ops::Add;
 use std::time::Duration;

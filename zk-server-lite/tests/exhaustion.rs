@@ -133,8 +133,8 @@ fn fs_m9_resource_usage_is_bounded_with_500_idle_slow_or_half_open_connections()
         growth < 299 * 32 * 1024,
         "{growth} bytes for 299 connections"
     );
-    // Trickle bytes without ever completing the 45-byte handshake. This must not extend the
-    // deadline.
+    // Send one byte at a time without ever completing the 45-byte handshake. These bytes must not
+    // extend the handshake deadline.
     let mut sent = 0;
     while sent < 15 {
         assert_served(&mut bystander);
@@ -214,8 +214,8 @@ fn fs_m10_many_watches_use_bounded_memory_and_are_removed_on_disconnect() {
         per_watch(after_second, after_first),
     );
     println!(
-        "bytes per watch: {first_watch_bytes} for the first on a path, {second_watch_bytes} for \
-         the second"
+        "memory per watch: {first_watch_bytes} bytes for the first watch on a path, \
+         {second_watch_bytes} bytes for the second"
     );
     assert!(
         first_watch_bytes < 400 && second_watch_bytes < 300,
@@ -261,8 +261,8 @@ fn fs_m11_flood_of_four_letter_words_does_not_leak_memory_or_descriptors() {
                     raw.send_bytes(&command.as_bytes()[..split]).unwrap();
                     raw.send_bytes(&command.as_bytes()[split..]).unwrap();
                     if number % 7 == 0 {
-                        // Trailing bytes are ignored, but may cause the response to be lost, as in
-                        // Apache ZooKeeper.
+                        // The server ignores bytes after the command, but they may cause the
+                        // response to be lost. Apache ZooKeeper behaves the same way.
                         let _ = raw.stream.write_all(&vec![b'x'; 5000]);
                         raw.expect_closed();
                         continue;
@@ -286,7 +286,7 @@ fn fs_m11_flood_of_four_letter_words_does_not_leak_memory_or_descriptors() {
             assert_served(&mut bystander);
         }
     });
-    // Send incomplete commands, and commands whose responses are not read.
+    // Leave connections open that either send an incomplete command or never read the response.
     let mut lingering: Vec<_> = (0..200)
         .map(|number| {
             let mut raw = RawConnection::open(address).unwrap();
@@ -306,7 +306,8 @@ fn fs_m11_flood_of_four_letter_words_does_not_leak_memory_or_descriptors() {
     assert!(growth < 16 << 20, "{growth} bytes");
 }
 
-/// Smaller in debug builds, where creating a million nodes takes a minute.
+/// The number of child nodes to create. Debug builds use fewer, because they take a minute to
+/// create a million nodes.
 const CHILD_COUNT: usize = if cfg!(debug_assertions) {
     100_000
 } else {
@@ -365,7 +366,7 @@ fn fs_m15_huge_child_list_is_complete_and_other_clients_are_served() {
     assert_eq!(count as usize, CHILD_COUNT);
     let name_len = "child-00000000".len();
     assert_eq!(reply.body.len(), 4 + CHILD_COUNT * (4 + name_len));
-    // Requesting only the count is cheap.
+    // Requesting only the number of children is cheap.
     let path = PathRequest {
         path: "/many".into(),
     };

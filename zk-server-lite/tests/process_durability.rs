@@ -23,7 +23,7 @@ use zk_server_lite::ZkServer;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_zk-server");
 
-/// Returns a server configured with the `extra_config` lines, and the command that runs it.
+/// Returns a server configured with the `extra_config` lines, along with the command to start it.
 fn prepare(dir: &Path, extra_config: &str) -> (Server, Command) {
     let options = Options::empty()
         .set("tickTime", 500)
@@ -33,7 +33,7 @@ fn prepare(dir: &Path, extra_config: &str) -> (Server, Command) {
     (server, command)
 }
 
-/// Spawns the command and returns the address from its `ready on` line.
+/// Spawns the server and returns the client address that it prints in its `ready on` line.
 fn launch(server: &mut Server, command: Command) -> SocketAddr {
     server.spawn(command).unwrap();
     let mut addr = None;
@@ -54,7 +54,7 @@ fn start(dir: &Path, extra_config: &str) -> Server {
     server
 }
 
-/// Starts a server on a disk that can lose writes that were not fsynced.
+/// Starts a server on a simulated disk that can lose any write that has not been fsynced.
 fn start_on_lossy_disk(disk: &LossyDisk, dir: &Path, extra_config: &str) -> Server {
     let (mut server, mut command) = prepare(dir, extra_config);
     disk.attach(&mut command).unwrap();
@@ -62,7 +62,8 @@ fn start_on_lossy_disk(disk: &LossyDisk, dir: &Path, extra_config: &str) -> Serv
     server
 }
 
-/// Pipelines creates until the connection closes, and returns the number acknowledged.
+/// Sends pipelined create requests until the connection closes, and returns how many were
+/// acknowledged.
 ///
 /// Calls `kill` after the first 1,000 acknowledgments.
 fn create_until_disconnect(address: SocketAddr, kill: impl FnOnce()) -> i32 {
@@ -140,7 +141,7 @@ fn fs_d1_acknowledged_writes_survive_power_loss() {
     }
 }
 
-/// A negative control: proves that the previous test can detect lost writes.
+/// Negative control that shows that the power loss test above can detect lost writes.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn writes_are_lost_on_power_loss_if_force_sync_is_disabled() {
@@ -309,7 +310,7 @@ fn server_reports_line_and_exits_with_status_2_if_config_is_invalid() {
 }
 
 /// Uses the configuration that the official Docker image generates, but with relative data paths,
-/// as is common in handwritten files.
+/// which are common in handwritten `zoo.cfg` files.
 #[test]
 fn standalone_server_starts_with_config_from_docker_image() {
     let dir = tempfile::tempdir().unwrap();
@@ -325,7 +326,7 @@ fn standalone_server_starts_with_config_from_docker_image() {
     let (mut client, _) = RawConnection::session(launch(&mut server, command), 10_000).unwrap();
     assert_eq!(client.create("/a", b"", 0), ErrorCode::OK);
     let log = server.log();
-    // The temporary directory may be behind a symlink.
+    // The path of the temporary directory may contain a symlink.
     let canonical = dir.path().canonicalize().unwrap();
     for name in ["data", "datalog"] {
         let absolute = canonical.join(name).display().to_string();
@@ -373,7 +374,7 @@ fn write_until_log_rolls(client: &mut RawConnection, dir: &Path) {
 #[test]
 fn new_connections_cannot_use_file_descriptors_reserved_for_log() {
     let dir = tempfile::tempdir().unwrap();
-    // Set both the soft and the hard limit so that the server cannot raise it.
+    // Set both the soft and the hard limit so that the server cannot raise its own limit.
     let mut process = start_with_ulimit(
         dir.path(),
         "ulimit -n 200",
@@ -390,7 +391,7 @@ fn new_connections_cannot_use_file_descriptors_reserved_for_log() {
     });
     write_until_log_rolls(&mut client, dir.path());
     assert!(process.exit_status().is_none());
-    // A connection in the listen backlog is accepted once others close.
+    // A connection in the listen backlog is accepted once other connections close.
     let mut last = idle_conns.pop().unwrap();
     idle_conns.truncate(80);
     assert!(
@@ -561,8 +562,8 @@ fn data_dir_option_starts_server_without_config_file() {
     assert_eq!(restart().get("/a").as_deref(), Some(&b"kept"[..]));
 }
 
-/// Between fork and exec, a child process holds copies of all sockets. A copy of the listening
-/// socket could keep the port in use.
+/// Between fork and exec, a child process holds copies of all its parent's sockets. Its copy of the
+/// listening socket must not prevent the server from rebinding the port.
 #[test]
 fn embedded_server_can_restart_while_child_processes_are_being_spawned() {
     let runtime = tokio::runtime::Builder::new_current_thread()

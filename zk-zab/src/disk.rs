@@ -10,32 +10,34 @@ use zk_proto::Zxid;
 
 use crate::history::Txn;
 
-/// The sequence number of a write. Later writes have greater tickets.
+/// The sequence number of a disk write. Later writes have higher numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Ticket(u64);
 
 /// A disk write that the caller must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Write {
-    /// Write the `acceptedEpoch` file, promising not to take part in any earlier epoch.
+    /// Write the `acceptedEpoch` file. This is a promise not to take part in any earlier epoch.
     AcceptedEpoch(u32),
-    /// Write the `currentEpoch` file, recording that the log holds this epoch's initial history.
+    /// Write the `currentEpoch` file. This records that the log contains the history with which
+    /// this epoch started.
     CurrentEpoch(u32),
     /// Append a transaction to the log.
     Append(Txn),
-    /// Discard everything after this zxid, or all data if it is zero.
+    /// Discard all transactions after this zxid. If the zxid is zero, discard all data.
     ///
-    /// W3: remove later snapshots first, then truncate the log from its end.
+    /// W3: first remove the snapshots that are newer than the zxid, then truncate the log from its
+    /// end.
     Truncate(Zxid),
     /// Replace the log and all snapshots with the most recently received snapshot (W4).
     ///
-    /// The snapshot ends at this zxid. If `currentEpoch` is earlier than the zxid's epoch, raise it
-    /// to that epoch.
+    /// The snapshot ends at this zxid. If the zxid's epoch is later than `currentEpoch`, also
+    /// update `currentEpoch` to match.
     InstallSnapshot(Zxid),
-    /// Set or clear the persistent marker that the log may be incomplete (W6).
+    /// Set or clear the on-disk marker which indicates that the log may be incomplete (W6).
     ///
-    /// While it is set, a restart must report
-    /// [`may_have_lost_log`](crate::RecoveredState::may_have_lost_log) regardless of the log's
+    /// If the marker is set at startup, the caller must set
+    /// [`may_have_lost_log`](crate::RecoveredState::may_have_lost_log), regardless of the log's
     /// contents.
     MayHaveLostLog(bool),
 }
@@ -67,12 +69,12 @@ impl DiskState {
 
 #[derive(Debug, Default)]
 pub(crate) struct DiskTracker {
-    /// The state once all issued writes are durable.
+    /// The state that the disk will have once all issued writes are durable.
     planned: DiskState,
     /// The state that would survive a crash now.
     durable: DiskState,
     last_issued: Ticket,
-    /// The writes that are not yet durable, each with the state it results in.
+    /// The writes that are not yet durable, each paired with the disk state after that write.
     in_flight: VecDeque<(Ticket, DiskState)>,
 }
 

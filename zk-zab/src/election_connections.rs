@@ -1,8 +1,8 @@
 //! Connection management for the election port.
 //!
 //! Two members may connect to each other simultaneously, or one may hold a connection that the
-//! other has already lost. Rules C1 to C7 in `docs/reference/quorum-protocol.md` converge on a
-//! single connection per pair, as in Apache ZooKeeper.
+//! other has already lost. Rules C1 to C7 in `docs/reference/quorum-protocol.md` ensure that each
+//! pair of members ends up with a single connection, as in Apache ZooKeeper.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -57,7 +57,8 @@ struct Peer {
 }
 
 impl ElectionConnections {
-    /// Creates the connection state for `my_id`, with an attempt to each peer due at `now`.
+    /// Creates the connection state for server `my_id`. The first connection attempt to each peer
+    /// is scheduled for `now`.
     #[must_use]
     pub fn new(now: Duration, my_id: ServerId, peers: impl IntoIterator<Item = ServerId>) -> Self {
         let new_peer = |id| {
@@ -130,7 +131,8 @@ impl ElectionConnections {
         match conn_id {
             Some(conn_id) if to < self.my_id => self.register_connection(now, to, conn_id),
             conn_id => {
-                // C2: a peer with a higher id connects back once it has our initial message.
+                // C2: a peer with a higher id connects back to us after it receives our initial
+                // message.
                 self.actions.extend(conn_id.map(ConnectionAction::Close));
                 peer.schedule_retry(now);
             }
@@ -147,7 +149,8 @@ impl ElectionConnections {
         if from > self.my_id {
             return self.register_connection(now, from, conn_id);
         }
-        // C3: a peer with a lower id connects only when it has no connection, so ours is stale.
+        // C3: a peer with a lower id connects only when it has no connection to us, so any
+        // connection that we still have to it is stale.
         self.actions.push_back(ConnectionAction::Close(conn_id));
         if let Some(old) = peer.conn_id.take() {
             self.actions.push_back(ConnectionAction::Close(old));
@@ -321,7 +324,8 @@ mod tests {
         /// Pending events as (due time, server index, event).
         scheduled: Vec<(Duration, usize, Event)>,
         last_conn_id: u64,
-        /// Each server's connection attempt in progress, unless it was canceled.
+        /// The id of each server's pending connection attempt, or `None` if there is none or it was
+        /// canceled.
         pending_connects: [Option<u64>; 2],
         /// When connectivity last changed.
         last_change: Duration,

@@ -1,4 +1,5 @@
-//! The in-memory tail of the transaction log, and the choice of how to sync a learner.
+//! The in-memory tail of the transaction log, and the logic that chooses between DIFF, TRUNC and
+//! SNAP for a learner.
 
 use std::collections::{VecDeque, vec_deque};
 
@@ -7,7 +8,8 @@ use zk_proto::Zxid;
 
 /// The number of transactions kept in memory for syncing learners that reconnect.
 const MAX_RETAINED_TXNS: usize = 500;
-/// The size limit for retained transactions. Older ones are read from disk in chunks.
+/// The maximum total size of the transactions kept in memory. Older transactions are read from disk
+/// in chunks.
 const MAX_RETAINED_BYTES: usize = 16 << 20;
 
 /// A serialized transaction, as stored in the log and sent in a PROPOSAL.
@@ -31,18 +33,19 @@ pub(crate) struct History {
     /// The zxid preceding the first transaction in `txns`.
     base_zxid: Zxid,
     txns: VecDeque<Txn>,
-    /// The combined size of `txns`.
+    /// The total size of `txns` in bytes.
     total_bytes: usize,
 }
 
-/// The way a learner's synchronization starts.
+/// The method that the leader uses to sync a learner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SyncMode {
     /// The learner's log is a prefix of the leader's history.
     Diff,
     /// The learner must discard all transactions after this zxid.
     Trunc(Zxid),
-    /// The learner's history diverges after this zxid by an unknown amount, so it needs a SNAP.
+    /// The learner's history diverges after this zxid. The leader cannot determine how much the
+    /// learner must discard, so it sends a SNAP.
     Diverged(Zxid),
     /// The transactions that the learner is missing are no longer in this history.
     TooOld,
@@ -102,12 +105,14 @@ impl History {
         }
     }
 
-    /// Clears the history so that it continues after `base_zxid`.
+    /// Removes all transactions and restarts the history at `base_zxid`.
     pub(crate) fn reset(&mut self, base_zxid: Zxid) {
         *self = Self::new(base_zxid, []);
     }
 
-    /// Evicts the oldest transactions to meet the retention limits, keeping `committed` and later.
+    /// Evicts the oldest transactions until the history is within its size limits.
+    ///
+    /// Transactions at or after `committed` are never evicted.
     pub(crate) fn trim(&mut self, committed: Zxid) {
         while (self.txns.len() > MAX_RETAINED_TXNS || self.total_bytes > MAX_RETAINED_BYTES)
             && let Some(txn) = self.txns.front().filter(|txn| txn.zxid < committed)
@@ -154,8 +159,9 @@ impl History {
             // H4: the learner has nothing that this history lacks.
             return (SyncMode::Diff, before.min(last));
         }
-        // H5: the learner has transactions that we lack. TRUNC works only within an epoch; past the
-        // end of one, we cannot know how much the learner must discard.
+        // H5: the learner has transactions that we lack. TRUNC works only if the histories diverge
+        // within an epoch. If they diverge at the end of an epoch, we cannot know how much the
+        // learner must discard.
         match self.after(peer_last_zxid).next() {
             Some(next) if next.zxid.epoch() == peer_last_zxid.epoch() => {
                 (SyncMode::Trunc(before), before)
@@ -199,13 +205,14 @@ mod tests {
             // The learner has entered an epoch but has no transactions from it.
             (zxid(3, 0), (SyncMode::Diff, zxid(1, 7))),
             (zxid(4, 0), (SyncMode::Diff, zxid(3, 2))),
-            // The learner has transactions past the end of our epoch 1.
+            // The learner's log continues past 1:7, the leader's last transaction in epoch 1.
             (zxid(1, 8), (SyncMode::Diverged(zxid(1, 7)), zxid(1, 7))),
             (zxid(2, 1), (SyncMode::Diverged(zxid(1, 7)), zxid(1, 7))),
         ] {
             assert_eq!(plan(peer_last_zxid), expected, "{peer_last_zxid}");
         }
-        // Only committed transactions count; the rest are proposed again.
+        // The learner is synced only up to the last committed zxid. Later transactions are proposed
+        // again.
         assert_eq!(
             history().plan_sync(zxid(3, 2), zxid(3, 1)),
             (SyncMode::Trunc(zxid(3, 1)), zxid(3, 1))

@@ -61,7 +61,7 @@
 //! assert_eq!(tree.len(), 1);
 //! ```
 //!
-//! [`Election`] implements leader election alone, among the voters of a [`QuorumConfig`]. Feed it
+//! [`Election`] implements only leader election, among the voters of a [`QuorumConfig`]. Feed it
 //! events and execute the actions it returns:
 //!
 //! ```

@@ -18,7 +18,7 @@ struct Voter {
     weight: u64,
 }
 
-/// The error for a voter that is not in exactly one group, or a group member that is not a voter.
+/// The error returned when a voter is not in exactly one group, or a group contains a non-voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidGroups(pub ServerId);
 
@@ -50,8 +50,8 @@ impl QuorumConfig {
     /// Creates a hierarchical quorum configuration (E15).
     ///
     /// A quorum needs more than half of the weight in more than half of the groups. Groups with a
-    /// total weight of 0 are ignored. Weights default to 1; a voter with weight 0 does not count
-    /// and never leads.
+    /// total weight of 0 are ignored. Weights default to 1. A voter with weight 0 does not count
+    /// toward a quorum and never becomes leader.
     ///
     /// # Errors
     ///
@@ -155,7 +155,8 @@ mod tests {
         let (groups, weights) = (groups.into(), weights.into());
         let all = ids(&[1, 2, 3, 4, 5, 6, 7]);
         let quorum = QuorumConfig::hierarchical(all.clone(), &groups, &weights).unwrap();
-        // The third group has weight 0, so a quorum needs both of the others.
+        // The third group has weight 0, so a quorum needs a majority in each of the other two
+        // groups.
         assert!(quorum.is_quorum(|id| [1, 2, 4].contains(&id.0)));
         assert!(
             !quorum.is_quorum(|id| [1, 3, 4].contains(&id.0)),
@@ -163,7 +164,7 @@ mod tests {
         );
         assert!(
             !quorum.is_quorum(|id| [1, 2, 5, 6].contains(&id.0)),
-            "weight 2 of 5 in the second group is not a majority"
+            "a weight of 2 out of 5 is not a majority of the second group"
         );
         assert!(quorum.can_lead(ServerId(4)) && !quorum.can_lead(ServerId(3)));
         assert!(!quorum.can_lead(ServerId(8)));

@@ -16,7 +16,8 @@ const TICKETS: i64 = 100;
 /// Sells tickets until none remain, and returns how many this client sold.
 async fn sell_tickets(client: &Client) -> Result<i64, Error> {
     let remaining = DistributedAtomicLong::new(client, REMAINING)?;
-    // Runs again with the new value if another client wins the race. `None` cancels the update.
+    // `try_update` calls this closure again if another client changes the count first. Returning
+    // `None` cancels the update.
     let take_one = |count: i64| (count > 0).then(|| count - 1);
     let mut sold = 0;
     // Do not retry errors blindly: after `Outcome::Unknown`, the decrement may have been applied.

@@ -1,7 +1,7 @@
-//! Holding workers back with `DistributedBarrier`.
+//! Blocking workers during a migration with `DistributedBarrier`.
 //!
-//! An operator sets the barrier, migrates a schema and removes the barrier. Workers that start in
-//! the meantime wait, so they never see the old schema.
+//! An operator sets the barrier, migrates a schema and removes the barrier. Workers that start
+//! during the migration wait at the barrier, so they never see the old schema.
 
 use std::time::Duration;
 

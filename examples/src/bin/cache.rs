@@ -26,7 +26,7 @@ async fn main() -> Result<(), BoxError> {
 
     let limits = CuratorCache::start(&service, LIMITS)?;
     limits.wait_live().await?;
-    println!("ada may send {} messages", limit(&limits, "ada"));
+    println!("ada's rate limit is {} messages", limit(&limits, "ada"));
 
     let changed = tokio::spawn(follow(limits.clone()));
     set(&operator, "ada", "15").await?;
@@ -72,7 +72,10 @@ fn text(data: &[u8]) -> String {
     String::from_utf8_lossy(data).into_owned()
 }
 
-/// Prints each change. Returns the limits once the cache is live and contains the `last` marker.
+/// Prints each change to the cache, and returns the final limits.
+///
+/// Stops once the cache is up to date and contains the node `last`, which the operator writes after
+/// all other changes.
 async fn follow(limits: CuratorCache) -> Result<BTreeMap<String, String>, BoxError> {
     let (mut changes, mut known) = (limits.changes(), BTreeMap::new());
     let mut is_live = false;
@@ -81,12 +84,12 @@ async fn follow(limits: CuratorCache) -> Result<BTreeMap<String, String>, BoxErr
         match change {
             CacheChange::Created(node) if node.path().as_str() == LIMITS => {}
             CacheChange::Created(new) => {
-                println!("{} may send {}", new.name(), text(new.data()));
+                println!("{}'s rate limit is {}", new.name(), text(new.data()));
                 known.insert(new.name().to_owned(), text(new.data()));
             }
             CacheChange::Changed { old, new } => {
                 println!(
-                    "{} may send {}, not {}",
+                    "{}'s rate limit is now {} (was {})",
                     new.name(),
                     text(new.data()),
                     text(old.data())

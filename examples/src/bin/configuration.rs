@@ -1,8 +1,9 @@
 //! Reloading typed settings at runtime with `Configuration`.
 //!
-//! A service handles each request with the last valid settings. An operator updates two keys
-//! atomically, writes an invalid value, and fixes it after the service's session is killed. No
-//! response may mix two versions of the settings.
+//! A service handles each request with the most recent valid settings. An operator first updates
+//! two keys atomically and then writes an invalid value. After the service's session is killed, the
+//! operator corrects the value. The program checks that no response mixes two versions of the
+//! settings.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const PATH: &str = "/examples/greeter";
 
-/// Each field is stored as JSON in a child node.
+/// The service's settings. Each field is stored as JSON in its own child node.
 #[derive(Debug, Serialize, Deserialize)]
 struct Settings {
     greeting: String,
@@ -90,14 +91,14 @@ fn settings(greeting: &str, language: &str) -> Settings {
 async fn serve(listener: TcpListener, config: Configuration<Settings>) -> Result<(), BoxError> {
     loop {
         let (mut stream, _) = listener.accept().await?;
-        // A local snapshot, which stays consistent for the whole request.
+        // `get` returns a local snapshot, so the settings cannot change during the request.
         let current: Arc<Settings> = config.get().ok_or("no configuration")?;
         let response = format!("{} in {}", current.greeting, current.language);
         stream.write_all(response.as_bytes()).await?;
     }
 }
 
-/// Logs each reload. A real service would rebuild dependent state here.
+/// Logs each reload. A real service would also rebuild any state derived from the settings here.
 async fn log_changes(config: Configuration<Settings>) -> Result<(), BoxError> {
     let mut changes = config.changes();
     while let Some(settings) = changes.next().await {

@@ -1,7 +1,7 @@
 //! Running workers in lockstep with `CyclicBarrier`.
 //!
-//! Four workers each own one cell of a ring. In every step, a cell becomes the sum of its
-//! neighbors, so the result is correct only if no worker runs ahead.
+//! Four workers each update one cell in a ring of numbers. In every step, each cell is set to the
+//! sum of its two neighbors, so the result is correct only if no worker runs ahead of the others.
 
 use std::sync::{Arc, Mutex};
 
@@ -15,7 +15,7 @@ const PATH: &str = "/examples/ring";
 const STEPS: usize = 10;
 const START: [u64; 4] = [1, 2, 3, 4];
 
-/// The ring after each step. Real workers would keep this in shared storage.
+/// The values of all cells after each step. Real workers would keep them in shared storage.
 type Rings = Arc<Mutex<[[u64; START.len()]; STEPS + 1]>>;
 
 #[tokio::main]

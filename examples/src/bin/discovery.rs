@@ -55,9 +55,9 @@ async fn main() -> Result<(), BoxError> {
 /// The number of calls served by each instance.
 type Counts = BTreeMap<String, usize>;
 
-/// Stops and starts instances, and returns the call counts and the remaining instances.
+/// Stops and starts service instances, then returns the call counts and the remaining instances.
 ///
-/// Returning drops `counts`, which stops `call_repeatedly`.
+/// `counts` is dropped when this function returns, which makes `call_repeatedly` stop.
 async fn churn_instances(
     server: &Server,
     initial: Vec<Instance>,
@@ -107,7 +107,7 @@ async fn call_repeatedly(
     Ok(())
 }
 
-/// Tries instances until one responds, and returns its id.
+/// Calls service instances until one responds, and returns the id of that instance.
 async fn call(greeter: &ServiceProvider) -> Result<String, BoxError> {
     while let Some(instance) = greeter.instance().await? {
         match greeting(&instance).await {
@@ -115,7 +115,8 @@ async fn call(greeter: &ServiceProvider) -> Result<String, BoxError> {
             Ok(other) => return Err(format!("{other} responded instead of {}", instance.id).into()),
             Err(error) => {
                 println!("call to {} failed: {error}", instance.id);
-                greeter.note_error(&instance); // Two errors exclude it temporarily.
+                // After two errors, the provider temporarily skips this instance.
+                greeter.note_error(&instance);
             }
         }
     }
@@ -142,7 +143,8 @@ struct Instance {
 }
 
 impl Instance {
-    /// Starts listening before it registers, so that callers never find a closed port.
+    /// Starts an instance and registers it. The port is opened first, so that callers never find it
+    /// closed.
     async fn start(server: &Server, id: &'static str) -> Result<Self, BoxError> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;

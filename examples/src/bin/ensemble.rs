@@ -1,8 +1,8 @@
-//! Using a lock while the ZooKeeper leader fails.
+//! Using a lock during a ZooKeeper leader failover.
 //!
 //! Four clients share a mutex on an embedded three-server ensemble whose leader is killed and
-//! restarted twice. The clients keep their sessions, so they keep the lock and their queue
-//! positions. The program reports how long writes were unavailable.
+//! restarted twice. The sessions survive, so the holder keeps the lock and the other clients keep
+//! their places in the queue. The program reports how long writes were unavailable.
 //!
 //! The exit status is 1 if mutual exclusion or queue order was violated, and 2 on any other error.
 
@@ -30,7 +30,8 @@ struct Args {}
 const PATH: &str = "/examples/ensemble";
 const CONTENDERS: [&str; 4] = ["ada", "ben", "cleo", "dan"];
 const KILLS: usize = 2;
-/// Much longer than a leader election, so that every session survives it.
+/// The session timeout. It is much longer than a leader election, so that no session expires during
+/// failover.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for each step of the scenario.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,7 +63,7 @@ async fn run() -> Result<bool, BoxError> {
 
     let recorder = Arc::new(Recorder::default());
     let enqueue_lock = Arc::new(Mutex::new(()));
-    // Counts completed turns.
+    // Counts how many times the lock has been acquired and released.
     let (turns, mut turns_seen) = watch::channel(0);
     let (stop, stopped) = watch::channel(false);
     let mut contenders = JoinSet::new();
@@ -105,7 +106,7 @@ async fn run() -> Result<bool, BoxError> {
     };
     tokio::select! {
         killed = kills => killed?,
-        // Contenders exit this early only on failure.
+        // A contender that exits before the scenario ends must have failed.
         Some(result) = contenders.join_next() => {
             result??;
             return Err("a contender exited unexpectedly".into());
@@ -148,7 +149,7 @@ async fn longest_pause(
     Ok(longest)
 }
 
-/// Waits until the lock has passed through the whole queue once more.
+/// Waits until every contender has acquired and released the lock once more.
 async fn wait_for_round(turns: &mut watch::Receiver<usize>) -> Result<(), BoxError> {
     let target = *turns.borrow_and_update() + CONTENDERS.len() + 1;
     let taken = tokio::time::timeout(STEP_TIMEOUT, turns.wait_for(|taken| *taken >= target));
@@ -163,7 +164,8 @@ struct Contender {
     name: &'static str,
     client: Client,
     recorder: Arc<Recorder>,
-    /// Serializes joining the queue, so that the recorded order matches the server's.
+    /// Lets only one contender join the lock's queue at a time, so that the recorded order matches
+    /// the order on the server.
     enqueue_lock: Arc<Mutex<()>>,
     turns: watch::Sender<usize>,
 }

@@ -40,7 +40,9 @@ async fn main() -> Result<(), BoxError> {
     let replica = async |id: &str| -> Result<(), BoxError> {
         let client = server.client().await?;
         let job = async |token: FencingToken| -> Result<(), BoxError> {
-            let mut tokens = tokens.try_lock().map_err(|_| "two leaders at once")?;
+            let mut tokens = tokens
+                .try_lock()
+                .map_err(|_| "two replicas are leading at the same time")?;
             println!("{id} leads with token {token}");
             tokens.push(token.get());
             tokio::time::sleep(Duration::from_millis(50)).await; // Simulated work.

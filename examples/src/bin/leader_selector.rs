@@ -1,7 +1,7 @@
 //! Rotating leadership with `LeaderSelector` and `auto_requeue`.
 //!
-//! A selector leads only while its job runs, and then rejoins at the back of the queue. Three
-//! replicas take turns until each has led at least twice.
+//! A replica holds leadership only while its job runs, and then rejoins the election at the back of
+//! the queue. Three replicas take turns until each has been the leader at least twice.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use zk_recipes::{FencingToken, LeaderSelector};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Runs `job` once per leadership term, until it fails or `shutdown` completes.
+/// Runs `job` each time this replica becomes the leader, until the job fails or `shutdown`
+/// completes.
 async fn take_turns(
     client: &Client,
     id: &str,
@@ -24,7 +25,7 @@ async fn take_turns(
         .auto_requeue()
         .build()?;
     tokio::select! {
-        // Cancels a running job, then releases leadership.
+        // On shutdown, any running job is canceled and leadership is then released.
         _ = shutdown => Ok(()),
         // The outer error comes from the election, the inner one from the job.
         result = selector.run(|term| job(term.fencing_token())) => result?,
@@ -40,7 +41,9 @@ async fn main() -> Result<(), BoxError> {
         let client = server.client().await?;
         let id = format!("worker-{index}");
         let job = async |token: FencingToken| -> Result<(), BoxError> {
-            let _leader = leader.try_lock().map_err(|_| "two leaders at once")?;
+            let _leader = leader
+                .try_lock()
+                .map_err(|_| "two replicas are leading at the same time")?;
             println!("{id} leads with token {token}");
             tokio::time::sleep(Duration::from_millis(50)).await; // Simulated work.
             terms.send_modify(|terms| terms[index] += 1);

@@ -1,8 +1,8 @@
 //! Mutual exclusion with `InterProcessMutex`, including failure cases.
 //!
-//! Five clients contend for one mutex. Ada reenters it. Cleo cancels her wait. Dan's session is
-//! killed while he holds the lock: his work is canceled, his stale write is rejected by the fencing
-//! token, and he rejoins the queue with a new session.
+//! Five clients contend for one mutex. Ada acquires it reentrantly, and Cleo gives up waiting.
+//! Dan's session is killed while he holds the lock, which cancels his work. His next write is
+//! rejected because his fencing token is stale, and he rejoins the queue with a new session.
 //!
 //! The exit status is 1 if mutual exclusion or queue order was violated, and 2 on any other error.
 
@@ -74,7 +74,9 @@ async fn run(args: Args) -> Result<bool, BoxError> {
     if let Some(server) = server {
         server.stop().await;
     }
-    Ok(scenario.recorder.report("the lost lock was reported"))
+    Ok(scenario
+        .recorder
+        .report("the holder was notified when it lost the lock"))
 }
 
 /// Runs the scenario. Contenders join the queue in the order they are created.
@@ -92,7 +94,8 @@ async fn run_scenario(scenario: &Scenario) -> Result<(), BoxError> {
     let eve_waits = eve.enqueue().await?;
     println!("{}", ada.mutex.explain().await?);
 
-    // Reentry is local. The lock is released when the last guard is dropped.
+    // Reentering the lock does not contact the server. The lock is released when the last guard is
+    // dropped.
     let reentered = held.reenter();
     drop(held);
     recorder.log("ada", "reenters the lock and drops the first guard");
@@ -103,7 +106,7 @@ async fn run_scenario(scenario: &Scenario) -> Result<(), BoxError> {
     let held = ben_waits.acquired().await?;
     ben.use_and_release(held).await?;
 
-    // Dan works until `run` cancels the work.
+    // Dan's work never finishes by itself; `run` cancels it when his session is killed.
     let held = dan_waits.acquired().await?;
     let token = held.fencing_token().get();
     recorder.write("dan", token);
@@ -120,7 +123,7 @@ async fn run_scenario(scenario: &Scenario) -> Result<(), BoxError> {
 
     let eve_holds = eve_waits.acquired().await?;
     recorder.write("eve", eve_holds.fencing_token().get());
-    // Simulate a paused process that missed the loss of its lock.
+    // Simulate a process that was paused and has not noticed that it lost the lock.
     recorder.write("dan", token);
     drop(held);
     let dan_waits = dan.enqueue().await?;
@@ -246,7 +249,7 @@ impl Waiter {
         self.recorder.record(self.name, Event::Cancelled);
         self.recorder.log(self.name, "cancels the wait");
         self.task.abort();
-        // The join error only reports the cancellation.
+        // Ignore the `JoinError`, which only reports that the task was canceled.
         drop(self.task.await);
     }
 }

@@ -1,7 +1,7 @@
 //! Acquiring several locks at once with `InterProcessMultiLock`.
 //!
-//! Clients transfer money between two accounts in both directions, locking both for each transfer.
-//! All clients list the locks in the same order, which prevents deadlock.
+//! Clients transfer money back and forth between two accounts, and lock both accounts for each
+//! transfer. All clients acquire the locks in the same order, which prevents deadlock.
 
 use examples::server::Server;
 use zk_client::Client;
@@ -29,7 +29,8 @@ async fn main() -> Result<(), BoxError> {
     for transfer in transfers {
         transfer.await??;
     }
-    // This client holds no lock, and its server may lag behind the last transfer.
+    // Sync before reading, because this client holds no lock and its server may not have applied
+    // the last transfer yet.
     client.sync("/").await?;
     let total = balance(&client, 0).await? + balance(&client, 1).await?;
     if total != TOTAL {
@@ -39,7 +40,7 @@ async fn main() -> Result<(), BoxError> {
     Ok(client.close().await?)
 }
 
-/// Makes ten transfers.
+/// Makes ten transfers from account `from` to account `to`.
 async fn transfer(client: Client, from: usize, to: usize) -> Result<(), BoxError> {
     // Lock in a fixed order, regardless of the direction of the transfer.
     let mut locks = InterProcessMultiLock::builder();

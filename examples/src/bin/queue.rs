@@ -15,7 +15,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const QUEUE: &str = "/examples/queue/jobs";
 
-/// Passes jobs to `handle` until `shutdown` completes. A job in progress is finished first.
+/// Passes jobs to `handle` until `shutdown` completes. Shutdown waits for the current job to
+/// finish.
 async fn consume(
     client: &Client,
     handle: impl AsyncFn(&Bytes),

@@ -44,7 +44,7 @@ async fn main() -> Result<(), BoxError> {
     Ok(writer.close().await?)
 }
 
-/// Writes both parts, one after the other.
+/// Writes a new edition to the catalog's two nodes, one after the other.
 async fn publish(client: &Client, edition: u32) -> Result<(), Error> {
     for part in PARTS {
         match client.set_data(part, edition.to_string()).await {
@@ -58,7 +58,7 @@ async fn publish(client: &Client, edition: u32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the edition of each part.
+/// Returns the edition stored in each of the catalog's two nodes.
 async fn editions(client: &Client) -> Result<[String; 2], Error> {
     let mut editions = [String::new(), String::new()];
     for (edition, part) in editions.iter_mut().zip(PARTS) {
@@ -76,7 +76,11 @@ async fn read(name: &'static str, client: Client) -> Result<(), BoxError> {
         let [books, prices] = guard.run(editions(&client)).await??;
         guard.release().await?;
         if books != prices {
-            return Err(format!("{name} reads edition {books} with the prices of {prices}").into());
+            return Err(format!(
+                "{name} saw a partial update: books are at edition {books}, but prices are at \
+                 edition {prices}"
+            )
+            .into());
         }
         println!("{name} reads edition {books}");
         if books == EDITIONS.to_string() {

@@ -1,7 +1,7 @@
 //! Limiting concurrency with `InterProcessSemaphoreV2`.
 //!
-//! Six uploads share two leases, and then four. The limit is a `SharedCount`, so an operator can
-//! change it at runtime.
+//! Six uploads run with a limit of two leases, and then again with a limit of four. The limit is a
+//! `SharedCount`, so an operator can change it at runtime.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -35,12 +35,14 @@ async fn main() -> Result<(), BoxError> {
     leases.set(4).await?;
     let second_peak = uploads(&server).await?;
     if first_peak > 2 || second_peak > 4 {
-        return Err(
-            format!("{first_peak} uploads at once with 2 leases, {second_peak} with 4").into(),
-        );
+        return Err(format!(
+            "lease limit exceeded: peak concurrency was {first_peak} with 2 leases and \
+             {second_peak} with 4 leases"
+        )
+        .into());
     }
     println!(
-        "correct: at peak {first_peak} uploads at once with 2 leases, and {second_peak} with 4"
+        "correct: peak concurrency was {first_peak} with 2 leases and {second_peak} with 4 leases"
     );
     Ok(operator.close().await?)
 }
@@ -70,7 +72,10 @@ async fn upload(
     let work = async {
         let current = concurrency.current.fetch_add(1, Ordering::SeqCst) + 1;
         concurrency.peak.fetch_max(current, Ordering::SeqCst);
-        println!("{name} uploads, with {} others", current - 1);
+        println!(
+            "{name} starts uploading; other uploads in progress: {}",
+            current - 1
+        );
         tokio::time::sleep(UPLOAD_TIME).await;
         concurrency.current.fetch_sub(1, Ordering::SeqCst);
     };

@@ -72,8 +72,8 @@ async fn main() -> ExitCode {
 }
 
 async fn run(settings: &Settings) -> Result<(), BoxError> {
-    // Without handlers, these signals would kill the process and delay failover until the session
-    // expires.
+    // Handle SIGTERM and SIGINT. By default they kill the process, which would delay failover until
+    // the session expires.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let shutdown = async move {
@@ -136,9 +136,10 @@ async fn job(token: FencingToken) -> Result<(), io::Error> {
     }
 }
 
-/// Updates the health file until a write fails.
+/// Keeps the health file up to date. Returns only if writing the file fails.
 ///
-/// Keep the file on an in-memory file system such as `/run`: a hung disk would stall the replica.
+/// Keep the file on an in-memory file system such as `/run`, because a hung disk would stall the
+/// replica.
 async fn report_health(
     file: &Path,
     client: &Client,
@@ -151,7 +152,8 @@ async fn report_health(
             LeaderState::Leading(_) => "leading",
             _ => "following",
         };
-        // Write and rename, so that a probe never reads a partial file.
+        // Write to a temporary file and rename it, so that a health probe never reads a partial
+        // file.
         let new = file.with_extension("new");
         fs::write(&new, health)
             .and_then(|()| fs::rename(&new, file))

@@ -1,5 +1,7 @@
-//! Runs each self-checking example on its embedded server, or with `--connect` on the server
-//! selected by `ZK_TEST_SERVER`.
+//! Runs each example program and checks that it reports success.
+//!
+//! The examples use their embedded server, unless `ZK_TEST_SERVER` selects another server, which is
+//! then passed with `--connect`.
 
 mod follow;
 mod migration;
@@ -93,13 +95,13 @@ fn cyclic_barrier_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_cyclic_barrier"))
 }
 
-/// Kills both services at every step.
+/// The example kills each of its two services at every step of the protocol.
 #[test]
 fn two_phase_commit_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_two_phase_commit"))
 }
 
-/// Ignores `ZK_TEST_SERVER`, because the example kills its embedded servers.
+/// This test ignores `ZK_TEST_SERVER`, because the example needs embedded servers that it can kill.
 #[test]
 fn ensemble_example_succeeds() -> Result<(), BoxError> {
     check_output(&mut Command::new(env!("CARGO_BIN_EXE_ensemble")))

@@ -20,7 +20,8 @@ use crate::BoxError;
 
 const CONFIG: &str = "/app/config";
 const WORKERS: &str = "/app/workers";
-/// Allows for JVM startup on a loaded machine.
+/// The timeout for a program to start or finish, long enough for JVM startup on a heavily loaded
+/// machine.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn repository() -> &'static Path {
@@ -96,7 +97,7 @@ async fn invoice_numbers_are_unique_across_curator_and_rust_programs() -> Result
     let client = Client::connect(&hosts).await?;
     let first = client.create("/shop/last-invoice", "0").with_parents();
     first.await?;
-    // Hold the lock until both programs are queued.
+    // Hold the lock until both programs are waiting for it.
     let mutex = InterProcessMutex::new(&client, "/shop/invoicing")?;
     let held = mutex.acquire().await?;
 
@@ -211,7 +212,7 @@ async fn all_rust_clients_see_configuration_changes() -> Result<(), BoxError> {
     for program in &programs {
         let name = program.file_name().unwrap().to_str().unwrap();
         let mut command = Command::new(program);
-        // Some clients accept only one host.
+        // Pass a single address, because some of the client libraries accept only one host.
         command.args([&server.addr().to_string(), name]);
         workers.push(Running::start(command, &directory, name)?);
     }

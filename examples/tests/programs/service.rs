@@ -15,7 +15,8 @@ use zk_recipes::LeaderSelector;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Far longer than the test waits, so failover cannot be caused by session expiry.
+/// A session timeout far longer than the test's own timeouts, so that session expiry cannot be the
+/// cause of a failover.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(600);
 const ELECTION: &str = "/service/leader";
 
@@ -127,7 +128,7 @@ async fn exit_status_distinguishes_usage_errors_from_failures() -> Result<(), Bo
     let server = Target::start_async(Options::default()).await?;
     let hosts = server.connect_string();
     let client = Client::connect(&hosts).await?;
-    // A latch node on the selector's path makes the election fail.
+    // Make the election fail by creating a `LeaderLatch` node under the `LeaderSelector`'s path.
     let latch = format!("{ELECTION}/latch-0000000000");
     client.create(latch, "").with_parents().await?;
     let failed = tokio::task::spawn_blocking(move || service(&hosts).output()).await??;
@@ -146,10 +147,10 @@ fn serve_function_matches_its_copy_in_recipes_docs() {
     let start = program.find("/// Runs the job whenever").expect("`serve`");
     let end = program
         .find("/// The leader's job.")
-        .expect("the end of `serve`");
+        .expect("the doc comment of `job` should follow `serve`");
     let shown = program[start..end].trim_end();
     assert!(
         docs.contains(shown),
-        "zk-recipes/src/lib.rs has to show:\n{shown}"
+        "the crate docs in zk-recipes/src/lib.rs must contain this code:\n{shown}"
     );
 }

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use super::{CuratorClient, lock};
 use crate::wait::{WAIT_TIMEOUT, with_timeout};
 
-/// A Curator queue type, with the per-item parameter that `put` takes for it.
+/// A type of Curator queue, with the priority, due time or id that `put` attaches to an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queue<'q> {
     /// `DistributedQueue`.
@@ -49,7 +49,8 @@ impl fmt::Display for Queue<'_> {
 
 /// The items delivered to a Curator consumer.
 ///
-/// The consumer fails on items that start with `bad`, and completes all others immediately.
+/// The consumer fails to process items that start with `bad`. It processes all other items
+/// immediately.
 #[derive(Debug)]
 pub struct Items(mpsc::UnboundedReceiver<String>);
 

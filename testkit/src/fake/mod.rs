@@ -53,7 +53,7 @@ struct State {
     sessions: BTreeSet<i64>,
     next_session: i64,
     faults: VecDeque<(OpCode, Fault)>,
-    /// Every request with this opcode fails with this error.
+    /// An opcode whose requests always fail, and the error that they fail with.
     rejected: Option<(OpCode, ErrorCode)>,
     close_after_handshake: bool,
     handshakes: usize,
@@ -147,7 +147,8 @@ impl FakeServer {
         self.state.lock().unwrap().faults.push_back((op, fault));
     }
 
-    /// Fails every request with the given opcode with the given error. `None` clears the rule.
+    /// Makes all requests with the given opcode fail with the given error code. `None` clears the
+    /// rule.
     pub fn set_rejected(&self, rejected: Option<(OpCode, ErrorCode)>) {
         self.state.lock().unwrap().rejected = rejected;
     }
@@ -182,7 +183,8 @@ impl FakeServer {
 
     /// Runs `f` on the tree without sending watch events.
     ///
-    /// Events for any changes stay queued until the next request or update.
+    /// If `f` changes the tree, the events stay queued until the next request or call to
+    /// [`update_tree`](Self::update_tree).
     pub fn tree<T>(&self, f: impl FnOnce(&mut Tree) -> T) -> T {
         f(&mut self.state.lock().unwrap().tree)
     }

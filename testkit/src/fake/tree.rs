@@ -406,8 +406,8 @@ impl Tree {
                 )?;
                 self.nodes.get_mut(&path).unwrap().acl = r.acl.clone().unwrap();
                 let stat = self.stat(&path).unwrap();
-                // Like ZooKeeper 3.8, omit the `Stat` for create2, so that tests cover both result
-                // types.
+                // Like ZooKeeper 3.8, return a plain create result without a `Stat` for create2.
+                // Containers still get a `Stat`, so tests cover both result types.
                 Ok(match op {
                     MultiOp::CreateContainer(_) => MultiResult::Create2(path.into(), stat),
                     _ => MultiResult::Create(path.into()),

@@ -56,10 +56,11 @@ impl Cluster {
         self.peer_addrs[member]
     }
 
-    /// Routes all connections between members through proxies, effective from each member's next
-    /// start.
+    /// Routes all connections between members through proxies. The change takes effect when each
+    /// member next starts.
     ///
-    /// Returns each proxy with the indices of the connecting and the listening member.
+    /// Returns each proxy with the indices `[from, to]` of the member that connects and the member
+    /// that listens.
     ///
     /// # Errors
     /// If a proxy fails to start.

@@ -34,10 +34,11 @@ use crate::ports::reserve_loopback_port;
 use crate::raw::is_serving;
 use crate::wait::{self, wait_until};
 
-/// A JVM starts in about a second on an idle machine, but can take much longer under load.
+/// How long to wait for a server to start serving. A JVM starts in about a second on an idle
+/// machine, but can take much longer under load.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The maximum amount of server log included in an error message.
+/// The maximum number of bytes of the server's log to include in an error message.
 const LOG_TAIL_BYTES: usize = 10_000;
 
 /// Settings that Apache ZooKeeper reads only as system properties. `zk-server` reads them from
@@ -72,7 +73,8 @@ impl Program {
     pub fn built() -> Result<Self, String> {
         let this = std::env::current_exe().map_err(|error| error.to_string())?;
         let mut directories = this.ancestors().skip(1);
-        // Test binaries are one level below the other binaries.
+        // Cargo puts test binaries in `deps`, a subdirectory of the directory that holds
+        // `zk-server`.
         let directory = directories.find(|directory| !directory.ends_with("deps"));
         let path = directory.unwrap_or(&this).join("zk-server");
         if !path.is_file() {
@@ -92,8 +94,8 @@ impl Program {
 /// the files.
 #[derive(Debug)]
 pub struct Server {
-    /// The settings written to `zoo.cfg` before each start, after the data directory and client
-    /// address.
+    /// The settings to write to `zoo.cfg` before each start. In the file, they follow the data
+    /// directory and the client address.
     pub options: Options,
     directory: PathBuf,
     addr: SocketAddr,
@@ -106,7 +108,7 @@ impl Server {
     /// Creates the directory and reserves a loopback port, without starting a process.
     ///
     /// # Errors
-    /// If either fails.
+    /// If the directory cannot be created or no port is available.
     pub fn new(options: &Options, directory: &Path) -> Result<Self, String> {
         let server = Self {
             options: options.clone(),
@@ -210,7 +212,7 @@ impl Server {
             if Instant::now() >= deadline {
                 let log = self.log_tail();
                 return Err(format!(
-                    "server not serving after {START_TIMEOUT:?}:\n{log}"
+                    "server did not start serving within {START_TIMEOUT:?}:\n{log}"
                 ));
             }
             wait::sleep_poll_interval();
@@ -277,7 +279,8 @@ impl Server {
 
     /// Sends SIGSTOP and blocks until every thread has stopped.
     ///
-    /// The signal is asynchronous, so the server could otherwise still process requests.
+    /// Signals are delivered asynchronously, so without the wait the server could still process
+    /// requests after this method returns.
     ///
     /// # Panics
     /// If there is no process.
@@ -379,10 +382,11 @@ pub(crate) fn system_properties(options: &Options) -> impl Iterator<Item = Strin
         .map(|(key, value)| format!("-D{key}={value}"))
 }
 
-/// Removes empty transaction logs, which contain nothing that was acknowledged.
+/// Removes empty transaction log files. They cannot contain acknowledged writes, so no data is
+/// lost.
 ///
-/// Apache ZooKeeper leaves one behind if it is killed just after creating a log, and then refuses
-/// to start (ZOOKEEPER-2332).
+/// Apache ZooKeeper leaves an empty log behind if it is killed just after creating the file, and
+/// then refuses to start (ZOOKEEPER-2332).
 fn remove_empty_logs(directory: &Path) -> io::Result<()> {
     if !directory.exists() {
         return Ok(());

@@ -19,9 +19,10 @@ pub fn send_signal(pid: u32, signal: Signal) {
 
 /// Makes child processes start with the default action for SIGHUP, SIGINT, SIGQUIT and SIGTERM.
 ///
-/// Tests started with `nohup` or a script's `&` have some of these signals ignored. Children would
-/// inherit that, and a test that interrupts one would hang. `exec` resets handled signals to their
-/// defaults, so this function installs a no-op handler for each ignored signal.
+/// A test process that was started with `nohup`, or with `&` in a script, ignores some of these
+/// signals. Its children would ignore them too, so a test that interrupts a child would hang.
+/// `exec` resets handled signals to their defaults, so this function installs a no-op handler for
+/// each ignored signal.
 ///
 /// # Panics
 /// If a handler cannot be installed.
@@ -47,7 +48,7 @@ pub fn unignore_signals() {
         ] {
             if mask >> (kind.as_raw_value() - 1) & 1 == 1 {
                 let _context = runtime.enter();
-                // The handler outlives the stream and the runtime.
+                // The handler stays installed after the signal stream and the runtime are dropped.
                 drop(signal(kind).expect("failed to install a signal handler"));
             }
         }

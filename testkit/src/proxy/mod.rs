@@ -1,13 +1,14 @@
 //! A fault-injecting proxy, over TCP or in memory.
 //!
 //! The proxy decodes client protocol frames, so a fault can target a byte offset, the n-th request
-//! with an opcode, or its reply. Unframed data, such as a four-letter word, passes through
-//! unchanged. Faults apply to all connections of a [`Proxy`]; triggered faults fire only once.
+//! with a given opcode, or the reply to a request. Unframed data, such as a four-letter word,
+//! passes through unchanged. Faults apply to all connections of a [`Proxy`]. A fault that targets a
+//! specific byte, frame or request fires only once.
 //!
 //! The available faults are:
 //!
 //! * [`stall`](Proxy::stall): one direction stalls while the connection stays open.
-//! * [`blackhole`](Proxy::blackhole): a partition that blocks data, FINs and new connections.
+//! * [`blackhole`](Proxy::blackhole): a partition blocks data, FINs and new connections.
 //! * [`stall_open_connections`](Proxy::stall_open_connections): open connections stall forever, but
 //!   new ones work.
 //! * [`hide_client_close`](Proxy::hide_client_close): the server does not see the client
@@ -15,10 +16,10 @@
 //! * [`delay`](Proxy::delay), [`latency`](Proxy::latency): data arrives late, but in order.
 //! * [`disconnect_all`](Proxy::disconnect_all), [`reset_all`](Proxy::reset_all): every connection
 //!   closes, with FIN or RST.
-//! * [`disconnect_after_bytes`](Proxy::disconnect_after_bytes): the connection closes at a given
-//!   byte.
+//! * [`disconnect_after_bytes`](Proxy::disconnect_after_bytes): the connection closes after a given
+//!   number of bytes.
 //! * [`disconnect_after_frames`](Proxy::disconnect_after_frames): the connection closes after a
-//!   number of replies and events.
+//!   given number of replies and events.
 //! * [`disconnect_at_request`](Proxy::disconnect_at_request): the connection closes before or after
 //!   a request is applied.
 //! * [`drop_next_reply`](Proxy::drop_next_reply): a request is applied, but its reply is lost.
@@ -48,12 +49,14 @@ use self::relay::{Connection, Stream};
 
 use crate::sync::Mutex;
 
-/// The opcode that identifies the client's quorum heartbeat in faults and in [`Proxy::requests`].
+/// The opcode under which the proxy reports the client's quorum heartbeats, both when matching
+/// faults and in [`Proxy::requests`].
 ///
-/// The heartbeat is a multi on the wire, and would otherwise be mistaken for one sent by the test.
+/// On the wire, a heartbeat is a multi request. A separate opcode distinguishes heartbeats from the
+/// multi requests that a test sends.
 pub const HEARTBEAT: OpCode = OpCode::CHECK;
 
-/// Capacity of each direction of an in-memory connection.
+/// The buffer size for each direction of an in-memory connection.
 pub const DUPLEX_BYTES: usize = 1 << 20;
 
 /// One direction of a connection.
@@ -123,7 +126,7 @@ struct Control {
     pre_3_6: bool,
     hide_client_close: bool,
     session_timeout: Option<Duration>,
-    /// Connections up to this number forward nothing.
+    /// Connections are stalled forever if their number, in accept order, is at most this value.
     stalled_up_to: usize,
 }
 
@@ -239,27 +242,30 @@ impl Proxy {
         self.set(|control| control.upstream = Upstream::Tcp(upstream));
     }
 
-    /// Stalls one direction, or resumes it and forwards the buffered data.
+    /// Stalls or resumes traffic in one direction. Data buffered during a stall is forwarded when
+    /// traffic resumes.
     pub fn stall(&self, direction: Direction, stalled: bool) {
         self.set(|control| control.stalled[direction as usize] = stalled);
     }
 
-    /// Stalls both directions and new connections, or resumes them.
+    /// Sets whether the proxy stalls all traffic in both directions, including new connections.
     pub fn blackhole(&self, blackholed: bool) {
         self.set(|control| control.blackholed = blackholed);
     }
 
-    /// Sets the latency of one direction.
+    /// Delays all data sent in `direction` by `delay`.
     pub fn delay(&self, direction: Direction, delay: Duration) {
         self.set(|control| control.delay[direction as usize] = delay);
     }
 
-    /// Sets the one-way latency of both directions.
+    /// Delays all data by `latency` in each direction, so a round trip is delayed by twice that
+    /// amount.
     pub fn latency(&self, latency: Duration) {
         self.set(|control| control.delay = [latency; 2]);
     }
 
-    /// Stalls the open connections forever, like a firewall that has lost their state.
+    /// Stalls all currently open connections forever, as if a firewall had lost its connection
+    /// state.
     pub fn stall_open_connections(&self) {
         let accepted = self.accepted();
         self.set(|control| control.stalled_up_to = accepted);
@@ -286,8 +292,8 @@ impl Proxy {
 
     /// Makes new connections wait up to `grace` for the upstream server to start listening.
     ///
-    /// The proxy has already accepted such a connection, so the client cannot see a refusal and
-    /// retry.
+    /// A directly connected client would see "connection refused" and retry. The proxy accepts the
+    /// connection before it contacts the server, so it has to retry on the client's behalf.
     pub fn wait_for_upstream(&self, grace: Duration) {
         self.set(|control| control.upstream_grace = grace);
     }
@@ -303,7 +309,8 @@ impl Proxy {
         self.set(|control| control.read_only = read_only);
     }
 
-    /// Sets whether the opcodes added in ZooKeeper 3.6 reach the server as unknown ones.
+    /// Sets whether the server appears older than ZooKeeper 3.6. The proxy replaces the opcodes
+    /// added in 3.6 with an opcode that the server does not know.
     pub fn emulate_pre_3_6(&self, pre_3_6: bool) {
         self.set(|control| control.pre_3_6 = pre_3_6);
     }
@@ -313,17 +320,20 @@ impl Proxy {
         self.set(|control| control.session_timeout = Some(timeout));
     }
 
-    /// Forwards `bytes` more bytes in one direction, and closes the connection at the next one.
+    /// Forwards another `bytes` bytes in `direction`, then closes the connection instead of
+    /// forwarding the next byte.
     pub fn disconnect_after_bytes(&self, direction: Direction, bytes: usize) {
         self.faults().bytes_left[direction as usize] = Some(bytes);
     }
 
-    /// Forwards `frames` more frames to the client, and closes the connection at the next one.
+    /// Forwards another `frames` frames to the client, then closes the connection instead of
+    /// forwarding the next frame.
     pub fn disconnect_after_frames(&self, frames: usize) {
         self.faults().frames_left = Some(frames);
     }
 
-    /// Closes the connection at the `nth` request with this opcode; 1 is the next one.
+    /// Closes the connection at the `nth` request with opcode `op`. Counting starts at 1 with the
+    /// next such request.
     pub fn disconnect_at_request(&self, op: OpCode, nth: usize, fate: RequestFate) {
         self.faults().disconnect_at.push((op, nth, fate));
     }

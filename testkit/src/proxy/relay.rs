@@ -18,10 +18,13 @@ use super::{Control, Direction, HEARTBEAT, RequestFate, Shared};
 use crate::raw::{self, Body};
 use crate::sync::Mutex;
 
-/// Larger than any frame in a test, and smaller than any four-letter word read as a length.
+/// The largest length prefix that the proxy treats as the start of a frame.
+///
+/// This is larger than any frame in a test, but smaller than any four-letter word interpreted as a
+/// length prefix.
 const MAX_FRAME_BYTES: usize = 64 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
-/// Chunks in flight per direction before the sender sees backpressure.
+/// The maximum number of chunks buffered in each direction before the sender sees backpressure.
 const MAX_CHUNKS_IN_FLIGHT: usize = 256;
 
 const ADDED_IN_3_6: [OpCode; 3] = [OpCode::ADD_WATCH, OpCode::SET_WATCHES2, OpCode::MULTI_READ];
@@ -177,8 +180,9 @@ impl<'a> Connection<'a> {
                 self.wait_for_arrival(direction, sent).await;
                 let allowed = self.spend_budget(direction, bytes.len());
                 if to.write_all(&bytes[..allowed]).await.is_err() && !hide_client_close {
-                    // The receiving end has closed. Let the opposite direction close the
-                    // connection, once it has forwarded that end's remaining data.
+                    // The destination has closed its socket, but data that it sent earlier may
+                    // still be in flight. The opposite direction forwards that data and then closes
+                    // the connection.
                     return std::future::pending().await;
                 }
                 if allowed < bytes.len() {
@@ -200,8 +204,8 @@ impl<'a> Connection<'a> {
         self.shared.wait_for(is_open).await;
     }
 
-    /// Returns how many of `length` bytes may be forwarded. If that is fewer than `length`, the
-    /// connection must close.
+    /// Returns how many of the next `length` bytes may be forwarded before a fault triggers. If the
+    /// result is less than `length`, the caller must close the connection.
     fn spend_budget(&self, direction: Direction, length: usize) -> usize {
         let mut faults = self.shared.faults();
         if direction == Direction::ToClient
@@ -285,13 +289,14 @@ impl<'a> Connection<'a> {
         }
         match triggered.map(|index| faults.disconnect_at.remove(index).2) {
             Some(RequestFate::Withheld) => return Some(Verdict::Close),
-            // Only the reply proves that the server has applied the request, so close there.
+            // Close the connection when the reply arrives, because only the reply proves that the
+            // server has applied the request.
             Some(RequestFate::Delivered) => self.reply_faults().push((xid, ReplyFault::Close)),
             None => {}
         }
         let replacement = if self.read_only && WRITES.contains(&op) {
-            // Substitute a harmless read, so that the error reply keeps the write's place in the
-            // reply order.
+            // Forward a harmless read instead of the write, and turn its reply into the error. This
+            // keeps the replies in request order.
             self.reply_faults().push((xid, ReplyFault::NotReadOnly));
             raw::request(xid, OpCode::EXISTS, &raw::read("/", false))
         } else if self.shared.control.borrow().pre_3_6 && ADDED_IN_3_6.contains(&op) {

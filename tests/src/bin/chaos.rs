@@ -10,11 +10,11 @@ use tests::chaos::{self, plan};
 
 /// Inject faults into three zk-server processes and check the results that clients observe.
 ///
-/// Members are killed, paused and partitioned, and suffer power loss and full disks. The seed
-/// determines the fault schedule.
+/// The faults include killed and paused members, network partitions, power loss and full disks. The
+/// seed determines the fault schedule.
 ///
-/// Uses the zk-server binary next to this executable. Build it with `cargo build --workspace` and
-/// the same profile.
+/// Uses the zk-server binary next to this executable. Build it with `cargo build --workspace`,
+/// using the same profile as this executable.
 #[derive(Debug, Parser)]
 #[command(max_term_width = 120)]
 struct Args {
@@ -24,8 +24,8 @@ struct Args {
     /// Seed for the fault schedule [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// Test the checker: disable fsync, cut the power, and succeed only if clients detect the data
-    /// loss
+    /// Test the checker itself: disable fsync, simulate a power loss, and succeed only if the
+    /// clients detect lost data
     #[arg(long, conflicts_with_all = ["seconds", "seed"])]
     no_fsync: bool,
 }
@@ -78,7 +78,7 @@ async fn main() -> ExitCode {
         let (steps, directory) = (steps.clone(), directory.clone());
         async move { chaos::run(&server, &directory, &steps).await }
     });
-    // A timeout panics, and the panic hook has already printed the details.
+    // The task panics if it times out. The panic hook has already printed the details.
     match task.await.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(summaries) => {
             println!(

@@ -25,24 +25,26 @@ struct Args {
     /// Number of seeds to run [default: 1, or unlimited with --minutes]
     #[arg(long)]
     seeds: Option<u64>,
-    /// First seed to run [default: the regression seeds, then 0]
+    /// First seed to run [default: run the regression seeds, then start at 0]
     #[arg(long)]
     seed: Option<u64>,
     /// Stop starting new runs after this many minutes
     #[arg(long)]
     minutes: Option<u64>,
-    /// Inject a known server bug and report how many runs it takes to detect; `all` tries each in
-    /// turn
+    /// Inject a known server bug and report how many runs it takes to detect; use `all` to try
+    /// every bug in turn
     #[arg(long, value_name = "NAME", value_parser = bug_names())]
     bug: Option<String>,
-    /// Write the full transcript of the failing run to FILE, or of the first seed if none fails
+    /// Write the full transcript of the failing run to FILE. If no run fails, write the transcript
+    /// of the first seed
     #[arg(long, value_name = "FILE")]
     transcript: Option<PathBuf>,
     /// Test every crash point instead of injecting random faults
     ///
-    /// Crashes a member after each disk operation, and drops its connection or kills its leader
-    /// after each message. The cases cover ensemble startup, epoch changes and every way of syncing
-    /// a learner. With TEXT, runs only the cases whose name contains it.
+    /// Repeats each test case many times, failing at a different point each time: the member
+    /// crashes after a disk operation, or loses its connection or its leader after a message. The
+    /// cases cover ensemble startup, epoch changes and every way of syncing a learner. If TEXT is
+    /// given, runs only the cases whose name contains TEXT.
     #[arg(long, value_name = "TEXT", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["seeds", "minutes"])]
     crash_points: Option<String>,
 }
@@ -114,7 +116,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Searches seeds for each selected injected bug. Fails if any goes undetected.
+/// Injects each selected bug and runs seeds until the bug is detected. Fails if any bug goes
+/// undetected.
 fn find_bugs(
     name: &str,
     first_seed: u64,
@@ -142,7 +145,9 @@ fn find_bugs(
                 bug_triggers: triggered,
                 ..
             }) => {
-                println!("{bug_name}: not found in {runs} runs (triggered in {triggered})");
+                println!(
+                    "{bug_name}: not found in {runs} runs (bug triggered in {triggered} runs)"
+                );
                 all_found = false;
             }
             Err(FailedRun {
@@ -152,7 +157,9 @@ fn find_bugs(
                 error,
             }) => {
                 let (run, triggered) = (index + 1, summary.bug_triggers);
-                println!("{bug_name}: found in run {run} (triggered in {triggered}): {error}");
+                println!(
+                    "{bug_name}: found in run {run} (bug triggered in {triggered} runs): {error}"
+                );
                 if name == bug_name {
                     report_failure(seed, Some(bug), &error, transcript);
                 }
@@ -244,7 +251,8 @@ fn print_transcript(lines: &[String], transcript: Option<&Path>) {
 /// Replays a failing seed with tracing enabled and prints the transcript.
 fn report_failure(seed: u64, bug: Option<Bug>, error: &str, transcript: Option<&Path>) {
     let lines = run_traced(seed, bug);
-    // Runs must be deterministic. If the replay differs, debug that first.
+    // Runs must be deterministic. If the replay ends differently, fix the nondeterminism before
+    // debugging the failure.
     if lines.last().is_none_or(|last| last != error) {
         eprintln!("the replay diverged; the original run failed with: {error}");
     }
@@ -262,7 +270,7 @@ fn write_transcript(file: &Path, lines: &[String]) {
 struct SeedSearch<'a> {
     /// Regression seeds, which run first.
     known_seeds: &'a [u64],
-    /// The first of `seeds` consecutive seeds that run next.
+    /// The start of the range of `seeds` consecutive seeds that runs after the regression seeds.
     first_seed: u64,
     seeds: u64,
     deadline: Option<Instant>,

@@ -1,4 +1,6 @@
-//! Three `zk-server` processes on lossy disks, which reach each other only through proxies.
+//! An ensemble of three `zk-server` processes for chaos tests.
+//!
+//! The members reach each other only through proxies, and their disks can lose unsynced writes.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,18 +21,19 @@ pub struct ChaosCluster {
     program: Program,
     cluster: Cluster,
     disks: Vec<LossyDisk>,
-    /// A proxy for each quorum and election port, with its connecting and listening members.
+    /// The proxies for the quorum and election ports, each with the indices of the member that
+    /// connects and the member that listens.
     proxies: Vec<([usize; 2], Proxy)>,
     /// The number of times a member has exited because its disk was full.
     pub disk_full_exits: usize,
 }
 
 impl ChaosCluster {
-    /// Starts three empty members in `directory` and waits until they serve. `settings` holds extra
-    /// `zoo.cfg` lines.
+    /// Starts three members with no data in `directory`, and waits until they are serving.
+    /// `settings` holds extra `zoo.cfg` lines.
     ///
     /// # Errors
-    /// If ports or a C compiler are not available, or a process fails to start.
+    /// If no ports are free, no C compiler is installed, or a process fails to start.
     pub async fn start(
         program: &Program,
         directory: &Path,

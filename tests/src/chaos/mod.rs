@@ -32,7 +32,7 @@ pub mod plan;
 
 /// The maximum number of diff lines in an error message.
 const MAX_DIFF_LINES: usize = 12;
-/// The number of failed attempts to read the members' data trees before giving up.
+/// How many times reading the members' data trees may fail before the run gives up.
 const MAX_READ_ATTEMPTS: usize = 10;
 
 /// Runs all workloads against an ensemble of `program` while applying `plan`.
@@ -81,7 +81,7 @@ pub async fn run(
     Ok(summaries)
 }
 
-/// Verifies that the checker detects data loss, by cutting the power with `forceSync=no`.
+/// Verifies that the checker detects data loss, by simulating a power loss while `forceSync=no`.
 ///
 /// Returns the violation that the checker reported.
 ///
@@ -120,12 +120,14 @@ pub async fn run_without_fsync(program: &Program, directory: &Path) -> Result<St
 
 /// Waits until all members have the same data tree.
 ///
-/// The trees can still change, because ephemeral and container nodes are being cleaned up.
+/// The trees can still change after the workloads stop, while the servers clean up ephemeral and
+/// container nodes.
 async fn wait_converged(members: &mut ChaosCluster) -> Result<(), String> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut failed_reads = 0;
     loop {
-        // A member may still have been exiting when its disk-full fault was cleared.
+        // A member may exit from a full disk just as that fault is cleared, and then needs a
+        // restart.
         members.wait_all_serving().await?;
         let addrs = members.addrs();
         // Reading a large tree is slow, and nodes deleted in the meantime show up as differences.
@@ -135,7 +137,8 @@ async fn wait_converged(members: &mut ChaosCluster) -> Result<(), String> {
             Ok(None) => return Ok(()),
             Ok(Some(differences)) if is_last => return Err(differences),
             Ok(Some(_)) => {}
-            // Reads can fail during another election, for example after the machine stalls.
+            // Reads can fail if a new election starts, for example because the test machine
+            // stalled.
             Err(reason) => {
                 failed_reads += 1;
                 if failed_reads == MAX_READ_ATTEMPTS {

@@ -9,7 +9,7 @@ use testkit::lossy_disk::Loss;
 pub const MEMBERS: usize = 3;
 /// Every unordered pair of members.
 const PAIRS: [(usize, usize); MEMBERS] = [(0, 1), (0, 2), (1, 2)];
-/// The longest time between two changes, in milliseconds.
+/// The longest time between two steps of a plan, in milliseconds.
 const MAX_STEP_INTERVAL_MS: u64 = 2_500;
 
 /// The state of the network between two members.
@@ -89,7 +89,7 @@ impl fmt::Display for Step {
     }
 }
 
-/// The state of all members and networks at some point in a plan.
+/// The state of every member, and of the network between each pair, at some point in a plan.
 #[derive(Debug)]
 struct ClusterState {
     members: [MemberState; MEMBERS],
@@ -104,7 +104,7 @@ impl ClusterState {
         }
     }
 
-    /// Returns the changes that would each clear an active fault.
+    /// Returns the possible repairs. Each one clears an active fault.
     fn repairs(&self) -> Vec<Change> {
         let members = (0..MEMBERS).filter(|index| self.members[*index] != MemberState::Running);
         let members = members.map(|index| Change::Member(index, MemberState::Running));
@@ -114,10 +114,10 @@ impl ClusterState {
         members.chain(pairs).collect()
     }
 
-    /// Returns the changes that would each inject a new fault.
+    /// Returns the faults that can be injected next.
     ///
-    /// Faults can escalate: a paused or disk-full member can be killed, and a killed one can lose
-    /// power.
+    /// Faults can escalate: a member that is paused or has a full disk can be killed, and a killed
+    /// member can lose power.
     fn faults(&self, rng: &mut fastrand::Rng) -> Vec<Change> {
         let mut faults = Vec::new();
         for (index, (one, other)) in PAIRS.into_iter().enumerate() {
@@ -168,7 +168,8 @@ pub fn generate(seed: u64, duration: Duration) -> Vec<Step> {
     let (mut state, mut steps) = (ClusterState::new(), Vec::new());
     let mut at = Duration::ZERO;
     loop {
-        // Some changes arrive while the members are still reacting to the previous one.
+        // Sometimes use a short interval, so that the members are still reacting to the previous
+        // change.
         let max_interval = if rng.u8(..4) == 0 {
             100
         } else {
@@ -179,7 +180,8 @@ pub fn generate(seed: u64, duration: Duration) -> Vec<Step> {
             break;
         }
         let repairs = state.repairs();
-        // The more faults are active, the likelier a repair, so clients can usually make progress.
+        // Make a repair more likely when more faults are active, so that clients can usually make
+        // progress.
         let choices = match rng.usize(..4) < repairs.len() + usize::from(!repairs.is_empty()) {
             true => repairs,
             false => state.faults(&mut rng),
@@ -232,8 +234,9 @@ mod tests {
         // Six states for each of three members, plus three states for each of three pairs.
         assert_eq!(seen.len(), 27, "{seen:?}");
     }
-    /// Returns whether a two-minute plan has every kind of fault, and a full outage by SIGKILL and
-    /// by both kinds of power loss.
+    /// Returns whether the two-minute plan for `seed` includes every kind of fault. The plan must
+    /// also take down all members at once in three ways: by SIGKILL and by both kinds of power
+    /// loss.
     fn covers_all_faults(seed: u64) -> bool {
         let steps = generate(seed, Duration::from_secs(120));
         let kind = |step: &Step| match step.change {
@@ -252,7 +255,8 @@ mod tests {
         (kinds.len(), together.len()) == (9, 3)
     }
 
-    /// Changing the generator can change this seed; update `.ci/run` to match.
+    /// A change to the plan generator can change which seed comes first. If so, update the seed in
+    /// `.ci/run`.
     #[test]
     fn ci_uses_first_seed_that_covers_all_faults() {
         let seed = (1..).find(|seed| covers_all_faults(*seed)).unwrap();

@@ -21,7 +21,8 @@ use testkit::raw::{self, Body, RawConnection, Received};
 use testkit::server_launcher::ServerLauncher;
 use testkit::wait::WAIT_TIMEOUT;
 
-/// The timeout requested on attach and for implicitly opened sessions.
+/// The session timeout requested when a client reattaches, or opens a session without a `Connect`
+/// step.
 const DEFAULT_SESSION_TIMEOUT_MS: i32 = 800_000;
 
 /// The observations of all clients, step by step.
@@ -244,7 +245,7 @@ pub fn execute(
     Ok(trace)
 }
 
-/// Groups observations by client, and sorts those whose order is unspecified.
+/// Groups observations by client, and sorts them where the protocol leaves their order unspecified.
 fn normalize_order(step: &Step, observations: &mut [Observation]) {
     observations.sort_by_key(|observation| observation.client);
     let closes = match step {
@@ -334,7 +335,8 @@ impl Executor<'_> {
         let Some((session_id, passwd)) = self.clients[client].session.clone() else {
             return Ok(());
         };
-        // See `attach-with-wrong-password` in `HAZARDS`: close the legitimate connection first.
+        // Close the existing connection before sending a wrong password (see
+        // `attach-with-wrong-password` in `HAZARDS`).
         let old = self.clients[client].connection.take();
         let old = if takeover && password == PasswordKind::Correct {
             old
@@ -359,8 +361,8 @@ impl Executor<'_> {
         self.handshake(client, &request, observations)?;
         if let Some(old) = old {
             if self.clients[client].connection.is_none() {
-                // The attach was rejected because of its zxid, so the old connection is still
-                // valid.
+                // The server rejected the attach because of its `last_zxid_seen`, so the old
+                // connection is still valid.
                 self.clients[client].connection = Some(old);
             } else {
                 // See `takeover` in `DIFFERENCES`.
@@ -447,7 +449,8 @@ impl Executor<'_> {
                 return;
             }
         }
-        // The close can arrive any time after the reply, so wait for it within this step.
+        // The server can close the connection at any time after the reply, so wait for the close
+        // within this step.
         if observations
             .last()
             .is_some_and(|observation| observation.observed.closes_connection())
@@ -575,7 +578,8 @@ impl Executor<'_> {
                 for run in entries.chunk_by_mut(same) {
                     run.sort_by(|left, right| left.id.id.cmp(&right.id.id));
                 }
-                // `Debug` hides the hashes, which have to be compared too.
+                // Format the ids separately, because `Debug` hides the password hashes and they
+                // must be compared too.
                 let ids: Vec<_> = entries.iter().map(|entry| entry.id.id.clone()).collect();
                 return format!("{response:?} {ids:?}");
             }

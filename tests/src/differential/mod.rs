@@ -1,4 +1,5 @@
-//! Differential testing: runs one history on two servers and compares the results step by step.
+//! Differential testing: runs the same history (a sequence of client actions) on two servers and
+//! compares the results step by step.
 //!
 //! * [`step`]: the steps of a history. A [`Step`] refers to clients and paths, never to an earlier
 //!   reply, so any subset of a history is also a valid history.
@@ -6,8 +7,9 @@
 //! * [`execute`]: runs a history on one server and records what the clients observe.
 //! * [`shrink`]: reduces a history to a minimal one that still shows a difference.
 //!
-//! Each server runs the history independently. A step completes when every connection has replied
-//! to a ping, so nothing is left in flight and server speed cannot affect the result.
+//! Each server runs the history independently. A step completes when the server has replied to a
+//! ping on every connection, so nothing is left in flight and server speed cannot affect the
+//! result.
 
 pub mod execute;
 pub mod generate;
@@ -37,7 +39,7 @@ pub struct Rules {
 pub const DEVIATIONS_38: &[(&str, &str)] = &[
     (
         "create2-in-multi",
-        "3.8.0 replies with type 1 and no Stat; both results are reduced to the path",
+        "3.8.0 replies with operation type 1 (create) and no Stat; only the path is compared",
     ),
     (
         "exists-unreadable",
@@ -46,70 +48,79 @@ pub const DEVIATIONS_38: &[(&str, &str)] = &[
     ),
     (
         "undecodable-write",
-        "3.8.0 consumes a zxid for a write whose body it cannot decode; only reads are truncated",
+        "3.8.0 consumes a zxid for a write whose body it cannot decode; the test truncates the \
+         body of read requests only",
     ),
-    ("notification-zxid", "3.8.0 sends -1; not compared"),
+    (
+        "notification-zxid",
+        "3.8.0 sends zxid -1 in watch events; the zxid is not compared",
+    ),
     (
         "watch-modes",
         "3.8.0 keeps one watch mode per path and connection; each path gets only one kind of watch",
     ),
     (
         "watcher-types-4-5",
-        "3.8.0 does not support these watcher types; not sent",
+        "3.8.0 does not support watcher types 4 and 5; they are not sent",
     ),
     (
         "check-matches-any-connection",
-        "3.8.0 also matches watches of other connections; checkWatches is not sent",
-    ),
-    (
-        "remove-half-of-persistent",
-        "3.8.0 removes a persistent watch from only one watch table; types 1 and 2 are not sent \
-         for such paths",
-    ),
-    (
-        "check-alone",
-        "3.8.0 never replies to a check outside a multi; not sent",
-    ),
-    (
-        "addWatch-null-path",
-        "3.8.0 returns MARSHALLING_ERROR, while 3.9 and Debian's 3.8.0 store the null path; not \
+        "on 3.8.0, checkWatches also matches the watches of other connections; checkWatches is not \
          sent",
     ),
     (
+        "remove-half-of-persistent",
+        "3.8.0 removes a persistent watch from only one of its watch tables; watcher types 1 and 2 \
+         are not sent for paths with persistent watches",
+    ),
+    (
+        "check-alone",
+        "3.8.0 never replies to a check request outside a multi; such requests are not sent",
+    ),
+    (
+        "addWatch-null-path",
+        "3.8.0 returns MARSHALLING_ERROR, while 3.9 and Debian's 3.8.0 store the null path; \
+         addWatch is never sent with a null path",
+    ),
+    (
         "container-flags-in-multi",
-        "3.8.0 creates a regular node if the flags of a createContainer are not 4; a multi always \
-         uses 4",
+        "3.8.0 creates a regular node if the flags of a createContainer are not 4; the test always \
+         uses flags 4 inside a multi",
     ),
     (
         "null-path-in-multi",
-        "3.8.0 replies with an end header and consumes no zxid, 3.9 does the opposite; not sent",
+        "3.8.0 replies with an end header and consumes no zxid, while 3.9 omits the header and \
+         consumes a zxid; null paths are not sent in a multi",
     ),
     (
         "null-acl-in-multi",
-        "3.8.0 fails the operation, 3.9 fails the whole request; not sent",
+        "3.8.0 fails only the operation, while 3.9 fails the whole request; null ACLs are not sent \
+         in a multi",
     ),
     (
         "bad-flags-in-multi",
-        "3.8.0 fails the operation, 3.9 fails the whole request, and both are acceptable; not sent",
+        "3.8.0 fails only the operation, while 3.9 fails the whole request (either is acceptable); \
+         invalid flags are not sent in a multi",
     ),
 ];
 
-/// Known differences from every Apache ZooKeeper version, which are excluded from the comparison.
+/// Known differences between `zk-server-lite` and all Apache ZooKeeper versions, and how the
+/// comparison avoids each.
 pub const DIFFERENCES: &[(&str, &str)] = &[
     (
         "surrogates",
-        "Apache encodes a character above U+FFFF as six bytes of invalid UTF-8; such paths are not \
-         used where they would be echoed",
+        "Apache encodes a character above U+FFFF as six bytes of invalid UTF-8; paths with such \
+         characters are not used where the server would send them back",
     ),
     (
         "setACL-in-flight",
-        "while a setACL is in flight, Apache checks later requests against the old ACL and \
-         zk-server-lite against the new one; setACL is not pipelined",
+        "while a setACL is in flight, Apache checks later requests against the old ACL, but \
+         zk-server-lite uses the new ACL; setACL is not pipelined",
     ),
     (
         "setWatches-unreadable",
-        "Apache replays events for nodes that the client may not read (CVE-2026-59739), \
-         zk-server-lite does not; setWatches omits nodes that may deny READ",
+        "unlike zk-server-lite, Apache replays events for nodes that the client is not allowed to \
+         read (CVE-2026-59739); setWatches omits nodes that may deny READ",
     ),
     (
         "auth-order",
@@ -118,18 +129,19 @@ pub const DIFFERENCES: &[(&str, &str)] = &[
     ),
     (
         "takeover",
-        "Apache loses track of a session's connection if an earlier one closes late; whether an \
-         attach closes the old connection is not compared",
+        "Apache loses track of a session's current connection if an earlier connection closes \
+         late; the test does not compare whether reattaching closes the old connection",
     ),
     (
         "ephemeral-container-in-flight",
-        "Apache treats a container with ephemeral flags as ephemeral until it is applied; not sent \
-         in a pipeline or multi",
+        "Apache treats a container with ephemeral flags as ephemeral until its create is applied; \
+         such creates are not sent in a pipeline or multi",
     ),
     (
         "quota-after-restart",
-        "Apache recounts usage from its last snapshot and updates it from there, zk-server-lite \
-         recounts from the fully recovered tree; histories with restarts use no quotas",
+        "after a restart, Apache recounts quota usage from its last snapshot and then updates it, \
+         while zk-server-lite recounts from the fully recovered tree; histories with restarts use \
+         no quotas",
     ),
     (
         "quota-in-flight",
@@ -147,16 +159,17 @@ pub const HAZARDS: &[(&str, &str)] = &[
     ),
     (
         "deleteContainer",
-        "3.9 executes it for any client; zk-server-lite rejects it",
+        "3.9 executes deleteContainer for any client; zk-server-lite rejects the request",
     ),
     (
         "createSession",
-        "3.8.0 responds with a frame that is not a valid reply; zk-server-lite rejects it",
+        "3.8.0 responds to createSession with a frame that is not a valid reply; zk-server-lite \
+         rejects the request",
     ),
     (
         "attach-with-wrong-password",
-        "Apache closes the session's legitimate connection first; sent only when the session has \
-         no connection",
+        "Apache closes the session's legitimate connection before it checks the password; a wrong \
+         password is sent only when the session has no connection",
     ),
 ];
 
@@ -168,7 +181,7 @@ pub fn first_difference(left: &Trace, right: &Trace) -> Option<usize> {
         .enumerate()
         .find(|(_, (left, right))| left != right)
         .map(|(index, _)| index);
-    // A trace that stops early ends with the step that explains why.
+    // If all common steps match but one trace is shorter, report the first step that it lacks.
     differing.or_else(|| {
         (left.steps.len() != right.steps.len()).then(|| left.steps.len().min(right.steps.len()))
     })

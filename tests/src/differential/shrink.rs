@@ -1,8 +1,8 @@
 //! Reduces a history to a minimal one that still shows a difference.
 //!
 //! The search removes progressively smaller groups of steps, then single requests from pipelines,
-//! as long as a difference remains. Each attempt needs two fresh servers, so the search has a
-//! timeout and returns the best result so far.
+//! as long as a difference remains. Each attempt needs two fresh servers and is slow, so the search
+//! stops after a timeout and returns the smallest history found so far.
 
 use std::time::{Duration, Instant};
 

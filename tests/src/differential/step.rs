@@ -1,4 +1,4 @@
-//! The steps of a history. They are printable and independent of any server or reply.
+//! The steps of a history. Steps can be printed, and do not depend on any server or earlier reply.
 
 use std::fmt;
 
@@ -22,9 +22,9 @@ pub enum Step {
     Attach {
         /// The client's index.
         client: usize,
-        /// The `last_zxid_seen` it sends.
+        /// The `last_zxid_seen` that the client sends.
         seen: SeenZxid,
-        /// The password it sends.
+        /// The password that the client sends.
         password: PasswordKind,
         /// Whether the old connection stays open during the attach, so the server has to close it.
         takeover: bool,
@@ -57,7 +57,7 @@ pub enum SeenZxid {
     Ahead,
 }
 
-/// The password that an attach sends.
+/// The password that a client sends when it reattaches to its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PasswordKind {
     /// The session's password.
@@ -75,7 +75,7 @@ pub struct Op {
     pub code: OpCode,
     /// The request body.
     pub body: Request<'static>,
-    /// The relative zxid to fill in, for `setWatches` requests.
+    /// For a `setWatches` request, the value to use for its `relativeZxid` field.
     pub relative_zxid: Option<SeenZxid>,
     /// The corruption applied to the encoded body.
     pub corruption: Corruption,
@@ -86,7 +86,7 @@ pub struct Op {
 pub enum Corruption {
     /// Leaves the body intact.
     None,
-    /// Truncates the body to this many thousandths of its length.
+    /// Truncates the body. The value is the fraction to keep, in thousandths.
     Truncate(usize),
     /// Appends this many zero bytes.
     TrailingZeros(usize),

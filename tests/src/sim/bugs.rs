@@ -1,8 +1,8 @@
 //! Known persistence and synchronization bugs that can be injected into the simulation.
 //!
 //! They test the simulator itself: if it cannot detect known bugs, it is unlikely to find new ones.
-//! The bugs are implemented in the simulated disks and network (`world/injected_bugs.rs`), so the
-//! server contains none of their code.
+//! The bugs are implemented in the simulated disks and network (`world/injected_bugs.rs`), not in
+//! the server code.
 
 /// A bug that can be injected into the simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,7 +15,8 @@ pub enum Bug {
     AckBeforeFsync,
     /// On restart, data that a killed process never fsynced is treated as durable.
     NoFsyncOnStart,
-    /// A write queued in the previous role lands after the log is truncated (ZOOKEEPER-4712).
+    /// A write queued during the member's previous role reaches the disk after the log is truncated
+    /// (ZOOKEEPER-4712).
     WriteAfterTruncate,
     /// Truncating the log leaves behind a snapshot that is newer than the truncation point.
     SnapshotSurvivesTruncate,
@@ -32,8 +33,8 @@ pub enum Bug {
     WriteErrorIgnored,
     /// A learner ignores COMMITs that arrive between NEWLEADER and UPTODATE (ZOOKEEPER-4394).
     CommitSkipped,
-    /// Transactions that a member received while syncing as a learner are missing from the
-    /// in-memory history that it later serves as leader (ZOOKEEPER-4925).
+    /// A leader's in-memory committed log lacks the transactions that it received earlier while
+    /// syncing as a learner (ZOOKEEPER-4925).
     CommittedLogGap,
 }
 

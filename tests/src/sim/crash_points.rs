@@ -1,9 +1,10 @@
 //! Exhaustive crash-point testing of startup, epoch changes and learner synchronization.
 //!
-//! Each case crashes a member after every disk operation in turn, during a cold start, an epoch
-//! change, or a DIFF, TRUNC or SNAP sync. The member restarts from whatever survived, and another
-//! member is stopped so that the quorum immediately depends on it. The same is done with the
-//! member's connection dropped, or its leader crashed, after every message in turn.
+//! Each case covers a cold start, an epoch change, or a DIFF, TRUNC or SNAP sync. The case runs
+//! repeatedly, and each run crashes a member one disk operation later than the previous run. The
+//! member restarts from the data that survived, and another member is stopped so that the quorum
+//! immediately depends on the restarted one. Further runs drop the member's connection, or crash
+//! its leader, after each message in turn.
 //!
 //! Faults are enumerated rather than random: the seed is fixed, and every step is tried with every
 //! crash mode.
@@ -45,7 +46,7 @@ const ELECTION_TIME: Duration = Duration::from_millis(1500);
 /// Prepares the ensemble for a case and returns the member under test, which is left stopped.
 type Setup = fn(&mut Scenario) -> Result<usize, String>;
 
-/// A state transition that takes a member several disk operations to persist.
+/// A test case: a state transition that a member needs several disk operations to persist.
 #[derive(Debug, Clone, Copy)]
 pub struct CrashCase {
     /// A description of the transition.
@@ -111,8 +112,8 @@ pub const CRASH_CASES: [CrashCase; 10] = [
 
 /// Runs `case` once per crash point and returns the number of crash points tried.
 ///
-/// For each kind of failure, the crash point advances until the member starts serving before the
-/// failure occurs. `bug` optionally injects a known bug.
+/// Each kind of failure is injected one step later in every run, until the member starts serving
+/// before the failure occurs. `bug` optionally injects a known bug.
 ///
 /// # Errors
 ///
@@ -189,8 +190,8 @@ fn run_crash_point(
         return Ok(false);
     }
     scenario.set_clients_busy(true);
-    // Stop the member's quorum partner, so that nothing can commit without the state that survived
-    // on the member's disk.
+    // Stop one of the other members, so that every quorum depends on the state that survived on
+    // this member's disk.
     let mut others = (0..MEMBERS).filter(|other| *other != member);
     let (one, other) = others
         .next()
@@ -234,7 +235,7 @@ fn leave_uncommitted_tail(
     }
     scenario.world.heal();
     if !others_write {
-        // Restart the others to discard their pending client requests.
+        // Restart the other members to discard their pending client requests.
         (0..MEMBERS).for_each(|member| scenario.world.crash(member, CrashMode::KeepAll));
         scenario.start_all_except(Some(leader));
         scenario.pause_clients();
@@ -248,8 +249,8 @@ fn lose_disk(scenario: &mut Scenario, member: usize) -> Result<usize, String> {
     Ok(member)
 }
 
-/// Wipes a member's disk after arranging for a leader that was itself synced by SNAP, and so lacks
-/// the start of the log.
+/// Sets up a leader that lacks the start of the log because it was once synced by SNAP, then wipes
+/// another member's disk.
 fn lose_disk_after_snap_sync(scenario: &mut Scenario) -> Result<usize, String> {
     let leader = leave_uncommitted_tail(scenario, true, true)?;
     scenario.world.start(leader);
@@ -260,7 +261,7 @@ fn lose_disk_after_snap_sync(scenario: &mut Scenario) -> Result<usize, String> {
     lose_disk(scenario, 0)
 }
 
-/// Crashes the leader and `member`, so that the next quorum needs `member`.
+/// Crashes the leader and `member`, so that no quorum can form until `member` restarts.
 fn lose_leader(scenario: &mut Scenario, member: usize) -> Result<usize, String> {
     scenario.run_for(ELECTION_TIME / 2)?;
     scenario.set_clients_busy(false);
@@ -271,7 +272,8 @@ fn lose_leader(scenario: &mut Scenario, member: usize) -> Result<usize, String> 
     Ok(member)
 }
 
-/// Stops member 0 while the others keep committing, optionally into a new epoch.
+/// Stops member 0 while the other members keep committing. If `spans_epochs` is set, they also
+/// start a new epoch.
 fn fall_behind(scenario: &mut Scenario, spans_epochs: bool) -> Result<usize, String> {
     scenario.run_for(ELECTION_TIME / 2)?;
     scenario.world.crash(0, CrashMode::KeepAll);

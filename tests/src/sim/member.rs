@@ -218,7 +218,7 @@ impl RunningMember {
         }
     }
 
-    /// Pops the next job if it is a rebuild, and returns whether it was.
+    /// Pops the next job if it is a rebuild. Returns `true` if a job was popped.
     pub(super) fn take_rebuild(&mut self) -> bool {
         let is_rebuild = self.jobs.front() == Some(&DiskJob::Rebuild);
         if is_rebuild {

@@ -24,8 +24,8 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Creates a recorder for `members` members that have not started yet. The first `voters` of
-    /// them vote.
+    /// Creates a recorder for an ensemble of `members` members, none of which has started yet. The
+    /// first `voters` members are voters, and the rest are observers.
     #[must_use]
     pub fn new(members: usize, voters: usize) -> Self {
         Self {
@@ -93,7 +93,8 @@ impl Recorder {
         self.logs.on_wipe(member);
     }
 
-    /// Records a command issued by `member`. `to` is the peer it is addressed to, if known.
+    /// Records a command issued by `member`. `to` is the peer that the command is addressed to, if
+    /// known.
     pub fn on_command(&mut self, now: Time, member: usize, to: Option<usize>, command: &Command) {
         if self.is_tracing()
             && let Some(line) = trace::command(member, to, command)
@@ -123,7 +124,7 @@ impl Recorder {
 
     /// Records an event delivered to `member`.
     ///
-    /// A message counts as a session touch only if its connection is still open.
+    /// A message counts as session activity only if the connection that carried it is still open.
     pub fn on_event(&mut self, now: Time, member: usize, is_conn_open: bool, event: &PeerEvent) {
         match event {
             PeerEvent::Persisted(ticket) => {

@@ -58,8 +58,8 @@ fn recv_connect_response(world: &mut World, conn: ClientConnId) -> Option<Connec
 }
 
 /// K2: a leader that resumes from a pause does not yet know that it was replaced. It must not
-/// report a session as expired while the new leader considers it live, even if the session has
-/// timed out locally or is unknown to it.
+/// report a session as expired while the new leader considers the session live. This applies even
+/// if the session has timed out on the old leader, or the old leader has never seen it.
 #[test]
 fn fs_k2_deposed_leader_does_not_report_live_session_as_expired() {
     for seed in 0..20 {
@@ -84,7 +84,7 @@ fn fs_k2_deposed_leader_does_not_report_live_session_as_expired() {
         let conn = connect(&mut world, leader, None);
         let new_session =
             recv_connect_response(&mut world, conn).expect("the new leader accepts new sessions");
-        // Resume both sessions on the old leader, which replies once its pause ends.
+        // Reconnect both sessions to the old leader, which replies once its pause ends.
         let conns = [&old_session, &new_session]
             .map(|session| connect(&mut world, old_leader, Some(session)));
         for conn in conns {
@@ -104,9 +104,10 @@ fn fs_k2_deposed_leader_does_not_report_live_session_as_expired() {
     }
 }
 
-/// W6: a wiped member has recovered only part of its history when the power fails. Transactions
-/// that it had acknowledged now exist only on the leader, which stays down. The member must neither
-/// vote for the third member, whose slow disk lacks them, nor be elected itself.
+/// W6: a member with a wiped disk has recovered only part of its history when the power fails. Some
+/// transactions that it had acknowledged now exist only on the leader, which stays down. The third
+/// member also lacks them, because its disk is slow. The wiped member must not vote for the third
+/// member or be elected itself.
 #[test]
 fn fs_s20_wiped_member_with_partial_log_does_not_vote() {
     for steps in [15, 25, 35] {
@@ -148,10 +149,12 @@ fn lose_disk_and_power(scenario: &mut Scenario, steps: u64) -> Result<(), String
     scenario.finish()
 }
 
-/// Random runs rarely keep a partition for as long as the staleness bound of I14.
+/// Tests the staleness bound (I14) explicitly, because partitions in random runs rarely last long
+/// enough to exceed it.
 #[test]
 fn isolated_members_do_not_serve_stale_reads_during_long_partition() {
-    // A follower, an observer, the leader, and the leader with the observer.
+    // Isolate each of these in turn: a follower, an observer, the leader, and the leader together
+    // with the observer.
     for (seed, group) in (0..).zip([&[0][..], &[3], &[2], &[2, 3]]) {
         let mut scenario = Scenario::new(&mut Rng::with_seed(seed), 3, 1);
         let result = catch_panic(|| {

@@ -18,11 +18,11 @@ use super::scenario::{Scenario, catch_panic};
 pub const REGRESSION_SEEDS: &[u64] = &[
     // The fsync after a log truncation failed, and a power failure restored the truncated entries.
     1_798_070_064_223,
-    // The history continued after a snapshot whose last transaction no client had seen.
+    // New transactions were appended after a snapshot whose last transaction no client had seen.
     1_798_071_319_757,
     // A member that was paused twice received its messages out of order.
     1_798_073_489_946,
-    // A log truncated at the start of an epoch was mistaken for a longer one.
+    // A log that was truncated at the start of an epoch was treated as longer than it was.
     1_798_076_595_490,
 ];
 
@@ -193,11 +193,12 @@ impl Run {
         self.wiped
     }
 
-    /// Switches to a bare quorum that overlaps the running members as little as possible.
+    /// Replaces the running members with a minimal quorum, preferring members that are currently
+    /// stopped.
     ///
-    /// Committed transactions then exist on few disks, so the next leader depends on what the
-    /// others have persisted. The resulting sync is often interrupted, or another member joins
-    /// late.
+    /// Committed transactions then exist on only a few disks, so the next leader depends on what
+    /// the other members have persisted. Often the learner sync that follows is interrupted, or an
+    /// extra member joins late.
     fn change_majority(&mut self, rng: &mut Rng) -> Result<(), String> {
         let (leader, interrupted) = (
             self.scenario.world.leader(),
@@ -222,7 +223,7 @@ impl Run {
         self.scenario
             .world
             .interrupt_next_trunc_or_snap(random_interruption(rng));
-        // With idle clients, the new epoch stays empty for a while.
+        // Sometimes leave the clients idle, so that the new epoch has no transactions for a while.
         self.scenario.set_clients_busy(rng.u8(0..3) > 0);
         if late.is_none() && rng.u8(0..4) == 0 {
             self.scenario.world.isolate(&minority);
@@ -259,8 +260,8 @@ impl Run {
             .run_for(Duration::from_millis(rng.u64(0..100)))
     }
 
-    /// Starts `member` if it is stopped. It may take a snapshot before it learns which of its
-    /// transactions are committed.
+    /// Starts `member` if it is stopped. Sometimes also starts a snapshot, before the member knows
+    /// which of its transactions are committed.
     fn start_member(&mut self, member: usize, rng: &mut Rng) {
         if self.scenario.world.engine(member).is_none() {
             self.scenario.world.start(member);

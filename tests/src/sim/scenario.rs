@@ -12,8 +12,10 @@ use super::World;
 use super::checks::Checks;
 use super::clients::{Client, SharedState};
 
-/// The time allowed for the ensemble to resume serving: twice `initLimit` plus `syncLimit`, the
-/// time to sync with a leader and to detect a failed peer.
+/// The time allowed for the ensemble to resume serving.
+///
+/// This is twice the sum of `initLimit` (the time to sync with a leader) and `syncLimit` (the time
+/// to detect a failed peer).
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs `work` and converts a panic into an error, so that a failed server assertion is reported
@@ -151,7 +153,8 @@ impl Scenario {
                 .all(|client| client.has_acked_write_since(since))
         {
             self.clients.iter_mut().for_each(Client::go_online);
-            // A member may have crashed since, on a disk error that was already pending.
+            // A disk error that was already pending may have crashed a member since the last
+            // `recover` call.
             self.recover();
             if self.world.now() > deadline {
                 return Err(self.liveness_error());

@@ -1,7 +1,7 @@
 //! Corruption of transactions in transit, to make a member's data tree diverge from the leader's.
 //!
-//! This stands in for any cause of tree corruption. A tampered transaction has a valid zxid and
-//! decodes normally; only its digest reveals the problem.
+//! This simulates data tree corruption, whatever its real cause. A tampered transaction has a valid
+//! zxid and decodes normally; only its digest reveals the problem.
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::quorum::QuorumMessage;

@@ -22,7 +22,8 @@ fn env_or(name: &str, default: u64) -> u64 {
     }
 }
 
-/// Usually injects a random fault, which may trigger immediately or on later traffic.
+/// Injects a random fault, or occasionally none. The fault may trigger immediately or on later
+/// traffic.
 fn inject_fault(rng: &mut fastrand::Rng, proxy: &Proxy) {
     let direction = if rng.bool() {
         Direction::ToServer
@@ -48,9 +49,10 @@ fn inject_fault(rng: &mut fastrand::Rng, proxy: &Proxy) {
     }
 }
 
-/// Checks the results of pipelined writes to one node, of which the first `applied` took effect.
+/// Checks the results of pipelined writes to one node, given that the first `applied` writes took
+/// effect.
 ///
-/// Every successful write must be in that prefix, and no `NotDone` write may be.
+/// No later write may report success, and no applied write may report `NotDone`.
 fn check_pipeline(results: &[Result<Stat, Error>], applied: usize, first_version: i32) {
     for (index, result) in results.iter().enumerate() {
         let was_applied = index < applied;
@@ -58,7 +60,7 @@ fn check_pipeline(results: &[Result<Stat, Error>], applied: usize, first_version
             Ok(stat) => {
                 assert!(
                     was_applied,
-                    "write {index} succeeded, but only {applied} were applied"
+                    "write {index} succeeded, but only {applied} writes were applied"
                 );
                 let offset = i32::try_from(index).expect("pipeline index fits in i32");
                 assert_eq!(stat.version, first_version + 1 + offset);
@@ -161,8 +163,8 @@ async fn fs_c18_results_match_server_state_under_random_faults() -> Result<(), E
     // Check coverage: the faults must have hit many pipelines, but not all of them.
     assert!(
         rounds < DEFAULT_ROUNDS || complete > 10 && partial > 10 && unknown > 10,
-        "poor coverage: {complete} complete pipelines, {partial} partial, {unknown} unknown \
-         outcomes"
+        "poor fault coverage: {complete} pipelines fully applied, {partial} interrupted, {unknown} \
+         writes with an unknown outcome"
     );
     Ok(())
 }

@@ -21,7 +21,8 @@ use zk_recipes::{Guard, InterProcessMutex};
 /// Environment variable with the child's server address, runtime flavor and exit mode.
 const CHILD_ENV: &str = "ZK_TEST_LEAVING";
 const LOCK_PATH: &str = "/lock";
-/// Much longer than any test waits, so a test cannot pass through session expiry.
+/// A timeout much longer than any test waits, so that session expiry cannot release the lock and
+/// make a test pass.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(300);
 
 const RUNTIMES: [&str; 2] = ["current_thread", "multi_thread"];
@@ -120,7 +121,8 @@ fn child_main(spec: &str) {
     };
     runtime.block_on(main);
     if mode == "waits" {
-        // A custom stream cannot see the server close, so it waits out the whole grace period.
+        // With a custom stream, the client cannot detect that the server has closed the connection,
+        // so runtime shutdown waits for the whole grace period.
         let start = Instant::now();
         drop(runtime);
         assert!(start.elapsed() >= Duration::from_millis(100));
@@ -166,8 +168,9 @@ fn fs_c16_process_exit_without_close_releases_lock() {
 
 async fn parent_main() {
     let target = Target::start_async(Options::default()).await.unwrap();
-    // Apache ZooKeeper stops reading at the first reply that it cannot deliver. A client with
-    // requests in flight waits only briefly for it, which a loaded server can miss.
+    // Apache ZooKeeper stops reading from a connection once it fails to write a reply, so it can
+    // miss the closeSession request. An exiting client keeps its socket open only briefly, which
+    // may not be long enough for a loaded server. The proxy therefore keeps the server's side open.
     let proxy = Proxy::start(target.addr()).await.unwrap();
     proxy.hide_client_close();
     for flavor in RUNTIMES {

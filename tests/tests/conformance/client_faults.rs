@@ -66,8 +66,8 @@ async fn fs_c4_session_survives_rejection_by_lagging_server() {
             .into(),
     );
     let fixture = SessionFixture::on(server, Duration::from_secs(20)).await;
-    // Use a standalone server, since an ensemble that needed two elections would have a higher
-    // zxid.
+    // Use a standalone server as the lagging one. A fresh ensemble may need two elections, and its
+    // zxid would then be higher than the client's.
     let kind = match Kind::from_env() {
         Kind::Ensemble | Kind::LeaderChurn => Kind::Embedded,
         standalone => standalone,
@@ -138,7 +138,8 @@ async fn fs_c7_client_uses_negotiated_session_timeout() {
 #[tokio::test]
 async fn fs_c9_watch_is_registered_at_most_once_if_reply_is_lost() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
-    // The server registers the watch, then discards it when the connection closes before the reply.
+    // The server registers the watch, but discards it because the connection closes before the
+    // reply is delivered.
     fixture.proxy.drop_next_reply(OpCode::GET_DATA, true);
     let no_retries = fixture.client.without_retries();
     let error = no_retries.get_data("/a").watch().await.unwrap_err();
@@ -236,7 +237,8 @@ async fn fs_c18_applied_writes_form_a_prefix_if_pipeline_is_interrupted() {
         let creates: Vec<_> = (0..PIPELINE_LEN)
             .map(|number| {
                 let (client, path) = (fixture.client.clone(), format!("{parent}/{number}"));
-                // Requests are sent in first-poll order, which is spawn order on a single thread.
+                // Requests are sent in the order in which they are first polled. On a single
+                // thread, that is the order in which the tasks are spawned.
                 tokio::spawn(async move { client.create(path, "").send().await })
             })
             .collect();
@@ -246,8 +248,8 @@ async fn fs_c18_applied_writes_form_a_prefix_if_pipeline_is_interrupted() {
         }
         fixture.proxy.heal();
         wait_connected(&fixture.client).await;
-        // The server has finished with the old connection by now. Receiving a reply also resets the
-        // reconnect backoff.
+        // Once this sync returns, the server has processed all requests from the old connection.
+        // The reply also resets the reconnect backoff.
         fixture.client.sync("/").await.unwrap();
         fixture.direct.sync("/").await.unwrap();
         let mut names = fixture.direct.get_children(&parent).await.unwrap().names;
@@ -291,15 +293,15 @@ async fn fs_k3_healthy_period_is_shorter_if_reply_is_delayed() {
     fixture.client.get_data("/a").await.unwrap();
     let (elapsed, healthy_for) = (sent_at.elapsed(), fixture.client.healthy_for());
     assert!(elapsed >= delay);
-    // The time counts from when the request was sent, not from when the reply arrived. A ping in
-    // between may count from its own send time.
+    // `healthy_for` is measured from when the request was sent, not from when its reply arrived. If
+    // a ping completed in the meantime, it may be measured from when that ping was sent.
     assert!(
         healthy_for <= timeout - delay,
         "{healthy_for:?} after {elapsed:?}"
     );
 }
 
-/// A kind of one-second network outage.
+/// The way in which the network fails during a one-second outage.
 #[derive(Clone, Copy, Debug)]
 enum Interruption {
     /// Open connections are reset, and new ones are closed immediately.

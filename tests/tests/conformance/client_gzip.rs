@@ -23,8 +23,8 @@ async fn data_is_compressed_on_write_and_decompressed_on_read() {
         assert_eq!(gzip.get_data(path).await.unwrap().data, text);
     };
 
-    // After a lost reply, an idempotent retry must compare against the compressed bytes on the
-    // server.
+    // After a lost reply, an idempotent retry must compare the node's data with the compressed
+    // bytes that it sent.
     proxy.disconnect_at_request(OpCode::CREATE2, 2, RequestFate::Delivered);
     let create = gzip.create(&a, text("a")).with_parents().idempotent();
     with_timeout(create.send()).await.unwrap();

@@ -135,7 +135,7 @@ async fn error_mentions_jute_maxbuffer_if_large_request_causes_disconnect() {
     assert!(matches!(error.kind(), ErrorKind::ConnectionLost), "{error}");
     let message = error.to_string();
     assert!(
-        message.contains("set_data of 200022 bytes") && message.contains("jute.maxbuffer"),
+        message.contains("set_data request of 200022 bytes") && message.contains("jute.maxbuffer"),
         "{message}"
     );
     // With a matching `max_request_bytes`, the client rejects the request locally.
@@ -150,7 +150,8 @@ async fn error_mentions_jute_maxbuffer_if_large_request_causes_disconnect() {
         ),
         "{error}"
     );
-    // A recursive delete must split its batches to fit the limit. Together, these paths exceed it.
+    // These paths together exceed the request limit, so a recursive delete must split them across
+    // several batches.
     let root = format!("/{}", "t".repeat(20_000));
     limited.create(&root, "").await.unwrap();
     for number in 0..20 {

@@ -186,8 +186,8 @@ async fn check_watches(client: &Client) {
     );
     client.create("/v/tree", "").await.unwrap();
     assert_eq!(child.await.path.as_str(), "/v");
-    // Use a different path than the persistent watch, since servers before 3.9 cannot keep both on
-    // one.
+    // Use a different path than the persistent watch, since servers before 3.9 cannot keep a
+    // one-shot and a persistent watch on the same path.
     let (_, changed) = client.get_data("/v").watch().await.unwrap();
     client.set_data("/v", "x").await.unwrap();
     client.set_data("/v/tree", "x").await.unwrap();

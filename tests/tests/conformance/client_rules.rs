@@ -51,8 +51,8 @@ async fn or_set_data_writes_once_if_request_or_reply_is_lost() {
     }
 }
 
-/// Another client writes while our request or its reply is lost. That write may be overwritten only
-/// if it came before ours.
+/// Our request or its reply is lost, and another client writes before we retry. The retry may
+/// overwrite the other client's data only if our first attempt was not applied.
 #[tokio::test]
 async fn or_set_data_retry_does_not_overwrite_later_write() {
     let fixture = fixture("others").await;
@@ -78,10 +78,12 @@ async fn or_set_data_retry_does_not_overwrite_later_write() {
         proxy.refuse(false);
         let set = with_timeout(setting).await.unwrap();
         if fate == RequestFate::Withheld {
-            // Our write was not applied, so the retry applies it after theirs.
+            // Our first attempt was not applied, so the retry applies our write after the other
+            // client's.
             assert_eq!(set.unwrap().stat.version, version_at_disconnect + 2);
         } else {
-            // The version advanced by two, so one of the writes may have been ours.
+            // The version advanced by two, so the client cannot tell whether its own write was
+            // applied.
             let error = set.unwrap_err();
             assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
             let current = other.get_data(&fixture.path).await.unwrap();
@@ -90,7 +92,8 @@ async fn or_set_data_retry_does_not_overwrite_later_write() {
     }
 }
 
-/// A versioned read-then-write loop would lose every race here and starve.
+/// Under this much contention, a loop that reads the version and then writes conditionally would
+/// never succeed.
 #[tokio::test]
 async fn or_set_data_completes_under_write_contention() {
     let fixture = fixture("busy").await;
@@ -156,7 +159,7 @@ async fn path_based_acl_is_used_for_parents_multi_and_recipes() {
         assert_eq!(is_open(&path).await, expected, "{path}");
     }
 
-    // Recipes inherit the client's ACLs, also for the parent nodes they create.
+    // Recipes use the client's ACLs for their own nodes and for the parents that they create.
     let mutex = InterProcessMutex::new(&client, format!("{secret}/lock")).unwrap();
     let guard = with_timeout(mutex.acquire()).await.unwrap();
     let node = mutex.participants().await.unwrap().remove(0).path;

@@ -1,4 +1,5 @@
-//! Tests that a session on a faulty network reports exactly what was lost.
+//! Tests that the client accurately reports request outcomes, session state and watch events when
+//! the network fails.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use zk_client::{EventKind, Outcome, SessionState};
 async fn fs_c1_outcome_is_correct_or_unknown_after_mid_frame_disconnect() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     let (mut known, mut unknown) = (0, 0);
-    // This setData request is 37 bytes and its reply is 88. Disconnect before, during and after
-    // each.
+    // This setData request is 37 bytes and its reply is 88 bytes. Disconnect before, during and
+    // after each of the two frames.
     let disconnect_points = (0..40)
         .step_by(3)
         .map(|offset| (Direction::ToServer, offset))
@@ -30,7 +31,7 @@ async fn fs_c1_outcome_is_correct_or_unknown_after_mid_frame_disconnect() {
         fixture.proxy.heal();
         if result.is_err() {
             // The server finishes the old connection's requests before it reattaches the session.
-            // Also get one reply, because otherwise the reconnect backoff keeps growing.
+            // Also complete one request, because only a reply resets the reconnect backoff.
             wait_connected(&fixture.client).await;
             fixture.client.exists("/").await.unwrap();
         }
@@ -50,7 +51,7 @@ async fn fs_c1_outcome_is_correct_or_unknown_after_mid_frame_disconnect() {
                 assert!(error.is_transient(), "{direction:?} {offset}: {error}");
                 assert!(
                     (0..=1).contains(&applied),
-                    "sent twice: {direction:?} {offset}"
+                    "the write was sent twice; disconnected {direction:?} at byte {offset}"
                 );
                 unknown += 1;
                 continue;
@@ -60,7 +61,8 @@ async fn fs_c1_outcome_is_correct_or_unknown_after_mid_frame_disconnect() {
     }
     assert!(
         known > 0 && unknown > 10,
-        "poor coverage: {known} known outcomes, {unknown} unknown"
+        "poor fault coverage: {known} writes with a known outcome, {unknown} with an unknown \
+         outcome"
     );
 }
 

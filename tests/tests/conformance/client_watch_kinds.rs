@@ -1,8 +1,8 @@
 //! Tests that different kinds of watches on one path are independent.
 //!
-//! Each watch must receive exactly its events while others are added and dropped. Servers before
-//! 3.9 keep only one watch mode per path and connection (client-protocol, 8.2), so this test is
-//! most useful on Apache 3.8.
+//! Each watch must receive exactly the events meant for it while other watches are added and
+//! dropped. Servers before 3.9 keep only one watch mode per path and connection
+//! (client-protocol, 8.2), so this test is most useful on Apache 3.8.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};

@@ -133,7 +133,8 @@ async fn server_restart_preserves_session_and_its_watches_and_ephemerals() {
         .unwrap();
     let session = client.session_id();
     let (_, child) = client.get_children("/").watch().await.unwrap();
-    // Use a different path, since servers before 3.9 cannot keep both watches on one.
+    // Use a different path, since servers before 3.9 cannot keep a one-shot and a persistent watch
+    // on the same path.
     let mut recursive = client.watch("/top").recursive().await.unwrap();
     let mut events = subscribe_state(&client).await;
     let target = tokio::task::spawn_blocking(move || {
@@ -220,7 +221,8 @@ async fn watch_node(
                 .expect("exists is retried forever");
             (stat.map(|stat| stat.mzxid), watch)
         };
-        // If the node is still absent, it may have been created and deleted between the reads.
+        // An absent node is exempt, because it may have been created and deleted between the two
+        // reads.
         let is_fresh = zxid != last || zxid.is_none() || event.is_none();
         assert!(is_fresh, "{path}: duplicate event {event:?}");
         last = zxid;
@@ -239,7 +241,7 @@ async fn watch_node(
     }
 }
 
-/// Rereads the nodes under `root` after every event from a recursive watch, including gaps.
+/// Rereads the nodes under `root` after every event from a recursive watch, including `Gap` events.
 async fn watch_tree(client: Client, root: &'static str, seen: Seen) {
     let client = client.with_retry(Retry::new(RetryForever::new(Duration::from_millis(20))));
     let mut changes = client

@@ -1,8 +1,8 @@
 //! One test for each known deviation that the differential test excludes.
 //!
 //! These are differences between Apache ZooKeeper 3.8.0 and 3.9, and between Apache ZooKeeper and
-//! `zk-server`. `zk-server` must match 3.9 or its documented behavior. Apache ZooKeeper must still
-//! show the behavior that justified the exclusion.
+//! `zk-server`. In each case, `zk-server` must either match 3.9 or behave as its own documentation
+//! describes. Apache ZooKeeper must still show the behavior that justified the exclusion.
 
 use std::time::Duration;
 
@@ -292,8 +292,8 @@ fn check_watches_ignores_other_connections_since_3_9() {
     );
 }
 
-/// A create with container flags makes a container on every server. On 3.8.0 the flags also decide
-/// for createContainer, which makes a regular node when they are 0.
+/// A create request with the container flag makes a container on every server. On 3.8.0 the flags
+/// also determine the node type for createContainer, so flags of 0 make a regular node.
 #[test]
 fn create_container_with_zero_flags_returns_stat_in_multi_since_3_9() {
     let mut fixture = Fixture::start();
@@ -371,8 +371,8 @@ fn malformed_write_consumes_zxid_only_on_3_8() {
     assert_eq!(zxids_used, i64::from(fixture.is_38()));
 }
 
-// The remaining tests cover hazards in Apache ZooKeeper. They run against it only where the request
-// can harm nothing but its own connection.
+// The remaining tests send requests that can damage an Apache ZooKeeper server. A test runs against
+// Apache only if, on that version, the request affects nothing but its own connection.
 
 #[test]
 fn delete_container_from_client_is_rejected() {
@@ -435,8 +435,8 @@ fn create_ttl_with_non_ttl_flags_is_rejected() {
             );
         }
     }
-    // Nothing was logged that could break recovery: the server restarts, and the node does not
-    // exist.
+    // The rejected requests must not have logged a transaction that breaks recovery. Check that the
+    // server restarts and that the node does not exist.
     fixture.target.kill().unwrap();
     fixture.target.restart().unwrap();
     let (mut other, _) = RawConnection::session(fixture.target.addr(), 60_000).unwrap();

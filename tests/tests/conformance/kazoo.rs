@@ -161,8 +161,8 @@ for _ in range(2):
     reader.wait_exit().await;
 }
 
-/// kazoo's `Lock` and our mutex each wait only for nodes with their own lock name, so by default
-/// they would not exclude each other.
+/// kazoo's `Lock` and our mutex use different lock names by default, and each waits only for nodes
+/// with its own name. They would not exclude each other, so the mutex must report a conflict.
 #[tokio::test]
 #[ignore = "needs kazoo"]
 async fn default_mutex_reports_conflict_with_kazoo_lock() {

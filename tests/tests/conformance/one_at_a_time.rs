@@ -26,8 +26,8 @@ use zk_recipes::{
     InterProcessSemaphoreMutex, LossReason,
 };
 
-/// Instantiates this file's tests for each recipe. Recipes under `others` skip the tests that need
-/// a guard.
+/// Instantiates this file's tests for each recipe. Recipes listed under `others` skip the tests
+/// that need a guard.
 macro_rules! check {
     (guarded: $($module:ident: $recipe:ty),* ; others: $($other:ident: $unguarded:ty),* $(;)?) => {
         $(mod $module {
@@ -42,7 +42,7 @@ macro_rules! check {
     };
     (@all $recipe:ty) => {
         check!(@each $recipe, "current_thread", [
-            grants_are_fifo
+            contenders_acquire_in_fifo_order
             cancelled_waiter_is_skipped
             curator_604_waiter_requeues_at_back_after_session_expiry
             waiter_keeps_position_across_reconnects
@@ -85,7 +85,7 @@ check! {
         selector: SelectorRecipe;
 }
 
-/// Also checks that fencing tokens increase with each grant.
+/// Also checks that each holder gets a higher fencing token than the previous one.
 async fn contenders_acquire_in_fifo_order<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("fifo").await;
     let observer = fixture.client().await;
@@ -150,8 +150,8 @@ async fn timed_out_acquire_deletes_its_node<R: ExclusiveRecipe + TimedRecipe>() 
     wait_clean::<R>(&fixture, &client).await;
 }
 
-/// The timeout limits only the wait for other contenders, not the requests needed to find that the
-/// lock is free.
+/// The timeout limits only the time spent waiting for other contenders. It does not apply to the
+/// requests that determine whether the lock is free.
 async fn acquire_with_zero_timeout_succeeds_if_lock_is_free<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("no-time").await;
     let client = fixture.client().await;
@@ -251,7 +251,8 @@ async fn holder_and_waiters_fail_when_their_client_is_closed<R: ExclusiveRecipe 
     assert!(late.is_closed(), "{late:?}");
     wait_contenders::<R>(&fixture, &client, 1).await;
     client.close().await.unwrap();
-    // The server deletes the node before it confirms the close, so the guard may see either first.
+    // The server deletes the node before it confirms the close, so the guard may report either the
+    // deletion or the close as the reason for the loss.
     let loss = with_timeout(guard.lost()).await;
     assert!(
         matches!(loss, LossReason::ClientClosed | LossReason::NodeDeleted),
@@ -326,8 +327,8 @@ async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRe
     wait_clean::<R>(&fixture, &observer).await;
 }
 
-/// CURATOR-206 (fs K3): the partitioned holder must detect the loss by its own clock, before
-/// another client acquires the lock.
+/// CURATOR-206 (fs K3): the partitioned holder must use its local clock to detect that it has lost
+/// the lock, before another client acquires it.
 async fn curator_206_lock_is_lost_if_partition_outlasts_session_timeout<
     R: ExclusiveRecipe + TimedRecipe,
 >() {
@@ -365,8 +366,8 @@ async fn curator_206_lock_is_lost_if_partition_outlasts_session_timeout<
     wait_clean::<R>(&fixture, &other).await;
 }
 
-/// Stalls the holder's connection in one or both directions. The two critical sections must not
-/// overlap.
+/// Stalls the holder's connection in one or both directions. The critical sections of the old and
+/// the new holder must not overlap.
 async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
     R: ExclusiveRecipe + TimedRecipe,
 >() {
@@ -399,8 +400,8 @@ async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
             last_step.duration_since(next_start)
         );
         let stopped = stopped.unwrap_err();
-        // The work is normally stopped before the loss is certain. On a busy machine, it may
-        // already be certain.
+        // The work normally stops with `MayHaveExpired`. On a busy machine, the lock may already be
+        // reported as lost by then.
         let may_have_expired = matches!(stopped.kind(), ErrorKind::MayHaveExpired);
         assert!(may_have_expired || stopped.is_lost(), "{stopped}");
         assert_eq!(with_timeout(guard.lost()).await, LossReason::SessionEnded);
@@ -596,7 +597,8 @@ async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_s
     // Not every round hits the race, since the holder's server may be ahead of the waiter's.
     assert!(
         relisted > 0,
-        "no round deleted the predecessor between the list and the watch"
+        "the race was not tested: the predecessor was never deleted between getChildren and \
+         setting the watch"
     );
     wait_clean::<R>(&fixture, &holder).await;
 }

@@ -1,8 +1,8 @@
 //! Shared tests for all recipes that queue contenders, whether exclusive or not.
 //!
 //! They check that cancellation, disconnects and session expiry never leak a node or leave a lock
-//! wrongly held. Guarantees of the exclusive recipes are tested in `one_at_a_time`. Recipe-specific
-//! behavior is tested in each recipe's file.
+//! held by mistake. Guarantees of the exclusive recipes are tested in `one_at_a_time`.
+//! Recipe-specific behavior is tested in each recipe's file.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -25,8 +25,8 @@ use zk_recipes::{
     InterProcessSemaphoreMutex, InterProcessSemaphoreV2, ReadLock,
 };
 
-/// Instantiates this file's tests for each recipe. Recipes under `others` skip the tests that need
-/// a guard.
+/// Instantiates this file's tests for each recipe. Recipes listed under `others` skip the tests
+/// that need a guard.
 macro_rules! check {
     (guarded: $($module:ident: $recipe:ty),* ; others: $($other:ident: $unguarded:ty),* $(;)?) => {
         $(mod $module {
@@ -125,7 +125,8 @@ async fn node_is_deleted_when_reentrant_guards_are_released_concurrently<R: Time
                     scope.spawn(move || {
                         let released = std::pin::pin!(guard.release());
                         waiting.fetch_sub(1, Ordering::AcqRel);
-                        // Spinning would burn a time slice whenever the other thread has no core.
+                        // Yield instead of spinning, which would waste a time slice whenever the
+                        // other thread is not running.
                         while waiting.load(Ordering::Acquire) > 0 {
                             std::thread::yield_now();
                         }
@@ -141,7 +142,8 @@ async fn node_is_deleted_when_reentrant_guards_are_released_concurrently<R: Time
     }
 }
 
-/// CURATOR-678 without a fault: a dropped guard's node must not make the next `try_acquire` fail.
+/// A variant of CURATOR-678 that needs no network fault: a dropped guard's node must not make the
+/// next `try_acquire` fail.
 async fn curator_678_try_acquire_succeeds_right_after_guard_is_dropped<R: TimedRecipe>() {
     let fixture = fixture::<R>("drop-try").await;
     let client = fixture.client().await;
@@ -163,7 +165,8 @@ async fn curator_161_repeated_use_leaks_no_watches<R: LockRecipe>() {
     let clients = [fixture.client().await, fixture.client().await];
     // Five instances share each path, so they contend with each other.
     let mut running = JoinSet::new();
-    // Holds the first path until a watch has been seen, to prove that `watches` finds them.
+    // Hold the lock on the first path until a watch is counted, to prove that `fixture.watches()`
+    // detects the recipe's watches.
     let first = R::on(&clients[0], &format!("{}/0", fixture.path));
     let first = with_timeout(first.acquire()).await.unwrap();
     for instance in 0..INSTANCES {
@@ -192,7 +195,8 @@ async fn curator_161_repeated_use_leaks_no_watches<R: LockRecipe>() {
         max_watches = max_watches.max(fixture.watches().await);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // Allow for a watch on each awaited or held node, plus those being added or removed.
+    // The bound allows one watch on each lock node and one on its predecessor, plus watches that
+    // are being added or removed.
     assert!(max_watches <= INSTANCES * 4, "{max_watches} watches");
     eventually("no watches", WAIT_TIMEOUT, async || {
         (fixture.watches().await == 0).then_some(())
@@ -311,7 +315,7 @@ async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>()
             let held = states.wait_for(|state| *state == HoldState::Held);
             with_timeout(held)
                 .await
-                .expect("hold should survive the disconnect");
+                .expect("the lock should still be held after the disconnect");
             assert_eq!(contender_sessions(&recipe).await, [guard.session_id()]);
             with_timeout(guard.release()).await.unwrap();
             assert_eq!(synced_contender_sessions::<R>(&observer, &path).await, []);
@@ -320,8 +324,8 @@ async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>()
     }
 }
 
-/// A disconnect suspends the hold immediately. It resumes only after the node has been read again
-/// (fs R2).
+/// A disconnect suspends the lock immediately. The lock counts as held again only after its node
+/// has been reread (fs R2).
 async fn fs_r2_lock_is_suspended_after_disconnect_until_node_is_verified<R: TimedRecipe>() {
     let fixture = fixture::<R>("suspended").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -346,7 +350,7 @@ async fn fs_r2_lock_is_suspended_after_disconnect_until_node_is_verified<R: Time
             .count()
     };
     let before = count_reads(&proxy);
-    // Suspension is not a loss, so the work keeps running.
+    // A suspended lock is not lost, so the work keeps running.
     let work = guard.run(async {
         proxy.refuse(false);
         with_timeout(guard.wait_resolved()).await
@@ -355,7 +359,7 @@ async fn fs_r2_lock_is_suspended_after_disconnect_until_node_is_verified<R: Time
     assert!(guard.is_held() && guard.fencing_token() == token);
     assert!(
         count_reads(&proxy) > before,
-        "hold resumed without verifying the node"
+        "the lock left the suspended state without rereading its node"
     );
     guard.release().await.unwrap();
 }
@@ -516,8 +520,8 @@ async fn fs_r1_fenced_write_by_former_holder_fails<R: LockRecipe>() {
 async fn curator_498_node_of_previous_session_is_not_adopted<R: LockRecipe>() {
     let fixture = fixture::<R>("last-session").await;
     let observer = fixture.client().await;
-    // The timeout leaves enough time to inspect the old node between client-side and server-side
-    // expiry.
+    // The session timeout is long enough to inspect the old node after the client has expired the
+    // session, but before the server does.
     let (client, proxy) = fixture.proxied(SHORT_SESSION * 3).await;
     // Create the parents in advance, so that the contender's create is the first request.
     let before = with_timeout(R::on(&observer, &fixture.path).acquire())
@@ -573,8 +577,8 @@ async fn fs_r20_container_path_is_recreated_after_server_deletes_it<R: LockRecip
     }
 }
 
-/// The client cannot know whether the delete or the expiry came first, but the release must not
-/// hang (fs R4).
+/// The client cannot know whether its delete was applied before the session expired, but `release`
+/// must not hang (fs R4).
 async fn fs_r4_release_reports_lost_lock_if_session_expires<R: TimedRecipe>() {
     let fixture = fixture::<R>("expired-release").await;
     let observer = fixture.client().await;

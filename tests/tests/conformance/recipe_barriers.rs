@@ -117,8 +117,8 @@ async fn enter_blocks_until_all_members_arrive() {
     fixture.wait_clean(&observer).await;
 }
 
-/// A member enters because `ready` was created, not because of the member count. By the time the
-/// slow member lists the children, the others are gone.
+/// A member must enter because the `ready` node was created, not because it counted enough members.
+/// By the time the slow member lists the children, the other members are gone.
 #[tokio::test]
 async fn fs_r21_slow_member_enters_after_others_have_left() {
     let fixture = fixture("late").await;
@@ -139,7 +139,7 @@ async fn fs_r21_slow_member_enters_after_others_have_left() {
     .await;
     proxy.stall(Direction::ToClient, true);
     let first = enter(&barrier, 1).await;
-    // The first member leaves without waiting, and `ready` is deleted, as kazoo members do.
+    // Imitate a kazoo member: leave without waiting, and delete `ready`.
     drop(first);
     fixture.wait_children(&client, 2).await;
     client
@@ -221,8 +221,8 @@ async fn late_member_keeps_barrier_open() {
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-318: members must agree on the outcome. One member times out, but the other counts it
-/// before its delete reaches the server.
+/// CURATOR-318: members must agree on whether the barrier opened. One member times out, but the
+/// other member counts it before its delete request reaches the server.
 #[tokio::test]
 async fn curator_318_timed_out_member_enters_if_it_was_already_counted() {
     let fixture = fixture("agree").await;
@@ -249,13 +249,13 @@ async fn curator_318_timed_out_member_enters_if_it_was_already_counted() {
         )
         .await;
         proxy.stall(Direction::ToServer, true);
-        // On timeout, a member removes its watch and then deletes its node. Retry if it timed out
-        // before the stall.
+        // A member that times out removes its watch and then deletes its node. If that began before
+        // the stall, the race was missed, so try again.
         if requests(OpCode::REMOVE_WATCHES) > before[1] {
             proxy.stall(Direction::ToServer, false);
             assert!(
                 with_timeout(entering).await.unwrap().is_none(),
-                "a member that timed out alone must not enter"
+                "a member that timed out before the other one arrived must not enter"
             );
             continue;
         }
@@ -268,7 +268,7 @@ async fn curator_318_timed_out_member_enters_if_it_was_already_counted() {
         let second = with_timeout(entering)
             .await
             .unwrap()
-            .expect("a member that was counted should enter");
+            .expect("a member that was counted before its node was deleted should enter");
         leave(vec![first, second]).await;
         break;
     }
@@ -331,8 +331,8 @@ async fn curator_80_enter_cancelled_at_any_await_point_leaks_nothing() {
     let client = fixture.client().await;
     let barrier = double_barrier(&fixture, &client, 2);
     for point in drop_points(10) {
-        // If the drop point is never reached, `enter` blocks on the missing member until the
-        // timeout drops it.
+        // `enter` may block waiting for the second member before it reaches the drop point. The
+        // timeout then drops it.
         let entered = tokio::time::timeout(SHORT_WAIT, drop_at(barrier.enter(), point)).await;
         assert!(!matches!(entered, Ok(Some(_))));
         fixture.wait_clean(&client).await;

@@ -26,7 +26,7 @@ fn request_count(proxy: &Proxy) -> usize {
     requests.iter().filter(|op| **op != OpCode::PING).count()
 }
 
-/// The change must have taken effect by the time `set` or `remove` returns (fs R3).
+/// `set` and `remove` must not return before their change has taken effect (fs R3).
 #[tokio::test]
 async fn fs_r3_barrier_can_be_set_and_removed_when_replies_are_lost() {
     let fixture = fixture("replies").await;
@@ -133,7 +133,8 @@ async fn fs_r16_member_enters_if_barrier_opened_while_disconnected() {
         .await
         .unwrap();
     assert!(!waiting.is_finished());
-    // The second member leaves immediately, so `ready` may be deleted before the first reconnects.
+    // The second member leaves immediately, so `ready` may be deleted before the first member
+    // reconnects.
     drop(second);
     proxy.refuse(false);
     with_timeout(with_timeout(waiting).await.unwrap().unwrap().leave())
@@ -142,7 +143,7 @@ async fn fs_r16_member_enters_if_barrier_opened_while_disconnected() {
     fixture.wait_clean(&other).await;
 }
 
-/// A member must enter only when all members are present, not on any event that wakes it.
+/// A member must enter only when all members are present, not merely because an event woke it.
 #[tokio::test]
 async fn github_1290_reconnect_does_not_open_barrier() {
     let fixture = fixture("reconnect").await;

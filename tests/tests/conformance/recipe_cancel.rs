@@ -81,7 +81,8 @@ async fn cancelled_queries_leak_no_watches() {
     with_timeout(barrier.set()).await.unwrap();
     // Take a baseline once the long-lived recipes have set their watches.
     let watches = wait_stable("watches", async || {
-        // A round trip, so that a slow reply is not mistaken for silence.
+        // Wait for a round trip between samples, so that the count does not look stable merely
+        // because a reply is slow.
         client.sync("/").await.unwrap();
         fixture.watches().await
     })
@@ -107,7 +108,7 @@ async fn cancelled_queries_leak_no_watches() {
         barrier.wait_timeout(WAIT_TIMEOUT),
     ];
     wait_watch_count(&fixture, watches).await;
-    // Cancelling `leadership` does not cost the latch its position.
+    // The latch keeps its queue position after `leadership` is cancelled.
     assert_eq!(follower.position().await.unwrap(), Some(1));
     with_timeout(leader.close()).await.unwrap();
     drop(with_timeout(follower.leadership()).await.unwrap());
@@ -159,7 +160,8 @@ async fn cancelled_close_and_leave_complete_in_background() {
     .await;
 }
 
-/// One poll is enough for the write to complete in the background.
+/// Once `set_data` has been polled, the write completes in the background even if the future is
+/// dropped.
 #[tokio::test]
 async fn set_data_takes_effect_even_if_cancelled() {
     let fixture = fixture("data").await;
@@ -265,7 +267,8 @@ async fn no_change_is_lost_when_stream_next_is_cancelled() {
         let caught_up = async {
             while !known.iter().eq(members.iter().map(GroupMember::id)) {
                 let Some(change) = drop_after(changes.next(), 1).await else {
-                    // A yield would keep virtual time from advancing.
+                    // Sleep instead of yielding, because yielding would keep virtual time from
+                    // advancing.
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     continue;
                 };

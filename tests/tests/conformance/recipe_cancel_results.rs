@@ -1,4 +1,4 @@
-//! Cancellation and concurrent callers must not lose items, results or errors.
+//! Tests that no item, result or error is lost when calls are cancelled or run concurrently.
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -26,7 +26,8 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("results-{test}")).await
 }
 
-/// Drops `call` once it has sent a multi. The proxy holds the multi until it is healed.
+/// Drops `call` once it has sent a multi request. The proxy holds that request until `heal` is
+/// called.
 async fn cancel_at_multi<T>(proxy: &Proxy, call: impl Future<Output = T>) {
     let before = proxy.requests().len();
     proxy.stall_at_request(&[OpCode::MULTI]);
@@ -96,7 +97,7 @@ async fn put_error_is_reported_by_flush_on_every_clone() {
     with_timeout(one.flush()).await.unwrap_err();
     with_timeout(one.flush()).await.unwrap();
 
-    // Concurrent calls on one handle.
+    // Concurrent `flush` calls on one handle both report the error.
     one.put("1", BAD_ID).in_background().await.unwrap();
     let (first, second) = tokio::join!(with_timeout(one.flush()), with_timeout(one.flush()));
     assert!(first.is_err() && second.is_err());
@@ -203,7 +204,8 @@ async fn at_most_once_requeue_completes_even_if_cancelled() {
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
     let mut consumer = queue.consume_at_most_once();
     queue.put("1").await.unwrap();
-    // A future that is never polled just drops the delivery.
+    // Skip the drop points before the first poll, because an unpolled `requeue` simply drops the
+    // delivery.
     for point in drop_points(3).skip(2) {
         let delivery = next_delivery(&mut consumer).await;
         assert_eq!(item_text(&delivery), "1");
@@ -239,7 +241,7 @@ async fn next_take_returns_item_removed_by_cancelled_take() {
     );
     assert_eq!(with_timeout(queue.take_cancelled()).await.unwrap(), None);
 
-    // A clone that already waits for another item gets the abandoned one.
+    // A clone that is already waiting in `take` receives the item that the cancelled call removed.
     let mut cancelled = Box::pin(queue.take());
     cancel_at_multi(&proxy, cancelled.as_mut()).await;
     proxy.heal();
@@ -252,7 +254,7 @@ async fn next_take_returns_item_removed_by_cancelled_take() {
     assert_eq!(taken.unwrap(), "2");
     drop(clone);
 
-    // Without a next call, the item goes back into the queue.
+    // If the queue handle is dropped before another `take`, the item goes back into the queue.
     queue.put("3").await.unwrap();
     cancel_at_multi(&proxy, queue.take()).await;
     drop(queue);

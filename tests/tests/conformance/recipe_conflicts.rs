@@ -1,6 +1,6 @@
-//! Conflicts between recipes that share a path but do not exclude each other.
+//! Tests for recipes that are used on the same path but cannot exclude each other.
 //!
-//! The later recipe fails with `RecipeConflict`, and the earlier one is unaffected.
+//! The recipe that arrives second fails with `RecipeConflict`, and the first one is unaffected.
 
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
@@ -11,7 +11,8 @@ use zk_recipes::{
     LeaderLatch, LeaderSelector,
 };
 
-/// Node name markers used by Curator and kazoo, and how error messages describe each recipe.
+/// The markers that Curator and kazoo put in node names, each paired with the recipe's description
+/// in error messages.
 const RECIPE_MARKERS: [(&str, &str); 6] = [
     ("lock-", "a mutex"),
     ("latch-", "a leader latch"),
@@ -43,8 +44,8 @@ async fn acquire_fails_when_another_recipe_uses_path() {
     let selector = LeaderSelector::new(&client, path).unwrap();
     for (marker, kind) in RECIPE_MARKERS {
         let node = create_foreign_contender(&client, path, marker).await;
-        // A rejected contender deletes its node in the background. Wait for that, or the next
-        // contender of the same recipe would queue behind it.
+        // A rejected contender deletes its node in the background. Wait for the deletion, or the
+        // next contender of the same recipe would queue behind that node.
         let assert_conflict = async |result: Result<(), Error>| {
             let error = result.unwrap_err();
             assert!(
@@ -102,7 +103,8 @@ async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
     assert!(held.is_held() && lease.is_held());
 }
 
-/// Lease nodes are grandchildren of the path, so listing its children does not reveal them.
+/// Lease nodes are grandchildren of the lock path, so the mutex cannot detect them from its usual
+/// child listing alone.
 #[tokio::test]
 async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
     let fixture = RecipeFixture::new("leases-there").await;

@@ -12,8 +12,8 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("cache-{test}")).await
 }
 
-/// Returns two clients: one sees the server as it is, and the other sees an emulated pre-3.6
-/// server.
+/// Returns two proxied clients. The first sees the server unchanged, and the second sees an
+/// emulated pre-3.6 server.
 async fn new_and_legacy_clients(fixture: &RecipeFixture) -> [(Client, Proxy); 2] {
     let new = fixture.proxied(LONG_SESSION).await;
     let proxy = fixture.server.proxy().await;
@@ -314,8 +314,9 @@ async fn curator_476_cache_stops_when_last_handle_is_dropped_or_client_closes() 
     fixture.wait_clean(&writer).await;
 }
 
-/// Apache ZooKeeper rejects an unknown opcode ahead of the requests in its pipeline, and then
-/// closes the connection. Each cache must see its rejection, even while a write is in flight.
+/// Apache ZooKeeper rejects an unknown opcode before it replies to earlier pipelined requests, and
+/// then closes the connection. Each cache must still see that its addWatch was rejected, even while
+/// a write is in flight.
 #[tokio::test]
 async fn all_caches_on_busy_client_fall_back_to_oneshot_watches() {
     let fixture = fixture("fallback").await;
@@ -323,7 +324,7 @@ async fn all_caches_on_busy_client_fall_back_to_oneshot_watches() {
     let client = proxy.client(LONG_SESSION).await;
     client.create(&fixture.path, "").await.unwrap();
     proxy.emulate_pre_3_6(true);
-    // Otherwise the writes would keep virtual time from advancing.
+    // Without latency, the write loop would keep virtual time from advancing.
     proxy.latency(std::time::Duration::from_millis(1));
     let caches = async {
         for _ in 0..3 {

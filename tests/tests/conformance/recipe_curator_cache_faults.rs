@@ -20,8 +20,8 @@ async fn proxied_client(fixture: &RecipeFixture, is_pre_3_6: bool) -> (Client, P
     (proxy.client(LONG_SESSION).await, proxy)
 }
 
-/// CURATOR-391. Comparing versions and child counts is not enough, because a node that was deleted
-/// and recreated can have the same values as before.
+/// CURATOR-391: comparing versions and child counts is not enough to detect changes, because a node
+/// that was deleted and recreated can have the same values as before.
 #[tokio::test]
 async fn fs_r16_cache_reports_exactly_the_missed_changes_after_reconnect() {
     let fixture = fixture("gap").await;
@@ -151,7 +151,8 @@ async fn fs_r16_cache_converges_after_random_faults() {
                 fixture.kill_session(&client).await;
             }
             let server_state = server_nodes(&writer, root).await;
-            // The cache may match an earlier, identical state while events are still in flight.
+            // A match does not mean that the cache has caught up. It may reflect an earlier,
+            // identical state while events are still in flight.
             eventually("the cache matches the server", WAIT_TIMEOUT, async || {
                 (snapshot_nodes(&cache.snapshot()) == server_state).then_some(())
             })

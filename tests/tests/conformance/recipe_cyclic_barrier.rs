@@ -1,5 +1,5 @@
-//! Tests for `CyclicBarrier`: members pass each generation together despite lost members, cancelled
-//! waits and lost replies.
+//! Tests that the members of a `CyclicBarrier` pass each generation together, even when a session
+//! expires, a wait is cancelled or a reply is lost.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn join(barrier: &CyclicBarrier) -> CyclicMember {
     with_timeout(barrier.join()).await.unwrap()
 }
 
-/// Runs `wait` on a new task, which returns the member along with the result.
+/// Runs `wait` on a new task. The task returns the member along with the result.
 fn spawn_wait(
     mut member: CyclicMember,
 ) -> JoinHandle<(CyclicMember, Result<PassedGeneration, Error>)> {
@@ -66,7 +66,7 @@ async fn wait_empty(fixture: &RecipeFixture, client: &Client) {
     .await;
 }
 
-/// Foreign nodes under `members` neither take a slot nor block the barrier.
+/// Unrelated nodes under `members` must neither take a member's slot nor block the barrier.
 #[tokio::test]
 async fn unrelated_child_nodes_are_not_counted_as_members() {
     let fixture = fixture("foreign-nodes").await;
@@ -159,7 +159,8 @@ async fn generation_costs_three_requests_per_member() {
     }
 }
 
-/// The remaining members wait for a replacement, and the lost member cannot take part again.
+/// When a member's session expires, the other members wait for a replacement. The expired member
+/// cannot take part again.
 #[tokio::test]
 async fn member_is_replaced_after_its_session_expires() {
     let fixture = fixture("replaced").await;
@@ -216,7 +217,7 @@ async fn all_members_fail_if_one_is_lost_and_break_on_loss_is_set() {
         |error: &Error| matches!(error.kind(), ErrorKind::BarrierBroken { generation: 1 });
     let first = spawn_wait(join(&barrier).await);
     wait_arrivals(&barrier, 1).await;
-    // Leaving before the barrier has ever been full does not count as a loss.
+    // A member that leaves before the barrier has ever been full does not break it.
     join(&barrier).await.leave().await.unwrap();
     let (second, victim) = (
         spawn_wait(join(&barrier).await),
@@ -281,7 +282,7 @@ async fn invalid_or_mismatched_config_is_rejected() {
     );
 }
 
-/// Otherwise the member would wait forever for the next generation.
+/// If `wait` did not fail, the member would wait forever for the next generation.
 #[tokio::test]
 async fn wait_fails_when_barrier_node_is_overwritten() {
     let fixture = fixture("overwritten").await;
@@ -342,7 +343,8 @@ async fn join_and_wait_are_rolled_back_when_cancelled() {
     let second = spawn_wait(second);
     assert_eq!(with_timeout(first.wait()).await.unwrap().generation, 0);
     let mut second = with_timeout(second).await.unwrap().0;
-    // Cancel the last arrival at every await point. Either both members pass or neither does.
+    // Cancel the last member's `wait` at every await point. Either both members pass or neither
+    // does.
     for (point, generation) in drop_points(12).zip(1..) {
         let waiting = spawn_wait(second);
         wait_arrivals(&barrier, 1).await;
@@ -361,8 +363,9 @@ async fn join_and_wait_are_rolled_back_when_cancelled() {
     wait_empty(&fixture, &client).await;
 }
 
-/// A member cancels its wait, but the generation completes before its arrival is withdrawn. Its
-/// next `wait` must return that generation immediately so that it does not fall behind.
+/// A member cancels its wait, but the generation completes before the member can withdraw its
+/// arrival. The member's next `wait` must return that generation immediately, or the member would
+/// fall behind.
 #[tokio::test]
 async fn wait_after_cancellation_returns_missed_generation() {
     let fixture = fixture("behind").await;
@@ -397,8 +400,8 @@ async fn wait_after_cancellation_returns_missed_generation() {
     with_timeout(waiting).await.unwrap().1.unwrap();
 }
 
-/// Drops the connection at each request of the last member to arrive, both before and after the
-/// server receives it.
+/// Drops the connection at each request that the last member to arrive sends, both before and after
+/// the server receives the request.
 #[tokio::test]
 async fn barrier_survives_connection_loss_at_each_request() {
     let fixture = fixture("lost").await;

@@ -128,7 +128,8 @@ async fn curator_94_instance_lifetime_depends_on_service_type() {
                 fixture.kill_session(&client).await;
             }
             drop(registration);
-            // The client closes its session only after sending the registration's cleanup.
+            // The client closes its session only after the dropped registration has sent its
+            // cleanup requests.
             drop(client);
             if !is_killed {
                 eventually("the connection is closed", WAIT_TIMEOUT, async || {
@@ -140,7 +141,8 @@ async fn curator_94_instance_lifetime_depends_on_service_type() {
             let left = synced_stat(&observer, &path).await;
             assert_eq!(left.is_some(), survives, "{service_type:?} {is_killed}");
             if survives {
-                // Another client can remove the leftover by registering it again and unregistering.
+                // Another client can remove the leftover instance by registering it again and then
+                // unregistering it.
                 let client = fixture.client().await;
                 let again = discovery(&fixture, &client).register(template.clone());
                 with_timeout(again.unwrap().unregister()).await.unwrap();
@@ -184,7 +186,7 @@ async fn check_takeover(
     with_timeout(first.unregister()).await.unwrap();
 }
 
-/// A restarted process takes over its predecessor's node with identical data.
+/// A restarted process takes over the node of the previous process and writes identical data.
 #[tokio::test]
 async fn no_change_is_reported_if_instance_reregisters_with_same_data() {
     let fixture = fixture("same").await;
@@ -308,7 +310,7 @@ async fn invalid_registrations_are_rejected() {
     assert_eq!(found.unwrap().id, "eve");
 }
 
-/// Matches Curator's behavior.
+/// Curator uses the same default address.
 #[tokio::test]
 async fn address_defaults_to_local_host() {
     let fixture = fixture("address").await;
@@ -401,7 +403,8 @@ async fn provider_skips_disabled_filtered_and_down_instances() {
     assert_eq!(web.instances().await.unwrap().len(), 2);
     web.note_error(&ada);
     assert_eq!(ids(&web.instances().await.unwrap()), ["ben"]);
-    // Updating the payload does not clear the down status, because it is the same process.
+    // Updating the payload does not clear the down status, because the instance is still the same
+    // process.
     let mut second = ada.clone();
     second.payload = Some("second".to_owned());
     with_timeout(registrations["ada"].update(second))

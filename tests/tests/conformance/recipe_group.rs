@@ -100,7 +100,7 @@ async fn member_restart_is_reported_as_a_change_instead_of_a_leave() {
     let fixture = fixture("restart").await;
     let (client, observer) = (fixture.client().await, fixture.client().await);
     let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
-    // The previous process, whose session has not expired yet.
+    // Simulate a previous process whose session has not expired yet.
     let old_client = fixture.client().await;
     let node = format!("{}/ada", fixture.path);
     let create = old_client.create(node, "old").mode(CreateMode::Ephemeral);
@@ -158,7 +158,8 @@ async fn curator_320_member_survives_reconnect_and_rejoins_after_expiry() {
     while next_change(&mut changes).await.members != [rejoined.clone()] {}
 }
 
-/// The displaced member must not take the node back when it rechecks it after a reconnect.
+/// Two members use the same id, and the second takes over the node. The first member must not take
+/// the node back when it rechecks the node after a reconnect.
 #[tokio::test]
 async fn member_does_not_reclaim_its_id_after_takeover() {
     let fixture = fixture("one-id").await;

@@ -11,8 +11,8 @@ use zk_recipes::{
     LeaderState, LossReason, Participant,
 };
 
-/// Starts one latch per id, in order and each on a separate client, and waits until the first one
-/// leads.
+/// Starts one latch per id, in order and each on a separate client. Waits until the first latch is
+/// the leader.
 async fn start_latches<const N: usize>(
     fixture: &RecipeFixture,
     ids: [&str; N],
@@ -49,8 +49,8 @@ async fn wait_participants(latch: &LeaderLatch, expected: &[&str]) {
     .await;
 }
 
-/// Closes each latch once it leads, in any order. Checks that every latch gets a turn and that
-/// fencing tokens increase.
+/// Closes each latch once it becomes leader, in whatever order that happens. Checks that every
+/// latch becomes leader and that fencing tokens increase.
 async fn assert_all_lead(latches: impl IntoIterator<Item = LeaderLatch>, mut last: FencingToken) {
     let mut latches: Vec<_> = latches.into_iter().collect();
     while !latches.is_empty() {
@@ -117,7 +117,7 @@ async fn successor_becomes_leader_and_skipped_latches_are_requeued() {
     assert!(next.fencing_token() > token && !first.is_leading());
     let token = next.fencing_token();
     drop(next);
-    // The three displaced latches requeue in no particular order.
+    // The old leader and the two skipped latches requeue in no particular order.
     eventually("all latches have requeued", WAIT_TIMEOUT, async || {
         let all = successor.participants().await.unwrap();
         assert_eq!(all[0].id(), "named");
@@ -127,7 +127,7 @@ async fn successor_becomes_leader_and_skipped_latches_are_requeued() {
     assert_eq!(
         requests(&proxy),
         before,
-        "the latch queued after the successor sent requests"
+        "the latch behind the successor should not have sent any requests"
     );
     with_timeout(successor.close()).await.unwrap();
     assert_all_lead([first, second, third, last], token).await;
@@ -223,7 +223,7 @@ async fn selector_requeues_after_hand_over() {
 async fn rejected_hand_over_leaves_queue_unchanged() {
     let fixture = RecipeFixture::new("hand-over-refused").await;
     let [(client, first), (_b, second)] = start_latches(&fixture, ["first", "second"]).await;
-    // A node named as Curator and older versions of this crate name them.
+    // Create a latch node with the name format used by Curator and by older versions of this crate.
     let curator_node = format!(
         "{}/_c_870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11-latch-",
         fixture.path
@@ -250,9 +250,9 @@ async fn rejected_hand_over_leaves_queue_unchanged() {
     ));
     assert!(first.is_leading());
     assert_eq!(fixture.children(&client).await, before);
-    // A Curator latch cannot be moved, but it can be the successor.
+    // A hand-over cannot skip a Curator latch, but it can choose one as the successor.
     with_timeout(first.hand_over("java")).await.unwrap();
-    // The two displaced latches requeue in no particular order.
+    // The old leader and the skipped latch requeue in no particular order.
     eventually("all latches have requeued", WAIT_TIMEOUT, async || {
         let all = third.participants().await.unwrap();
         let is_next = all.len() == 4 && all[0].id() == "java" && all[1].id() == "third";
@@ -263,7 +263,8 @@ async fn rejected_hand_over_leaves_queue_unchanged() {
     drop(with_timeout(third.leadership()).await.unwrap());
 }
 
-/// A mutex that shares a path with selectors may be configured to fail if it loses its node.
+/// Skipping a waiter deletes its node. A mutex that shares a path with selectors may be configured
+/// to fail when it loses its node, so it must not be skipped.
 #[tokio::test]
 async fn set_successor_fails_if_it_would_skip_a_waiting_mutex() {
     let fixture = RecipeFixture::new("hand-over-mutex").await;

@@ -64,7 +64,7 @@ async fn latches_report_participants_and_leader() {
     assert_eq!(states, [true, false, false]);
     let timed_wait = second.leadership_timeout(Duration::from_millis(50));
     assert!(with_timeout(timed_wait).await.unwrap().is_none());
-    // A timed-out wait keeps the latch's position in the queue.
+    // The second latch kept its queue position when its wait timed out, so it becomes leader next.
     with_timeout(first.close()).await.unwrap();
     drop(with_timeout(second.leadership()).await.unwrap());
     wait_position(&third, 1).await;
@@ -182,8 +182,8 @@ async fn lost_state_includes_why_leadership_was_lost() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// Also covers CURATOR-644 and CURATOR-652. A new session must lead only through a node that it
-/// created, and the latch never has more than one node.
+/// After session expiry, the latch must become leader only through a node created by its new
+/// session, and must never have more than one node. Also covers CURATOR-644 and CURATOR-652.
 #[tokio::test]
 async fn curator_696_new_session_starts_new_term() {
     let fixture = RecipeFixture::new("leader-session").await;
@@ -227,7 +227,8 @@ async fn curator_504_term_and_queue_position_survive_repeated_reconnects() {
     let mut changes = leader.state_changes();
     wait_leader_state(&mut changes, LeaderState::is_leading).await;
     for _ in 0..20 {
-        // Otherwise the client can reconnect before the latch has seen the disconnect.
+        // Refuse new connections, or the client could reconnect before the latch has seen the
+        // disconnect.
         proxy.refuse(true);
         proxy.disconnect_all();
         wait_leader_state(&mut changes, |state| state == LeaderState::Suspended(token)).await;
@@ -300,7 +301,7 @@ async fn latch_fails_with_recipe_conflict_if_path_is_used_by_lock() {
     fixture.wait_clean(&client).await;
 }
 
-/// The child listing that every acquire performs already reveals the latch.
+/// Every acquire lists the children anyway, and that listing reveals the latch's node.
 #[tokio::test]
 async fn lock_detects_conflicting_latch_without_extra_request() {
     let fixture = RecipeFixture::new("leader-then-lock").await;
@@ -325,8 +326,8 @@ async fn lock_detects_conflicting_latch_without_extra_request() {
             matches!(error.kind(), ErrorKind::RecipeConflict { node } if node.contains("latch-")),
             "{error}"
         );
-        // The rejected lock's node lingers briefly and would conflict with the next attempt's
-        // recipe.
+        // The rejected lock's node is deleted in the background. Wait for the deletion, or the next
+        // attempt would report a conflict with that node instead of the latch's.
         fixture.wait_children(&client, 1).await;
     }
     assert!(latch.is_leading());
@@ -339,7 +340,8 @@ async fn lock_detects_conflicting_latch_without_extra_request() {
     assert_eq!(count(OpCode::GET_CHILDREN2), 1, "{sent:?}");
 }
 
-/// Curator's latches wait on a one-shot watch, which a write to the node would consume.
+/// A waiting Curator latch has a one-shot watch on its predecessor's node. A revocation request
+/// written to that node would consume the watch.
 #[tokio::test]
 async fn revoke_does_not_write_to_latch_node() {
     let fixture = RecipeFixture::new("leader-revoke").await;

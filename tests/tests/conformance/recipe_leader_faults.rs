@@ -53,15 +53,16 @@ fn listing_count(proxy: &Proxy) -> usize {
     listings.count()
 }
 
-/// Also covers CURATOR-18. The latch is closed while creating its node, while reading the queue,
-/// and at every step in between.
+/// The latch is closed while creating its node, while reading the queue, and at every step in
+/// between. Also covers CURATOR-18.
 #[tokio::test]
 async fn curator_3_latch_closed_at_any_point_leaks_nothing() {
     let fixture = fixture("closed").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     proxy.delay(Direction::ToClient, REPLY_DELAY);
-    // The drops come last: a dropped latch's node may appear, briefly, during the next case.
+    // Test dropping after closing, because a dropped latch's node may appear briefly during the
+    // next case.
     for (dropped, has_leader) in [(false, false), (false, true), (true, false), (true, true)] {
         let leader = has_leader.then(|| start_latch(&watcher, &fixture, "leader"));
         if let Some(leader) = &leader {
@@ -91,7 +92,8 @@ async fn curator_3_latch_closed_at_any_point_leaks_nothing() {
     }
 }
 
-/// Also covers CURATOR-394. The first node in the listing is deleted before it can be read.
+/// The leader's node is deleted after the observer lists the children, but before it reads the
+/// node. Also covers CURATOR-394.
 #[tokio::test]
 async fn curator_358_leader_lookup_skips_concurrently_deleted_node() {
     let fixture = fixture("asked").await;
@@ -121,7 +123,7 @@ async fn curator_358_leader_lookup_skips_concurrently_deleted_node() {
     }
 }
 
-/// Every node in the listing is deleted before it can be read.
+/// Every node in the observer's child listing is deleted before the observer can read it.
 #[tokio::test]
 async fn leader_lookup_finds_leader_that_joined_after_listing() {
     let fixture = fixture("came-later").await;
@@ -215,8 +217,8 @@ async fn fs_r22_writes_to_latch_nodes_do_not_stall_election() {
     drop(with_timeout(second.leadership()).await.unwrap());
 }
 
-/// Also covers fs R17. After reconnecting, the observer reports the current leader and skips any
-/// intermediate ones.
+/// After reconnecting, the observer reports only the current leader, not the leaders that came and
+/// went while it was disconnected. Also covers fs R17.
 #[tokio::test]
 async fn fs_r16_observer_reports_current_leader_after_reconnect() {
     let fixture = fixture("cut-off").await;
@@ -252,7 +254,7 @@ async fn fs_r16_observer_reports_current_leader_after_reconnect() {
     assert_eq!(next().await, None);
 }
 
-/// A running term, and a sender that makes its work return the given value.
+/// A watcher for the current term, and a sender that makes the term's work return the sent value.
 type WorkHandle = (GuardWatcher, oneshot::Sender<u32>);
 
 type RunResult = Result<Result<u32, ()>, zk_recipes::Error>;

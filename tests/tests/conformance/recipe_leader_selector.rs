@@ -1,5 +1,5 @@
-//! Tests for `LeaderSelector`, whose work starts and stops with the leadership. It queues the same
-//! way as a mutex.
+//! Tests for `LeaderSelector`, which runs the caller's work for as long as it is the leader. A
+//! selector queues the same way as a mutex.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,7 +27,8 @@ fn requeuing_selector(client: &Client, fixture: &RecipeFixture) -> LeaderSelecto
     builder.build().unwrap()
 }
 
-/// Returns work that sends its term to `terms` and then runs until it is dropped.
+/// Returns a work closure that sends each term's `GuardWatcher` to `terms` and then runs until it
+/// is dropped.
 fn endless_work(
     terms: &mpsc::UnboundedSender<GuardWatcher>,
 ) -> impl FnMut(GuardWatcher) -> std::pin::Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + use<>
@@ -141,7 +142,7 @@ async fn pending_requeue_is_discarded_when_run_is_cancelled() {
     assert_eq!(terms, 1);
 }
 
-/// The timeout applies only to the first term, and a selector that times out leaves the queue.
+/// The timeout limits only the wait for the first term. A selector that times out leaves the queue.
 #[tokio::test]
 async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
     let fixture = RecipeFixture::new("selector-limit").await;
@@ -289,7 +290,7 @@ async fn work_is_cancelled_when_leader_node_is_deleted() {
     );
 }
 
-/// CURATOR-460. The old leader also requeues once the partition heals.
+/// CURATOR-460. Also checks that the old leader requeues once the partition heals.
 #[tokio::test]
 async fn partitioned_leader_cancels_its_work_before_next_leader_starts() {
     let fixture = RecipeFixture::new("selector-partition").await;
@@ -439,7 +440,8 @@ async fn observer_tracks_leaders_without_participating() {
     assert!(with_timeout(leaders.next()).await.is_none());
 }
 
-/// Curator does requeue after an error, so the difference is logged.
+/// Unlike Curator, a selector with `auto_requeue` leaves the election when its work returns an
+/// error. It logs a warning so that the difference does not go unnoticed.
 #[tokio::test]
 async fn selector_with_auto_requeue_logs_warning_if_work_fails() {
     let (log, _guard) = LogCapture::start(Level::WARN);

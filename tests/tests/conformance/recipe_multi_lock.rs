@@ -93,7 +93,8 @@ async fn build_rejects_empty_list_duplicate_locks_and_mixed_namespaces() {
     }
 }
 
-/// The first lock is lost while waiting for the second. Both are reacquired in the original order.
+/// The multi-lock loses its first lock while it waits for the second. It must then acquire both
+/// locks again in the original order.
 #[tokio::test]
 async fn lock_lost_during_acquire_is_reacquired() {
     let fixture = fixture("lost").await;

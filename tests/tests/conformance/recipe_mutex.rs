@@ -52,7 +52,8 @@ async fn lock_node_matches_curator_format() {
     fixture.wait_clean(&client).await;
 }
 
-/// Also covers Netflix 307. Parent nodes accumulate forever unless they are containers.
+/// Parent nodes would accumulate forever if they were not containers. Also covers Netflix
+/// issue 307.
 #[tokio::test]
 async fn netflix_29_parents_are_containers() {
     let fixture = RecipeFixture::new("containers").await;
@@ -62,7 +63,8 @@ async fn netflix_29_parents_are_containers() {
     let requests = proxy.requests();
     let count = |op| requests.iter().filter(|seen| **seen == op).count();
     assert!(count(OpCode::CREATE_CONTAINER) >= 3, "{requests:?}");
-    // The only regular creates are for the lock node: one `NoNode` failure and its retry.
+    // Only the lock node uses a regular create: one attempt that fails with `NoNode`, and one
+    // retry.
     assert_eq!(
         (count(OpCode::CREATE2), count(OpCode::CREATE)),
         (2, 0),
@@ -173,7 +175,7 @@ async fn try_acquire_sends_no_writes_if_lock_is_held() {
     fixture.wait_clean(&client).await;
 }
 
-/// Also covers Netflix 281.
+/// Also covers Netflix issue 281.
 #[tokio::test]
 async fn curator_43_mutex_ignores_unrelated_child_nodes() {
     let fixture = RecipeFixture::new("stray").await;
@@ -428,9 +430,9 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
     }
     let sent = proxy.requests().split_off(before);
     let count = |op| sent.iter().filter(|seen| **seen == op).count();
-    // Each woken waiter except the first lists the queue once; a herd would need about 20,000
-    // listings. On a slow machine, a waiter lists once more if it waits on its own client long
-    // enough for that to be logged.
+    // Each woken waiter except the first lists the queue once. A herd effect would cause about
+    // 20,000 listings. On a slow machine, a waiter that has waited a long time lists the queue once
+    // more, to decide whether to log the "possible deadlock" warning.
     let lists = count(OpCode::GET_CHILDREN2);
     assert!((199..400).contains(&lists), "{lists} listings");
     assert_eq!(count(OpCode::DELETE), 200);
@@ -447,8 +449,8 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// A waiter with one predecessor acquires the lock as soon as that node is deleted. With two
-/// predecessors it must list the queue again.
+/// A waiter with one node ahead of it acquires the lock as soon as that node is deleted. A waiter
+/// with two nodes ahead of it must list the queue again after a deletion.
 #[tokio::test]
 async fn next_waiter_acquires_lock_without_relisting_queue() {
     let fixture = RecipeFixture::new("first-in-line").await;
@@ -508,7 +510,8 @@ async fn curator_41_cleanup_failure_does_not_mask_original_error() {
     assert_eq!(error.code(), Some(ErrorCode::NO_CHILDREN_FOR_EPHEMERALS));
     client.delete(&fixture.path).await.unwrap();
 
-    // The lock node cannot be read, and the parent's ACL makes the cleanup delete fail too.
+    // Make the lock node unreadable, so that the acquire fails. The parent's ACL then makes the
+    // cleanup fail too, because it forbids deletes.
     use zk_proto::{Acl, Perms};
     let mut no_delete = Acl::open_unsafe();
     no_delete.perms = Perms::READ | Perms::CREATE | Perms::ADMIN;
@@ -563,7 +566,8 @@ async fn invalid_paths_and_lock_names_are_rejected_locally() {
     }
 }
 
-/// The server closes the connection on an oversized frame, and would do so again on every retry.
+/// The server would close the connection on an oversized frame, and again on every retry, so the
+/// data must be rejected before it is sent.
 #[tokio::test]
 async fn oversized_node_data_is_rejected_locally() {
     let fixture = RecipeFixture::new("large").await;

@@ -15,8 +15,8 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, holder, participant_pat
 use zk_client::Client;
 use zk_recipes::{InterProcessMutex, Owner, Revoker};
 
-/// A client behind a slow proxy whose futures are cancelled, and a direct client that checks for
-/// leaks.
+/// A fixture with two clients. `client` runs the cancelled futures through a slow proxy, and
+/// `watcher` connects directly to check for leaks.
 struct Scenario {
     fixture: RecipeFixture,
     watcher: Client,
@@ -44,7 +44,7 @@ impl Scenario {
         let tasks_while_held = alive_tasks();
         warm.release().await.expect("the lock is still held");
         let idle_tasks = eventually(
-            "the hold task exits after release",
+            "the guard's background task exits after release",
             WAIT_TIMEOUT,
             async || {
                 let now = alive_tasks();
@@ -76,8 +76,8 @@ impl Scenario {
         .await;
     }
 
-    /// Cancels `op` after one poll, then two, and so on until a run completes. Calls `after` with
-    /// the poll count after each run.
+    /// Runs `op` repeatedly, cancelling it after one poll, then two, and so on until a run
+    /// completes. After each run, calls `after` with the number of polls.
     async fn cancel_at_each_poll<T>(
         &self,
         mut op: impl AsyncFnMut() -> T,
@@ -215,7 +215,8 @@ async fn cancelled_try_acquire_leaks_nothing() {
     scenario
         .cancel_at_each_poll(attempt, async |_| scenario.wait_no_leaks().await)
         .await;
-    // Repeat while a dropped guard's node is being deleted, which `try_acquire` waits for.
+    // Repeat the test right after dropping a guard, when `try_acquire` must first wait for that
+    // guard's node to be deleted.
     let again = async || {
         drop(mutex.try_acquire().await.unwrap());
         mutex.try_acquire().await.unwrap()
@@ -225,7 +226,8 @@ async fn cancelled_try_acquire_leaks_nothing() {
         .await;
 }
 
-/// Of two concurrent attempts, the loser deletes its node and may be cancelled while doing so.
+/// When two `try_acquire` calls race, the loser deletes its node. It may be cancelled during that
+/// delete.
 #[tokio::test]
 async fn try_acquire_cancelled_after_losing_race_leaks_nothing() {
     let scenario = Scenario::new("try-second").await;

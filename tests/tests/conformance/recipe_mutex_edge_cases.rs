@@ -1,5 +1,5 @@
-//! Edge cases for `InterProcessMutex`: namespaces, contended owners, panics, runtime shutdown,
-//! revocation floods, deleted parents, foreign children and ACLs.
+//! Edge cases for `InterProcessMutex`: namespaces, owners shared between tasks, panics, runtime
+//! shutdown, floods of revocation requests, deleted parents, unrelated child nodes and ACLs.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -114,8 +114,7 @@ async fn acquire_fails_with_no_node_if_chroot_is_missing() {
 
 // --- Owners, tasks, runtimes
 
-/// Many tasks share one mutex and two owners. Every acquire must be releasable, and no task may
-/// starve.
+/// Many tasks share one mutex and two `Owner`s. Every release must succeed, and no task may starve.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn curator_376_lock_is_always_released_when_tasks_share_owners() {
     let fixture = RecipeFixture::new("hammer").await;
@@ -233,7 +232,7 @@ async fn lock_stays_held_after_runtime_shutdown_until_blocking_work_ends() {
     guard.unwrap().unwrap().release().await.unwrap();
 }
 
-/// Nothing may panic, and no node or watch may leak.
+/// Shutting down the runtime must not cause a panic, or leak a node or watch.
 #[tokio::test]
 async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
     let fixture = RecipeFixture::real("shutdown").await;
@@ -244,8 +243,8 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
         .enable_all()
         .build()
         .unwrap();
-    // The second runtime hosts a client, a task with a guard, and a waiter. Another guard is moved
-    // out of it.
+    // The second runtime runs a client, a task that holds a guard, and a waiter. One more guard is
+    // returned to the test, so it outlives that runtime.
     let addr = fixture.server.addr();
     let path = fixture.path.clone();
     let inner = runtime.spawn(async move {
@@ -261,7 +260,8 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
         (client, guard)
     });
     let (inner_client, moved_guard) = with_timeout(inner).await.unwrap();
-    // It also hosts the hold task for a lock whose client runs on the test's runtime.
+    // The second runtime also runs the background task of a guard whose client is on the test's
+    // runtime.
     let mutex = InterProcessMutex::new(&outside, format!("{}-outside", fixture.path)).unwrap();
     let orphaned_guard = {
         let mutex = mutex.clone();
@@ -319,7 +319,7 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
         .release()
         .await
         .unwrap();
-    // The other client's session was never closed, so the server expires it.
+    // The client on the second runtime never closed its session, so the server expires the session.
     fixture.wait_clean(&watcher).await;
 }
 
@@ -395,8 +395,8 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
     let token = guard.fencing_token();
     let waiter = spawn_waiter(&fixture, &client, &fixture.mutex(&other), 2).await;
     // Delete atomically, because separate deletes would race with the requeuing waiter. Delete the
-    // waiter's node first; if the waiter saw the holder's deletion first, it would get a guard that
-    // is lost immediately.
+    // waiter's node first. If the waiter saw the holder's node disappear first, it would acquire
+    // the lock and lose it immediately.
     let queue = participant_paths(&fixture.mutex(&client)).await;
     let mut multi = client.multi();
     for path in [queue[1].as_str(), queue[0].as_str(), &fixture.path] {
@@ -427,9 +427,9 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
         .unwrap();
 }
 
-/// After 2^31 - 1 creates the parent's sequence counter saturates: nodes share a number, and
-/// pipelined creates get negative ones. Ordering such nodes by name used to allow two holders at
-/// once.
+/// After 2^31 - 1 creates, the parent's sequence counter saturates. Nodes then share a sequence
+/// number, and pipelined creates get negative numbers. Ordering such nodes by name used to allow
+/// two holders at once.
 #[tokio::test]
 async fn queue_order_survives_sequence_counter_overflow() {
     let scratch = tempfile::TempDir::new().unwrap();
@@ -521,7 +521,7 @@ async fn queue_order_survives_sequence_counter_overflow() {
     );
 }
 
-// --- Foreign children
+// --- Unrelated child nodes
 
 #[tokio::test]
 async fn mutex_ignores_children_with_malformed_names() {
@@ -622,8 +622,8 @@ async fn authenticated_client(fixture: &RecipeFixture, user: &str) -> Client {
 async fn only_same_identity_can_wait_for_lock_with_creator_only_acl() {
     let fixture = RecipeFixture::new("creator-only").await;
     let watcher = fixture.client().await;
-    // Create the parent here; otherwise it would get the first contender's ACL and lock out the
-    // rest.
+    // Create the parent up front. Otherwise it would get the first contender's ACL, which denies
+    // access to other identities.
     watcher.create(&fixture.path, "").await.unwrap();
     let mut locks = Vec::new();
     for user in ["ann", "ann", "bob"] {

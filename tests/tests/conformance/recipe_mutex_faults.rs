@@ -66,7 +66,8 @@ async fn curator_190_retried_create_adds_protection_prefix_once() {
         .unwrap();
     let name = guard.path().name().unwrap();
     assert_eq!(name.matches("_c_").count(), 1, "{name}");
-    // Failed attempts must not be cleaned up, because the successful attempt uses the same name.
+    // The mutex must not delete anything after a failed attempt, because the successful attempt
+    // uses the same node name.
     client.sync(&fixture.path).await.unwrap();
     let sent = proxy.requests().split_off(before);
     let count = |op| sent.iter().filter(|seen| **seen == op).count();
@@ -108,9 +109,9 @@ async fn curator_45_cancelled_acquire_leaks_no_node_if_create_reply_is_lost() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// The client is also dropped while disconnected, so no task remains to find the orphaned node. The
-/// client must still close its session so that the node does not linger until the session times
-/// out.
+/// The acquire is cancelled and the client is dropped while disconnected, so no task remains to
+/// find the orphaned node. The client must still close its session so that the node does not linger
+/// until the session times out.
 #[tokio::test]
 async fn curator_45_cancelled_acquire_leaks_no_node_if_client_is_dropped() {
     let fixture = RecipeFixture::new("abandoned-gone").await;
@@ -192,7 +193,7 @@ async fn recreated_node_with_same_name_is_not_adopted() {
     proxy.refuse(false);
     assert_eq!(with_timeout(guard.lost()).await, LossReason::NodeDeleted);
     assert!(guard.verify().await.unwrap_err().is_lost());
-    // The waiter requeues after the recreated nodes, which look like other contenders.
+    // The waiter treats the recreated nodes as other contenders and requeues behind them.
     let queue = eventually("the waiter has requeued", WAIT_TIMEOUT, async || {
         let now = participant_paths(&fixture.mutex(&watcher)).await;
         (now.len() == 3).then_some(now)
@@ -211,8 +212,8 @@ async fn recreated_node_with_same_name_is_not_adopted() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// Queuing a second node after the owner's suspended one would deadlock for the rest of the
-/// session.
+/// An owner must reenter its suspended lock. If it queued a second node behind its first one
+/// instead, it would deadlock for the rest of the session.
 #[tokio::test]
 async fn owner_reenters_suspended_lock_but_not_lost_lock() {
     let fixture = RecipeFixture::new("owner-doubt").await;
@@ -316,14 +317,15 @@ async fn curator_604_first_contender_requeues_if_session_expires_before_create_r
     guard.release().await.unwrap();
 }
 
-/// Also covers CURATOR-498 and fs C3. The client has expired its session locally and opened a new
-/// one, while the server still keeps the old session's node at the head of the queue. That node no
-/// longer belongs to the client.
+/// The client has expired its session locally and opened a new one, but the server still has the
+/// old session's node at the head of the queue. That node no longer belongs to the client. Also
+/// covers CURATOR-498 and fs C3.
 #[tokio::test]
 async fn curator_604_node_from_previous_session_does_not_grant_lock() {
     let fixture = RecipeFixture::new("last-session").await;
     let watcher = fixture.client().await;
-    // Long enough to inspect the old node between client-side and server-side expiry.
+    // The session timeout is long enough to inspect the old node after the client has expired the
+    // session, but before the server does.
     let (client, proxy) = fixture.proxied(SHORT_SESSION * 3).await;
     with_timeout(fixture.mutex(&watcher).acquire())
         .await
@@ -332,8 +334,8 @@ async fn curator_604_node_from_previous_session_does_not_grant_lock() {
         .await
         .unwrap();
     let mutex = fixture.mutex(&client);
-    // Deliver the create's reply but drop the listing's. Once stalled, reconnect attempts keep the
-    // session alive on the server while the client receives nothing.
+    // Deliver the create reply but drop the getChildren reply. After the stall below, the client
+    // receives nothing, but its reconnect attempts keep the session alive on the server.
     proxy.drop_next_reply(OpCode::GET_CHILDREN2, false);
     let acquiring = tokio::spawn(async move { mutex.acquire().await });
     fixture.wait_children(&watcher, 1).await;

@@ -22,7 +22,8 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("reuse-{test}")).await
 }
 
-/// Runs `call`, and delays its first request with one of `ops` until `interference` is done.
+/// Runs `call`, and stalls its first request whose opcode is in `ops` until `interference` has
+/// completed.
 async fn race<T, U>(
     proxy: &Proxy,
     ops: &[OpCode],
@@ -125,7 +126,7 @@ async fn fenced_write_of_old_guard_fails_in_new_session() {
     fixture.kill_session(&client).await;
     with_timeout(guard.lost()).await;
     fixture.wait_children(&other, 0).await;
-    // Recreate the lock node, as restoring an export would.
+    // Recreate the lock node, as if it had been restored from an export.
     let restore = other.create(guard.path(), "").with_parents();
     restore.await.unwrap();
     with_timeout(guard.fenced_multi().commit())
@@ -182,7 +183,8 @@ async fn stale_delivery_cannot_affect_newer_claim_on_same_item() {
     }
 }
 
-/// Reading the claim before deleting it would not be enough here.
+/// Another consumer claims the item while the old claim's delete is in flight, so reading the claim
+/// before deleting it would not protect the new claim.
 #[tokio::test]
 async fn in_flight_release_does_not_delete_newer_claim() {
     let fixture = fixture("release").await;
@@ -293,10 +295,11 @@ async fn slow_member_does_not_delete_ready_node_of_next_round() {
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let ready = format!("{}/ready", fixture.path);
-    // Keeps the server from deleting the path.
+    // Create the barrier path as a regular node, so that the server does not delete it when it is
+    // empty.
     other.create(&fixture.path, "user data").await.unwrap();
-    // This name sorts first, so our member deletes its own node immediately and then waits for this
-    // one.
+    // This fake member's name sorts first, so on `leave` our member deletes its own node
+    // immediately and then waits for the fake member.
     let first = format!("{}/00000000-0000-0000-0000-000000000000", fixture.path);
     other.create(&first, "").await.unwrap();
     let barrier = DistributedDoubleBarrier::new(&client, &fixture.path, 2).unwrap();
@@ -344,7 +347,8 @@ async fn member_indexes_are_unique_if_cyclic_barrier_is_recreated_during_join() 
     let slow = CyclicBarrier::new(&client, &fixture.path, 3).unwrap();
     let fast = CyclicBarrier::new(&other, &fixture.path, 3).unwrap();
     for stays in [false, true] {
-        // Bring the member list to the same version that its replacement will reach.
+        // Advance the `members` node to the version that it will have again after it is recreated,
+        // so that a version check alone cannot tell the two nodes apart.
         let first = fast.join().await.unwrap();
         let second = fast.join().await.unwrap();
         first.leave().await.unwrap();
@@ -464,8 +468,8 @@ async fn atomic_update_is_retried_if_value_is_recreated() {
     let fixture = fixture("atomic").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    // Race with and without a commit marker from an earlier write, and both before and after the
-    // marker is created.
+    // Run the race with a commit marker left by an earlier write, and without one. In the second
+    // case, recreate the value both before and after the update creates its marker.
     let cases: [(bool, &[OpCode]); 3] = [
         (true, &[OpCode::MULTI]),
         (false, &[OpCode::MULTI]),

@@ -26,7 +26,8 @@ async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
     let queue = participant_paths(&mutex).await;
     assert_eq!(first.path(), Some(queue[1].as_path()));
     for polls in 1..6 {
-        // Once its watches are set, the future is not polled again, so it needs a timeout.
+        // Once the future has set its watches, nothing wakes it, so it may never reach the poll
+        // count. The timeout drops it in that case.
         let wait = drop_after(first.wait(), polls);
         let waited = tokio::time::timeout(Duration::from_millis(20), wait).await;
         assert!(!matches!(waited, Ok(Some(_))));
@@ -39,7 +40,7 @@ async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
     let held = with_timeout(first.wait()).await.unwrap();
     assert_eq!(held.path(), queue[1].as_path());
     assert_eq!(first.path(), None);
-    // Waiting again rejoins at the back of the queue.
+    // Calling `wait` again after the lock was acquired joins the back of the queue.
     let waited = first.wait_timeout(Duration::from_millis(20));
     assert!(with_timeout(waited).await.unwrap().is_none());
     let now = participant_paths(&mutex).await;
@@ -70,7 +71,7 @@ async fn cancelled_enter_leaks_no_node_or_watch() {
     }
 }
 
-/// The waiter loses its position with its session and rejoins at the back of the queue.
+/// When its session expires, the waiter loses its position and rejoins at the back of the queue.
 #[tokio::test]
 async fn pending_acquire_requeues_after_session_expiry() {
     let fixture = fixture("expired").await;

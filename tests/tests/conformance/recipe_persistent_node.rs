@@ -83,7 +83,8 @@ async fn deleted_node_is_recreated() {
     assert_eq!(stat(&client, path).await.czxid, recreated);
 }
 
-/// CURATOR-258: the watch that detects deletion must be restored after every other event.
+/// CURATOR-258: the one-shot watch that detects deletion must be set again whenever any other event
+/// fires it.
 #[tokio::test]
 async fn curator_258_node_is_recreated_after_another_client_updates_and_deletes_it() {
     let fixture = fixture("written").await;

@@ -19,7 +19,7 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("node-faults-{test}")).await
 }
 
-/// Waits briefly for `count` more requests after the first `before`. Gives up if they are not sent.
+/// Waits until the proxy has seen `before + count` requests, or gives up after a short timeout.
 async fn wait_for_requests(proxy: &Proxy, before: usize, count: usize) {
     let sent = eventually("the next request", WAIT_TIMEOUT, async || {
         (request_count(proxy) >= before + count).then_some(())
@@ -33,7 +33,7 @@ fn request_count(proxy: &Proxy) -> usize {
     requests.iter().filter(|op| **op != OpCode::PING).count()
 }
 
-/// CURATOR-297: this includes closing while the create is in flight.
+/// CURATOR-297: `close` must delete the node even if the create request is still in flight.
 #[tokio::test]
 async fn curator_297_node_is_deleted_if_recipe_is_closed_at_any_point() {
     let fixture = fixture("closed").await;
@@ -88,7 +88,8 @@ async fn curator_545_ttl_node_expires_after_crash_at_any_point() {
     }
 }
 
-/// Starts a recipe that maintains a node at the path until the returned value is dropped.
+/// A function that starts a recipe. The recipe keeps a node at the given path until the returned
+/// value is dropped.
 type StartRecipe = fn(&Client, &str, Duration) -> Box<dyn Any>;
 
 /// The background task holds the last client handle, so the connection closes only if the task
@@ -167,7 +168,8 @@ async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
     }
 }
 
-/// The later client wins even if it takes over before the earlier one receives its create reply.
+/// The second client keeps the node even if it takes over before the first client has received its
+/// create reply.
 #[tokio::test]
 async fn node_is_not_reclaimed_if_taken_over_before_create_reply_arrives() {
     let fixture = fixture("overtaken").await;

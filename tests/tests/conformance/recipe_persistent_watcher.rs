@@ -1,5 +1,5 @@
-//! Tests that `PersistentWatcher` reports either every change or a gap, despite connection loss,
-//! session expiry and slow readers.
+//! Tests that `PersistentWatcher` never misses a change silently. If connection loss, session
+//! expiry or a slow reader causes it to miss changes, it must emit a `Gap` event.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -106,8 +106,8 @@ async fn fs_r17_watcher_emits_gap_after_reconnect_or_session_expiry() {
     }
 }
 
-/// A reader that loads the tree at startup and after each gap, and applies events in between, must
-/// converge on the server's state.
+/// A reader must converge on the server's state if it reloads the tree after each `Gap` event and
+/// applies all other events.
 #[tokio::test]
 async fn fs_r17_reader_converges_under_random_faults() {
     let seed = testkit::seed();
@@ -118,7 +118,7 @@ async fn fs_r17_reader_converges_under_random_faults() {
     let root = fixture.path.clone();
     writer.create(&root, "").await.unwrap();
     let reader = fixture.client().await;
-    // Without a sync, a lagging server could report the creation as an event.
+    // Without a sync, a lagging server could report the creation of the root as an event.
     client.sync(&root).await.unwrap();
     // The buffer is small enough to overflow occasionally.
     let watcher = PersistentWatcher::builder(&client, &root).recursive();
@@ -322,7 +322,8 @@ async fn watcher_fails_when_server_lacks_persistent_watches() {
     let error = PersistentWatcher::start(&client, "a").await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::BadPath(_)), "{error}");
 
-    // If a later session rejects the watch, the error is the last item of the stream.
+    // If the server rejects the watch in a later session, the stream yields the error and then
+    // ends.
     fake.set_rejected(None);
     let mut watcher = with_timeout(PersistentWatcher::start(&client, "/a"))
         .await

@@ -20,7 +20,8 @@ const SHORT_WAIT: Duration = Duration::from_millis(100);
 /// Idle time after which a consumer releases its prefetched claims.
 const PREFETCH_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns a fixture whose `path` is the queue path and a prefix of the queue's auxiliary paths.
+/// Returns a fixture whose `path` is the queue path. The queue's auxiliary paths, such as
+/// `{path}-locks`, have the same prefix.
 pub(super) async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("work-{test}")).await
 }
@@ -62,7 +63,8 @@ pub(super) async fn child_names(client: &Client, path: &str) -> Vec<String> {
     }
 }
 
-/// Waits until the queue has exactly `items` items and no claims, commit markers or watches remain.
+/// Waits until the queue holds exactly `items` items, and all claims, commit markers and watches
+/// are gone.
 pub(super) async fn wait_remaining(fixture: &RecipeFixture, client: &Client, items: usize) {
     eventually(
         &format!("{items} items and no claims or watches"),
@@ -248,8 +250,8 @@ async fn flush_waits_for_background_acks_and_reports_failures() {
     with_timeout(queue.flush()).await.unwrap();
 }
 
-/// A dropped item keeps its position, so it is redelivered ahead of later items that have not been
-/// claimed yet.
+/// An item whose `Delivery` is dropped keeps its position, so it is redelivered ahead of later
+/// items that have not been claimed yet.
 #[tokio::test]
 async fn dropped_delivery_is_redelivered() {
     let fixture = fixture("dropped").await;
@@ -282,8 +284,8 @@ async fn dropped_delivery_is_redelivered() {
     wait_remaining(&fixture, &client, 0).await;
 }
 
-/// CURATOR-56, CURATOR-224, CURATOR-250: repeated requeues must not grow the node name or lose the
-/// id, priority or due time.
+/// CURATOR-56, CURATOR-224, CURATOR-250: requeuing an item repeatedly must not lengthen its node
+/// name or lose its id, priority or due time.
 #[tokio::test]
 async fn curator_56_requeue_preserves_item_attributes() {
     let fixture = fixture("requeue").await;
@@ -535,8 +537,8 @@ async fn full_queue_applies_backpressure_to_producers() {
     })
     .await;
     let full = wait_stable("queue length", async || queue.len().await.unwrap()).await as usize;
-    // The limit is soft. Each producer may complete a put that it saw room for, and background puts
-    // are batched.
+    // The limit is soft, because producers check for room concurrently and may each add an item,
+    // and because background puts are sent in batches.
     assert!(
         (LIMIT..2 * LIMIT + PRODUCERS).contains(&full),
         "{full} items"
@@ -589,7 +591,8 @@ async fn background_puts_make_progress_when_queue_is_partly_full() {
     with_timeout(long.ack()).await.unwrap();
 }
 
-/// Background puts share a transaction, so one invalid item could fail the whole batch.
+/// Background puts share a transaction, but one invalid item must not make the rest of the batch
+/// fail.
 #[tokio::test]
 async fn rejected_background_put_is_reported_without_failing_batch() {
     let fixture = fixture("refused").await;
@@ -639,7 +642,8 @@ async fn remove_by_id_skips_claimed_items() {
     assert_eq!(drain(&mut consumer, 1).await, ["3"]);
 }
 
-/// An idle consumer must hold no claims, however fast it was being drained before.
+/// An idle consumer must release all of its claims, no matter how quickly the caller was taking
+/// items before.
 #[tokio::test]
 async fn idle_consumer_releases_claims_and_sends_no_requests() {
     let fixture = fixture("quiet").await;

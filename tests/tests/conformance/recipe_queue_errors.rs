@@ -1,5 +1,5 @@
-//! Work queue errors that retrying cannot fix: oversized replies, restrictive ACLs, conflicting
-//! paths, and a session or claim lost with a request in flight.
+//! Tests for work queue errors that retrying cannot fix: oversized replies, restrictive ACLs,
+//! conflicting paths, and losing the session or the claim on an item while a request is in flight.
 
 use std::time::Duration;
 
@@ -45,7 +45,8 @@ async fn fs_r15_consume_and_peek_fail_if_child_list_is_too_large() {
     // A client with a higher limit drains the queue until the listing fits the lower limit.
     let unlimited = DistributedQueue::new(&client, &fixture.path).unwrap();
     assert_eq!(drain(&mut unlimited.consume(), 200).await, items[..200]);
-    // The other consumer may have prefetched the first of these items, so they can arrive last.
+    // The previous consumer may have prefetched some of the remaining items, so they can arrive out
+    // of order.
     let mut rest = drain(&mut queue.consume(), 100).await;
     rest.sort();
     assert_eq!(rest, items[200..]);
@@ -88,8 +89,8 @@ async fn consumer_continues_after_no_auth_error_on_unreadable_item() {
     assert_eq!(with_timeout(simple.take()).await.unwrap(), "hint");
 }
 
-/// Requeue and ack requests repeat the node name, so they are larger than the put. They must still
-/// fit for any item that `put` accepts.
+/// Any item that `put` accepts must also be small enough to requeue and acknowledge, even though
+/// those requests are larger because they repeat the node name.
 #[tokio::test]
 async fn maximum_size_items_can_be_requeued_and_acked() {
     let fixture = fixture("largest").await;
@@ -116,8 +117,8 @@ async fn maximum_size_items_can_be_requeued_and_acked() {
     }
 }
 
-/// With equal paths, an item would be its own claim, or a malformed item would be dead-lettered
-/// back to the same consumer forever.
+/// The queue, lock and dead-letter paths must all differ. Otherwise an item's node could double as
+/// its lock node, or a dead-lettered item could be redelivered to the same consumer forever.
 #[tokio::test]
 async fn builder_requires_distinct_queue_lock_and_dead_letter_paths() {
     let fixture = fixture("paths").await;
@@ -136,8 +137,8 @@ async fn builder_requires_distinct_queue_lock_and_dead_letter_paths() {
     }
 }
 
-/// The session ends with a take in flight. The error carries the item's data, and the consumer
-/// continues.
+/// The session expires while a request to take an item is in flight. The error must contain the
+/// item's data, and the consumer must keep receiving later items.
 #[tokio::test]
 async fn take_reports_unknown_outcome_if_session_expires() {
     let fixture = fixture("doubt").await;
@@ -167,8 +168,8 @@ async fn take_reports_unknown_outcome_if_session_expires() {
     assert_eq!(drain(&mut consumer, 1).await, ["next"]);
 }
 
-/// The ack request is lost and an operator deletes the claim. The item is still queued, so the
-/// retried ack must not report success.
+/// The ack request is lost, and an operator deletes the consumer's claim (the item's lock node).
+/// The item is still queued, so the retried ack must not report success.
 #[tokio::test]
 async fn retried_ack_fails_if_claim_was_deleted() {
     let fixture = fixture("no-proof").await;

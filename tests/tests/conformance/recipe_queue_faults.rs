@@ -17,8 +17,8 @@ use zk_recipes::{DistributedIdQueue, DistributedQueue};
 
 use super::recipe_queue::{child_names, drain, fixture, next_delivery, wait_remaining};
 
-/// Runs every queue operation on `path`. Uses the directly connected `observer` to check that each
-/// took effect exactly once.
+/// Runs every queue operation on `path`, and checks that each took effect exactly once. The checks
+/// use `observer`, which bypasses the proxy.
 async fn run_all_operations(client: &Client, observer: &Client, path: &str) {
     let count = async |suffix: &str| {
         child_names(observer, &format!("{path}{suffix}"))
@@ -58,8 +58,8 @@ async fn run_all_operations(client: &Client, observer: &Client, path: &str) {
     assert_eq!(count("").await, 0, "item count after at-most-once delivery");
 }
 
-/// Drops the connection once at each request, both before and after it reaches the server (fs R3,
-/// fs R5).
+/// Drops the connection at each request in turn. Every request is tested twice: once lost on its
+/// way to the server, and once with its reply lost (fs R3, fs R5).
 #[tokio::test]
 async fn operations_apply_once_despite_disconnect_at_any_request() {
     let fixture = fixture("each-request").await;
@@ -85,8 +85,8 @@ async fn operations_apply_once_despite_disconnect_at_any_request() {
     }
 }
 
-/// The consumers share a session, so the ephemeral owner does not identify which of them holds a
-/// claim.
+/// The consumers share a session, so the `ephemeralOwner` of an item's lock node does not show
+/// which consumer claimed the item.
 #[tokio::test]
 async fn consumers_sharing_a_client_do_not_claim_the_same_item() {
     let fixture = fixture("one-client").await;
@@ -174,7 +174,8 @@ async fn fs_r14_items_are_redelivered_after_consumer_crash() {
     wait_remaining(&fixture, &other, 0).await;
 }
 
-/// Dropping the last client handle closes the session, which releases its claims.
+/// Dropping the last client handle closes the session, which releases the items that its consumers
+/// had claimed.
 #[tokio::test]
 async fn fs_r14_items_are_redelivered_after_client_is_dropped() {
     let fixture = fixture("client-dropped").await;
@@ -195,7 +196,7 @@ async fn fs_r14_items_are_redelivered_after_client_is_dropped() {
     wait_remaining(&fixture, &other, 0).await;
 }
 
-/// CURATOR-623: covers an idle consumer, with and without session expiry during the outage.
+/// CURATOR-623: an idle consumer must resume after an outage, whether or not its session expired.
 #[tokio::test]
 async fn curator_623_consumer_receives_new_items_after_reconnect() {
     let fixture = fixture("cut-off").await;
@@ -277,8 +278,8 @@ async fn cancelled_operations_neither_lose_nor_duplicate_items() {
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     let dead_letters = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
     let len = async |queue: &DistributedIdQueue| with_timeout(queue.len()).await.unwrap();
-    // Cancels `$call` at successively later points, running `$then` after each attempt, until the
-    // call completes at both kinds of drop point.
+    // Cancels `$call` at successively later points, and runs `$then` after each attempt. Stops once
+    // the call completes before both the `AfterPoll` and the `OnWake` drop point.
     macro_rules! sweep {
         ($call:expr, $then:expr) => {
             for polls in 0.. {
@@ -402,8 +403,8 @@ async fn fs_r14_each_item_is_acked_once_under_random_faults() {
         }
         clients.push((client, proxy));
     }
-    // On a slow machine, faults can arrive too fast for any progress, so stop injecting them
-    // eventually.
+    // Stop injecting faults after a while. On a slow machine they can be so frequent that the
+    // consumers make no progress.
     let faults_end = tokio::time::Instant::now() + WAIT_TIMEOUT;
     let deadline = faults_end + WAIT_TIMEOUT;
     while !queue.is_empty().await.unwrap() {

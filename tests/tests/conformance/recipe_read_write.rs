@@ -99,8 +99,8 @@ async fn readers_share_lock_but_do_not_overtake_waiting_writer() {
     fixture.wait_clean(&client).await;
 }
 
-/// Guards against the herd effect. Each reader lists the children once when the writer releases,
-/// and readers never wake each other.
+/// Checks that there is no herd effect. Each reader lists the children once when the writer
+/// releases the lock, and readers never wake each other.
 #[tokio::test]
 async fn fs_r7_readers_are_woken_only_by_preceding_writer() {
     let fixture = fixture("herd").await;
@@ -208,8 +208,8 @@ async fn fs_r4_waiting_reader_requeues_after_session_expiry() {
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-276, CURATOR-621: a queued writer must not acquire the lock while its predecessor
-/// downgrades.
+/// CURATOR-276, CURATOR-621: a queued writer must not acquire the lock while the current writer
+/// downgrades to a read lock.
 #[tokio::test]
 async fn curator_276_downgrade_keeps_queued_writer_waiting() {
     let fixture = fixture("downgrade").await;
@@ -223,7 +223,7 @@ async fn curator_276_downgrade_keeps_queued_writer_waiting() {
     assert_eq!(
         reader.fencing_token(),
         token,
-        "a newer token would fence out the next writer"
+        "downgrading must keep the fencing token, or the next writer would be fenced out"
     );
     assert_eq!(sequence_number(&reader), sequence);
     assert!(reader.path().as_str().contains("__READ__"));
@@ -302,7 +302,8 @@ async fn downgrade_survives_connection_loss() {
     }
 }
 
-/// The session expires during the downgrade. No lock may be held in the new session.
+/// If the session expires during a downgrade, the client must not end up holding a lock in its new
+/// session.
 #[tokio::test]
 async fn downgrade_fails_after_session_expiry() {
     let fixture = fixture("downgrade-expired").await;
@@ -365,7 +366,7 @@ async fn writer_can_acquire_read_lock_but_reader_cannot_upgrade() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writer_stays_exclusive_under_random_schedules() {
-    /// The weight of a writer in the holder count. Each reader counts as one.
+    /// The amount that a writer adds to the `holders` counter. A reader adds one.
     const WRITER: usize = 1_000;
     let fixture = fixture("random").await;
     let observer = fixture.client().await;
@@ -394,8 +395,8 @@ async fn writer_stays_exclusive_under_random_schedules() {
                 let others = holders.fetch_add(weight, Ordering::SeqCst);
                 assert!(
                     others == 0 || !is_writer && others < WRITER,
-                    "exclusion violated: weight {weight} acquired while {others} was held; seed \
-                     {seed}"
+                    "conflicting lock holders: added {weight} when the holder count was {others}; \
+                     seed {seed}"
                 );
                 concurrency.insert(others);
                 for _ in 0..rng.u8(..6) {
@@ -451,7 +452,8 @@ async fn read_acquire_times_out_while_write_lock_is_held() {
     fixture.wait_clean(&client).await;
 }
 
-/// A multi-lock guard holds a different node in each lock.
+/// A multi-lock's guard covers one node in each lock, so it is not a valid write guard for any
+/// single lock.
 #[tokio::test]
 async fn downgrade_rejects_multi_lock_guard() {
     let fixture = fixture("several").await;

@@ -254,7 +254,8 @@ async fn curator_462_cancelled_acquire_leaks_no_lease() {
     }
 }
 
-/// Three waiters compete for two freed leases, so the last one must keep waiting.
+/// The expired session frees two leases. There are three waiters, so the last waiter must keep
+/// waiting.
 #[tokio::test]
 async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
     let fixture = fixture("ended").await;
@@ -303,8 +304,9 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
         .await;
 }
 
-/// The session expires after the internal lock is acquired but before the lease is created. The new
-/// session must reacquire that lock first.
+/// The session expires after the semaphore's internal lock is acquired, but before the lease node
+/// is created. The client must reacquire the internal lock in its new session before creating the
+/// lease.
 #[tokio::test]
 async fn acquire_restarts_if_session_expires_before_lease_is_created() {
     let fixture = fixture("expired").await;
@@ -439,8 +441,8 @@ async fn fs_r18_try_set_reports_unknown_outcome_when_reply_is_lost() {
     assert_eq!(count.get().await.unwrap().value, 5);
 }
 
-/// CURATOR-311, CURATOR-329: subscribers must see the stored value rather than their seed,
-/// including changes made while they were disconnected.
+/// CURATOR-311, CURATOR-329: a subscriber must see the stored count rather than its own seed value.
+/// It must also see changes made while it was disconnected.
 #[tokio::test]
 async fn curator_311_count_subscription_survives_reconnect_and_expiry() {
     let fixture = fixture("follow").await;
@@ -460,7 +462,7 @@ async fn curator_311_count_subscription_survives_reconnect_and_expiry() {
     fixture.kill_session(&client).await;
     theirs.set(5).await.unwrap();
     assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 5);
-    // A subscriber recreates the deleted node from its seed.
+    // If the node is deleted, the subscriber recreates it with its seed value.
     other.delete(&path).await.unwrap();
     assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), 99);
     client.close().await.unwrap();
@@ -510,8 +512,8 @@ async fn single_lease_semaphore_is_unavailable_while_semaphore_mutex_is_held() {
     wait_clean(&fixture, &client).await;
 }
 
-/// The limit is lowered and then a lease is released. The waiter receives both notifications
-/// together.
+/// The lease limit is lowered, and then a lease is released. The waiter receives both notifications
+/// at once, and must apply the new limit rather than take the released lease.
 #[tokio::test]
 async fn released_lease_is_not_granted_under_stale_limit() {
     let fixture = fixture("smaller").await;
@@ -537,7 +539,7 @@ async fn released_lease_is_not_granted_under_stale_limit() {
         let requests_before = proxy.requests().len();
         proxy.stall(Direction::ToClient, false);
         eventually(
-            "rereads of the limit and the leases",
+            "the waiter rereads the limit and the leases",
             WAIT_TIMEOUT,
             async || (proxy.requests().len() >= requests_before + 2).then_some(()),
         )

@@ -27,7 +27,8 @@ fn coordinator(fixture: &RecipeFixture, client: &Client) -> TransactionCoordinat
     TransactionCoordinator::new(client, &fixture.path).unwrap()
 }
 
-/// Builds a transaction with both participants and a timeout too long to fire during a test.
+/// Returns a transaction builder with both participants and a timeout that is too long to expire
+/// during a test.
 fn begin_order(coordinator: &TransactionCoordinator, id: &str) -> TransactionBuilder {
     let builder = coordinator.begin(id).timeout(LONG_SESSION * 10);
     builder.participant("orders", id).participant("stock", "3")
@@ -184,8 +185,8 @@ async fn transaction_commits_only_if_all_participants_vote_yes() {
     wait_clean(&fixture, &client).await;
 }
 
-/// The coordinator enforces the timeout, or a waiting participant does if the coordinator is
-/// absent.
+/// The coordinator normally enforces the timeout. If the coordinator is not waiting for the
+/// decision, a waiting participant enforces the timeout instead.
 #[tokio::test]
 async fn transaction_aborts_after_timeout_if_vote_is_missing() {
     let fixture = fixture("late").await;
@@ -286,8 +287,8 @@ async fn coordinator_and_participants_resume_after_restart() {
     wait_clean(&fixture, &operator).await;
 }
 
-/// Drops the connection at each coordinator and participant request, both before and after it
-/// reaches the server.
+/// Drops the connection at each request from the coordinator or a participant. Every request is
+/// tested twice: once lost on its way to the server, and once with its reply lost.
 #[tokio::test]
 async fn transaction_commits_despite_disconnect_at_any_request() {
     let fixture = fixture("lost").await;
@@ -321,7 +322,7 @@ async fn transaction_commits_despite_disconnect_at_any_request() {
         assert_eq!(with_timeout(stock).await.unwrap()[&id], decision);
         assert!(
             proxy.accepted() > connections,
-            "the connection was not dropped at {op:?} {nth}"
+            "the connection was not dropped at {op:?} request number {nth}"
         );
         proxy.heal();
     }
@@ -350,7 +351,7 @@ async fn cancelled_operations_can_be_retried() {
                 coordinator.resume(&id).await.unwrap().unwrap()
             }
         };
-        // There is no decision yet, so this is either cancelled or times out.
+        // There is no decision yet, so the call is either cancelled or times out.
         let waited =
             tokio::time::timeout(SHORT_WAIT, drop_at(transaction.decision(), drop_point)).await;
         assert!(!matches!(waited, Ok(Some(_))));
@@ -418,8 +419,8 @@ async fn fs_r16_decision_made_during_outage_is_delivered() {
     wait_clean(&fixture, &client).await;
 }
 
-/// A transaction generates requests only from its own participants, regardless of how many other
-/// transactions are open (fs R7, fs R15).
+/// A transaction must not wake unrelated participants. The number of requests that its own
+/// participants send must not depend on how many other transactions are open (fs R7, fs R15).
 #[tokio::test]
 async fn fs_r15_unrelated_transactions_cause_no_extra_requests() {
     const OTHERS: usize = 300;
@@ -454,8 +455,8 @@ async fn fs_r15_unrelated_transactions_cause_no_extra_requests() {
         bystander_after, bystander_before,
         "an unrelated participant was woken"
     );
-    // The participant reads the vote request, reads the record and its own node, votes, reads the
-    // decision and deletes its own node.
+    // The participant sends six requests. It reads the vote request, the transaction record and its
+    // own node. It then votes, reads the decision, and deletes its own node.
     assert_eq!(stable_request_count(&involved, &proxy).await - before, 6);
     for transaction in coordinator.unfinished().await.unwrap() {
         client
@@ -489,7 +490,8 @@ async fn fs_r20_deleted_containers_are_recreated() {
     }
 }
 
-/// An operator can abort a transaction or abandon a participant by deleting its nodes.
+/// An operator can abort a transaction by deleting the transaction's nodes, or give up on a
+/// participant by deleting the participant's nodes.
 #[tokio::test]
 async fn externally_deleted_nodes_do_not_block_transaction() {
     let fixture = fixture("deleted").await;
@@ -548,7 +550,7 @@ async fn fs_r1_stale_coordinator_cannot_start_transaction() {
         .await
         .unwrap();
     let voters = PARTICIPANTS.map(|name| spawn_yes_voter(participant(&fixture, &client, name), 2));
-    // The transaction that it started before being replaced still completes.
+    // The transaction that the former coordinator started before it was replaced still completes.
     for transaction in [first, second] {
         assert!(run_to_completion(&transaction).await.is_committed());
     }
@@ -626,7 +628,7 @@ async fn transaction_with_max_timeout_commits() {
     wait_clean(&fixture, &client).await;
 }
 
-/// The reply to `finish` is lost, and the id is reused before the client reconnects.
+/// The reply to `finish` is lost, and a new transaction reuses the id before the client reconnects.
 #[tokio::test]
 async fn retried_finish_does_not_delete_transaction_with_reused_id() {
     let fixture = fixture("id-again").await;

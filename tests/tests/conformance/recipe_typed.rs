@@ -1,4 +1,5 @@
-//! Tests for the typed recipes: `Node`, and `Configuration`, which updates its nodes atomically.
+//! Tests for the typed recipes, `Node` and `Configuration`. A `Configuration` spans several nodes
+//! and must update them atomically.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -69,8 +70,8 @@ async fn curator_606_concurrent_updates_apply_exactly_once() {
     assert_eq!(seen, (1..=CLIENTS * UPDATES).collect::<Vec<_>>());
 }
 
-/// CURATOR-609: `delete` must work even if the data is malformed or other clients have commit
-/// markers under the node. Those clients keep working afterward.
+/// CURATOR-609: `delete` must succeed even if the node's data is malformed, or if the node has
+/// children that are other clients' commit markers. Those clients must keep working afterward.
 #[tokio::test]
 async fn curator_609_delete_succeeds_regardless_of_node_data() {
     let fixture = fixture("delete").await;
@@ -118,7 +119,7 @@ async fn curator_609_delete_succeeds_regardless_of_node_data() {
     client.sync(&path).await.unwrap();
     assert_eq!(node.get().await.unwrap(), Some(range(5, 6)));
 
-    // Children other than commit markers are not deleted with the node.
+    // Any child other than a commit marker makes the delete fail.
     other.create(format!("{path}/child"), "").await.unwrap();
     let error = with_timeout(node.delete()).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NOT_EMPTY), "{error}");
@@ -162,8 +163,8 @@ async fn wait_for_value(changes: &mut ConfigurationChanges<Range>, expected: &Ra
     while *next_value(changes).await.unwrap() != *expected {}
 }
 
-/// CURATOR-675: a caller waiting for a value must receive the error that explains why there is
-/// none.
+/// CURATOR-675: if there is no valid value, a caller that is waiting for one must receive the error
+/// that explains why.
 #[tokio::test]
 async fn curator_675_invalid_key_is_reported_and_last_good_value_is_kept() {
     let fixture = fixture("bad-value").await;
@@ -277,8 +278,8 @@ async fn fs_r18_multi_key_updates_apply_atomically_and_once() {
     assert_eq!(read("to").await, "36");
 }
 
-/// There are enough keys that they are read in several batches, racing with the next transaction
-/// that rewrites them all.
+/// The configuration has so many keys that `fetch_latest` reads them in several batches. These
+/// reads race with transactions that rewrite every key.
 #[tokio::test]
 async fn fetch_latest_never_returns_partial_transaction() {
     const KEYS: u16 = 150;
@@ -359,7 +360,7 @@ async fn fs_r17_configuration_survives_session_expiry() {
     assert!(error.is_closed(), "{error}");
 }
 
-/// This must hold even after updates were cancelled in flight.
+/// Nothing may leak even if some updates were cancelled while in flight.
 #[tokio::test]
 async fn dropped_configuration_leaks_no_watch_or_commit_marker() {
     let fixture = fixture("dropped").await;
@@ -381,8 +382,8 @@ async fn dropped_configuration_leaks_no_watch_or_commit_marker() {
     .await;
 }
 
-/// A node that the client cannot read does not count as a key. An update that collides with it must
-/// fail instead of retrying forever.
+/// `Configuration` ignores nodes that the client is not allowed to read. An update that tries to
+/// create a key at such a node's path must fail instead of retrying forever.
 #[tokio::test]
 async fn update_fails_when_key_is_unreadable_or_ephemeral() {
     let fixture = fixture("hidden").await;
@@ -439,8 +440,8 @@ async fn create_unreadable(client: &Client, path: &str) {
     create.await.unwrap();
 }
 
-/// GitHub 1246, GitHub 1256: the first value must include keys at every depth, each in the right
-/// place.
+/// GitHub 1246, GitHub 1256: the initial value must include the keys at every depth, nested the
+/// same way as their nodes.
 #[tokio::test]
 async fn github_1246_initial_value_includes_nested_keys() {
     let fixture = fixture("deep").await;
@@ -467,7 +468,7 @@ struct Settings {
     colour: String,
 }
 
-/// Storing such a value would make every later update fail.
+/// Storing a value that cannot be deserialized again would make every later update fail.
 #[tokio::test]
 async fn value_that_does_not_round_trip_is_not_written() {
     let fixture = fixture("unreadable").await;

@@ -140,7 +140,7 @@ async fn atomic_value_creates_missing_or_deleted_node() {
     assert_eq!(value.get().await.unwrap().as_deref(), Some(&b"made"[..]));
 }
 
-/// Whether the request or the reply is lost, `increment` must return the result of that very
+/// Whether the request or the reply is lost, `increment` must return the value produced by its own
 /// increment.
 #[tokio::test]
 async fn fs_r18_increment_applies_once_despite_connection_loss() {
@@ -160,7 +160,8 @@ async fn fs_r18_increment_applies_once_despite_connection_loss() {
     assert_eq!(synced_value(&fixture, &client).await, 12);
 }
 
-/// Every sum must be returned exactly once, which shows that no increment was lost or duplicated.
+/// Each counter value must be returned by exactly one call, which shows that no increment was lost
+/// or duplicated.
 #[tokio::test]
 async fn fs_r18_concurrent_increments_apply_once_despite_lost_replies() {
     const CLIENTS: i64 = 3;
@@ -189,8 +190,9 @@ async fn fs_r18_concurrent_increments_apply_once_despite_lost_replies() {
     assert_eq!(sums, (1..=CLIENTS * ADDS).collect::<Vec<_>>());
 }
 
-/// The session expires before the client can look up the outcome. An increment that was definitely
-/// not applied is retried, and one that may have been applied reports an unknown outcome.
+/// The connection drops during an increment, and the session expires before the client can check
+/// whether it was applied. An increment that was definitely not applied is retried. If it may have
+/// been applied, the call reports an unknown outcome.
 #[tokio::test]
 async fn fs_r18_increment_succeeds_or_reports_unknown_outcome_after_expiry() {
     let fixture = fixture("session-ends").await;
@@ -225,7 +227,7 @@ async fn fs_r18_increment_succeeds_or_reports_unknown_outcome_after_expiry() {
     }
 }
 
-/// A cancelled increment must also not block later ones or leak nodes.
+/// A cancelled increment also must not block later increments or leak nodes.
 #[tokio::test]
 async fn cancelled_increment_applies_at_most_once() {
     let fixture = fixture("dropped").await;
@@ -347,7 +349,7 @@ async fn curator_688_updates_stay_safe_across_version_overflow() {
     assert_eq!(counter.increment().await.unwrap(), 9);
 }
 
-/// Each block of numbers must cost only one write.
+/// Reserving a block of numbers must take only one write.
 #[tokio::test]
 async fn cached_atomics_return_each_number_once() {
     const BLOCK: NonZeroU32 = NonZeroU32::new(10).unwrap();
@@ -373,8 +375,8 @@ async fn cached_atomics_return_each_number_once() {
     assert_eq!(requests.filter(|op| *op == OpCode::MULTI).count(), 10);
 }
 
-/// The last block that fits is handed out in full. After that, `next` fails instead of wrapping
-/// around and reusing numbers.
+/// `next` returns every number in the last block that fits in the integer type. It then fails
+/// instead of wrapping around and reusing numbers.
 #[tokio::test]
 async fn cached_atomic_fails_when_next_block_would_overflow() {
     const BLOCK: NonZeroU16 = NonZeroU16::new(3).unwrap();

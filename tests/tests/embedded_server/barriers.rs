@@ -1,8 +1,8 @@
 //! Chaos tests for barriers.
 //!
-//! Members join, time out, are canceled at arbitrary points and lose their sessions for up to an
-//! hour of simulated time. No member may pass before all have arrived, no member may hang, and no
-//! nodes or watches may leak.
+//! Each test runs for up to an hour of simulated time. Members join, time out, lose their sessions,
+//! and are canceled at arbitrary points. No member may pass the barrier before all have arrived, no
+//! member may hang, and no nodes or watches may leak.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -25,21 +25,21 @@ use testkit::seed;
 
 const PATH: &str = "/barriers/a";
 const TIMEOUT: Duration = Duration::from_secs(9);
-/// Upper bound on one step, including any outages that delay it.
+/// The time limit for a single barrier operation, including any outages that delay it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 const MEMBERS: u32 = 3;
 
 /// The outcomes that the members of a cyclic barrier observed, by generation.
 #[derive(Debug, Default)]
 struct Generations {
-    /// The indices of the members that have started waiting.
+    /// The indices of the members that have started waiting, by generation.
     arrived: BTreeMap<u64, BTreeSet<usize>>,
     passed: BTreeSet<u64>,
     broken: BTreeSet<u64>,
     leaders: BTreeSet<u64>,
 }
 
-/// Joins and waits on the barrier until the run ends.
+/// Repeatedly joins the barrier and waits on it, until the run ends.
 ///
 /// Panics on any error other than a broken barrier or a lost membership.
 async fn run_member(
@@ -261,12 +261,16 @@ async fn double_barrier_makes_progress_under_chaos() {
     let entered = *entered.lock().unwrap();
     println!("{entered} entered");
     assert!(entered > scaled(10, 100), "{entered}; seed {seed}");
-    // As in Curator, `ready` remains if the last member inside lost its session or was canceled.
-    // The stale node must not admit the next member, which must delete it.
+    // As in Curator, the `ready` node is left behind if the last member in the barrier lost its
+    // session or was canceled. The next member must delete the stale node rather than enter because
+    // of it.
     wait_until_empty(&server, PATH, &["ready"]).await;
     let client = server.proxy().client(TIMEOUT).await;
     let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();
     let alone = barrier.enter_timeout(TIMEOUT).await.unwrap();
-    assert!(alone.is_none(), "a single member entered; seed {seed}");
+    assert!(
+        alone.is_none(),
+        "a member entered the barrier alone; seed {seed}"
+    );
     wait_until_empty(&server, PATH, &[]).await;
 }

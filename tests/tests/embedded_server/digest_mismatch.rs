@@ -1,7 +1,7 @@
-//! Recovery from data tree digest mismatches.
+//! Tests for recovery from data tree digest mismatches.
 //!
-//! The simulator corrupts a follower's tree. The follower must detect the mismatch with the next
-//! transaction and resync from a snapshot.
+//! The simulator corrupts a follower's tree. The follower must detect the mismatch when it applies
+//! the next transaction, and then resync from a snapshot.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Chaos test for leader latches, using the network faults of [`mutex_chaos`](super::mutex_chaos).
 //!
-//! For up to an hour of simulated time per seed, leaders hand over to random participants, an
-//! operator picks successors, and latches are closed and restarted. Leaders must never overlap,
-//! fencing tokens must increase, no candidate may starve, and no nodes or watches may leak.
+//! Each seed runs for up to an hour of simulated time. Leaders hand over leadership to random
+//! participants, an operator picks successors, and latches are closed and restarted. There must
+//! never be two leaders at once, fencing tokens must increase, no candidate may starve, and no
+//! nodes or watches may leak.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +38,7 @@ fn random_id(rng: &mut fastrand::Rng) -> String {
     rng.u64(..LATCHES).to_string()
 }
 
-/// Asserts that a handover request succeeded or failed for an expected reason.
+/// Asserts that a handover request either succeeded or returned one of the expected errors.
 fn check_handover(result: Result<(), Error>, seed: u64) {
     if let Err(error) = result {
         let is_read_only = error.code() == Some(ErrorCode::NOT_READ_ONLY);
@@ -72,7 +73,8 @@ impl Candidate {
                 self.lead(&latch, term.unwrap()).await;
             }
             if self.rng.bool() {
-                // `close` reports a loss if the latch was leading when its session expired.
+                // `close` reports lost leadership if the latch was the leader when its session
+                // expired.
                 let closed = latch.close().await;
                 assert!(closed.is_ok() || closed.is_err_and(|error| error.is_lost()));
             }
@@ -159,7 +161,7 @@ async fn leader_latch_terms_never_overlap_under_chaos() {
         proxy.disconnect_all();
     }
     let handovers = *handovers.lock();
-    println!("{:?}, {handovers} handed over", history.lock());
+    println!("{:?}, {handovers} successful handovers", history.lock());
     // A short run may have no successful handover.
     assert!(handovers >= scaled(0, 11), "{handovers}; seed {seed}");
     let remaining = || async {

@@ -48,7 +48,7 @@ const ANY_ORDER: &[&str] = &[
     "whoAmI/super",
 ];
 
-/// Replies that intentionally differ from Apache's, as `(version and name, reason)`.
+/// Replies that intentionally differ from Apache's, as `("version/frame name", reason)`.
 ///
 /// The tests check that they do differ.
 const KNOWN_DIFFERENCES: &[(&str, &str)] = &[
@@ -80,7 +80,8 @@ struct CapturedFrame {
     version: &'static str,
     /// The frame's name, without the version prefix.
     name: &'static str,
-    /// `name` without its last component, such as `request` or `event0`.
+    /// The test case that the frame belongs to. This is `name` without its final component (such as
+    /// `request` or `event0`).
     case: &'static str,
     from_client: bool,
     /// The frame, without its length prefix.
@@ -89,7 +90,8 @@ struct CapturedFrame {
 
 struct Capture {
     rows: Vec<CapturedFrame>,
-    /// Transaction timestamps by `(version, zxid)`, as far as the captured Stats reveal them.
+    /// Transaction timestamps by `(version, zxid)`. Only the timestamps that appear in a captured
+    /// `Stat` are known.
     timestamps: BTreeMap<(&'static str, i64), i64>,
 }
 
@@ -177,7 +179,7 @@ impl<'a> Replay<'a> {
             },
             extended_types,
             enforce_quota: true,
-            // super:secret
+            // The digest of the credentials `super:secret`.
             super_digest: Some("super:lK75jTNcA+U9vtVEw5vB51mj/w4=".into()),
             secret: Some([3; 32].into()),
             ..EngineConfig::default()
@@ -196,7 +198,8 @@ impl<'a> Replay<'a> {
         self.engine.tree().last_zxid().0
     }
 
-    /// Returns the captured timestamp of the next transaction, or else the latest earlier one.
+    /// Returns the wall-clock time to use for the next transaction: its captured timestamp if
+    /// known, or otherwise the latest captured timestamp before it.
     fn wall_clock(&self) -> i64 {
         let next = self.zxid() + 1;
         let known = self
@@ -338,8 +341,8 @@ impl<'a> Replay<'a> {
         self.send_request("actor", OpCode::DELETE, &request);
     }
 
-    /// Advances to `zxid` with filler transactions, in place of ones that left no trace in the
-    /// capture.
+    /// Advances the engine to `zxid` by committing filler transactions. They stand in for
+    /// transactions that do not appear in the capture.
     fn advance_to_zxid(&mut self, zxid: i64) {
         while self.zxid() < zxid {
             self.connect("filler");
@@ -489,7 +492,8 @@ impl<'a> Replay<'a> {
         if row.case.starts_with("connect/") {
             self.attach(client_name);
             if row.case == "connect/reattach" {
-                // Apache's password is invalid here, so substitute ours for the same session.
+                // The captured session password is not valid on our server, so replace it with the
+                // one that our server issued for this session.
                 let owner = &self.clients["filler"];
                 let mut bytes = BytesMut::from(&frame[..]);
                 assert_eq!(bytes[16..24], owner.session.0.to_be_bytes());
@@ -500,7 +504,7 @@ impl<'a> Replay<'a> {
         self.send_frame(client_name, &frame);
     }
 
-    /// Returns the engine's counterpart to a captured reply or event.
+    /// Returns the frame from our engine that corresponds to a captured reply or event.
     fn next_frame(&mut self, row: &CapturedFrame) -> Option<Bytes> {
         let client_name = Self::client_for(row.case);
         let client = self.clients.get_mut(client_name).unwrap();
@@ -576,17 +580,17 @@ fn normalize(row: &CapturedFrame, frame: &Bytes) -> Bytes {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Counts {
     equal: usize,
-    /// See [`KNOWN_DIFFERENCES`].
+    /// The number of frames that differ as listed in [`KNOWN_DIFFERENCES`].
     different: usize,
-    /// See [`SKIPPED`].
+    /// The number of frames that were not replayed because they are listed in [`SKIPPED`].
     skipped: usize,
 }
 
 /// Replays all frames captured from one version.
 fn replay_capture(version: &'static str) -> Counts {
     let capture = Capture::load();
-    // Most frames came from one server; the rest came from two with a different configuration or
-    // history.
+    // Most frames were captured from one server (`main`). The rest came from two other servers with
+    // a different configuration or history.
     let mut replays: BTreeMap<&str, Replay<'_>> = ["main", "off", "last"]
         .into_iter()
         .map(|server| (server, Replay::new(version, &capture, server != "off")))

@@ -172,7 +172,7 @@ async fn session_and_ephemerals_survive_member_failover() {
     }
 }
 
-/// Covers both expiry, triggered on each member in turn, and an explicit close.
+/// Covers an explicit close as well as session expiry, which is triggered on each member in turn.
 #[tokio::test]
 async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -213,8 +213,8 @@ async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
     }
 }
 
-/// The client disconnects without waiting for the reply, so its member must resend closeSession to
-/// the new leader.
+/// The client disconnects without waiting for the reply to `closeSession`, so the member that it
+/// was connected to must resend the request to the new leader.
 #[tokio::test]
 async fn session_is_closed_despite_leader_change() {
     let ensemble =
@@ -246,7 +246,7 @@ async fn session_is_closed_despite_leader_change() {
     .await;
 }
 
-/// The guarantee holds on every member without `sync`.
+/// Read-your-writes consistency holds on every member, without calling `sync`.
 #[tokio::test]
 async fn client_reads_its_own_writes_in_order() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -350,7 +350,8 @@ async fn ensemble_fails_over_while_time_is_paused() {
     assert_eq!(client.get_data("/mine").await.unwrap().data, "still");
 }
 
-/// Elections take real time. If the paused clock auto-advanced meanwhile, the session would expire.
+/// Elections take real time. If tokio's paused clock auto-advanced during an election, the session
+/// would expire.
 #[tokio::test(start_paused = true)]
 async fn paused_clock_does_not_advance_during_election() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -489,7 +490,8 @@ async fn faults_on_one_member_do_not_affect_clients_of_other_members() {
     }
 }
 
-/// As on a standalone server, both get a reply and the later connection takes over the session.
+/// Two connections try to resume the same session at once. As on a standalone server, both get a
+/// reply, and the later connection takes over the session.
 #[tokio::test]
 async fn concurrent_reconnects_to_same_session_both_get_replies() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -544,8 +546,8 @@ async fn last_zxid_tracks_applied_writes() {
     }
 }
 
-/// The `conformance` suite relies on this with `ZK_TEST_SERVER=leader-churn`: clients of a
-/// surviving member lose neither their connection nor any request.
+/// Clients of a surviving member keep their connection, and none of their requests fail. The
+/// `conformance` suite relies on this when it runs with `ZK_TEST_SERVER=leader-churn`.
 #[tokio::test]
 async fn leader_churn_is_invisible_to_clients_of_surviving_members() {
     let start = || EmbeddedEnsemble::start_with_leader_churn(&Options::default(), Disks::Simulated);
@@ -570,7 +572,7 @@ async fn restart_fails_if_previous_restart_was_canceled() {
         ensemble.kill(0).await;
         tokio::select! {
             biased;
-            // finished before it could be canceled
+            // The restart finished before it could be canceled, so try again.
             restarted = ensemble.restart(0) => restarted.unwrap(),
             () = std::future::ready(()) => break,
         }
@@ -588,7 +590,7 @@ async fn start_fails_if_members_share_data_log_dir() {
     assert!(error.contains("data_dir"), "{error}");
 }
 
-/// Monitoring scripts expect the same output as from Apache ZooKeeper.
+/// Monitoring scripts expect the output to match Apache ZooKeeper's.
 #[tokio::test]
 async fn four_letter_words_report_member_roles() {
     let mut ensemble = ZkEnsemble::builder().observers(1).start().await.unwrap();

@@ -36,7 +36,11 @@ async fn members_take_snapshots_and_recover_from_them() {
     }
     client.sync("/").await.unwrap();
     let children = client.get_children("/").await.unwrap();
-    assert_eq!(children.names.len(), count + 1, "all nodes and /zookeeper");
+    assert_eq!(
+        children.names.len(),
+        count + 1,
+        "expected every created node plus /zookeeper"
+    );
 }
 
 /// Transactions replayed at startup count toward `snapCount`. Otherwise the log would keep growing
@@ -53,7 +57,8 @@ async fn frequently_restarted_member_still_takes_snapshots() {
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let mut starts = 0;
     while snapshot_count(dir.path(), 0) < 2 {
-        // Stay below half of `snapCount`, the earliest point at which a snapshot can trigger.
+        // Write fewer than `snapCount / 2` transactions, which is the minimum that can trigger a
+        // snapshot.
         for write in 0..20 {
             client
                 .create(format!("/{starts}-{write}"), "")
@@ -95,7 +100,8 @@ async fn quota_usage_matches_on_all_members_after_restarts() {
             0 => ensemble.wipe(member).await.unwrap(),
             _ => ensemble.kill(member).await,
         }
-        // Use a new client, since an existing one could lose its connection to the stopped member.
+        // Use a new client, because an existing client might be connected to the member that was
+        // stopped.
         let client = Client::connect(ensemble.connect_string()).await.unwrap();
         client.create(format!("/q/{member}"), "abc").await.unwrap();
         ensemble.restart(member).await.unwrap();

@@ -1,4 +1,4 @@
-//! The client's error messages, checked end to end by provoking each error on a server.
+//! End-to-end tests of the client's error messages. Each error is triggered on a running server.
 
 use std::error::Error as StdError;
 use std::time::Duration;
@@ -17,7 +17,8 @@ async fn start() -> (ZkServer, Client) {
     (server, client)
 }
 
-/// Returns the error's message, asserting that it has no source for a reporter to append.
+/// Returns the error's message. Asserts that the error has no `source()`, so the message is all
+/// that a user would see.
 fn message(error: impl StdError) -> String {
     assert!(error.source().is_none(), "{error}");
     error.to_string()
@@ -214,7 +215,8 @@ async fn read_only_server_error_suggests_retry() {
     );
 }
 
-/// This includes errors from recipes. `exists` still succeeds and returns `None`.
+/// Errors from recipes must mention the missing chroot too. `exists` does not fail, and returns
+/// `None`.
 #[tokio::test]
 async fn every_error_mentions_missing_chroot() {
     let (server, client) = start().await;

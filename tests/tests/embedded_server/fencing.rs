@@ -44,8 +44,8 @@ async fn stale_write_is_rejected_when_two_handshakes_race_on_one_member() {
     fencing::delayed_handshake_overtaken_at_one_member(&ensemble).await;
 }
 
-/// The partitioned member misses the session move and still has the requests buffered when it
-/// rejoins.
+/// The session moves away from a partitioned member. That member does not learn of the move, and
+/// still has the session's requests buffered when it rejoins.
 #[tokio::test]
 async fn requests_sent_to_partitioned_member_do_not_commit_after_session_moves() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -73,7 +73,8 @@ async fn requests_sent_to_partitioned_member_do_not_commit_after_session_moves()
     .await;
     ensemble.heal();
 
-    // A new session on that member is ordered after everything that the member retries.
+    // Open a new session on the rejoined member. Its creation is ordered after any requests that
+    // the member retries.
     let reader = Client::connect(first.to_string()).await.unwrap();
     assert!(reader.exists("/stale").await.unwrap().is_none());
     blocking(move || {

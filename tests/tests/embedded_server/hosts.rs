@@ -1,4 +1,4 @@
-//! Updating a client's server list at runtime.
+//! Tests for updating a client's server list at runtime.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -85,7 +85,8 @@ async fn follow_ensemble_discovers_all_members() {
     let hosts = address(&ensemble, 0);
     let admin = Client::connect(&hosts).await.unwrap();
     admin.create("/app", "").await.unwrap();
-    // The config node is outside the chroot. The client must still read it, and keep its chroot.
+    // The config node is outside the chroot. The client must be able to read that node anyway, and
+    // must keep the chroot when it updates its server list.
     let client = Client::builder(format!("{hosts}/app"))
         .unwrap()
         .follow_ensemble(true)

@@ -1,5 +1,5 @@
-//! `InterProcessMutex` under the embedded server's fault injection, including seeded random
-//! histories and process pauses.
+//! Tests for `InterProcessMutex` that use the embedded server's fault injection, including seeded
+//! random faults and process pauses.
 
 mod deadlines;
 mod termination;
@@ -34,7 +34,7 @@ async fn client(server: &ZkServer, timeout: Duration) -> Client {
     connect(server.addr().unwrap(), timeout).await
 }
 
-/// Connects in memory, which is required when the clock is paused.
+/// Connects a client over the in-memory transport, which is required when tokio's clock is paused.
 async fn paused_client(server: &ZkServer, timeout: Duration) -> Client {
     let builder = Client::builder(server.connect_string()).unwrap();
     let builder = builder.session_timeout(timeout);
@@ -87,8 +87,9 @@ async fn fs_c2_lost_reply_does_not_create_duplicate_node() {
     }
 }
 
-/// The holder's process is paused for longer than the session timeout. On resuming, the guard must
-/// report the loss before any other task runs, and must not start work (fs K3, R1).
+/// The lock holder's process is paused for longer than the session timeout. When the process
+/// resumes, the guard must report the lock as lost before any other task runs, and must not start
+/// work (fs K3, R1).
 #[tokio::test(start_paused = true)]
 async fn fs_k3_guard_reports_loss_immediately_after_process_pause() {
     let server = server().await;
@@ -108,7 +109,8 @@ async fn fs_k3_guard_reports_loss_immediately_after_process_pause() {
     assert!(guard.release().await.unwrap_err().is_lost());
 }
 
-/// Watchers must see the loss even if the guard is dropped before its hold task has processed it.
+/// A `GuardWatcher` must report the lock as lost even if the guard is dropped before its background
+/// task has noticed the loss.
 #[tokio::test(start_paused = true)]
 async fn watcher_still_reports_lost_lock_after_guard_is_dropped() {
     let server = server().await;
@@ -116,7 +118,7 @@ async fn watcher_still_reports_lost_lock_after_guard_is_dropped() {
     let guard = with_timeout(mutex(&holder).acquire()).await.unwrap();
     let watcher = guard.watcher();
     stall(SHORT_SESSION * 2).await;
-    // The hold task shares this thread, so it has not run since the stall.
+    // The guard's background task shares this thread, so it has not run since the stall.
     assert_eq!(watcher.state(), HoldState::Lost(LossReason::SessionEnded));
     drop(guard);
     assert_eq!(watcher.state(), HoldState::Lost(LossReason::SessionEnded));
@@ -147,7 +149,8 @@ async fn stall(pause: Duration) {
     drop_after(tokio::time::advance(pause), 1).await;
 }
 
-/// A paused server expires no sessions, so the client must detect the loss with its own clock.
+/// A paused server does not expire sessions, so the client must use its own clock to detect that
+/// the lock is lost.
 #[tokio::test(start_paused = true)]
 async fn lock_is_suspended_then_lost_when_server_is_paused() {
     let server = server().await;
@@ -167,8 +170,8 @@ async fn lock_is_suspended_then_lost_when_server_is_paused() {
     next.release().await.unwrap();
 }
 
-/// Acquiring costs one write and two reads, one of which is pipelined with the write. Releasing
-/// costs one write.
+/// Acquiring the lock takes one write and two reads, and one of the reads is pipelined with the
+/// write. Releasing the lock takes one write.
 #[tokio::test]
 async fn uncontended_acquire_and_release_send_four_requests() {
     let server = server().await;
@@ -206,8 +209,8 @@ async fn uncontended_acquire_and_release_send_four_requests() {
     assert_eq!(requests, expected.repeat(20));
 }
 
-/// A finer-grained version of fs R6. Delayed replies arrive one at a time, so the future can be
-/// dropped between any two of them.
+/// Tests cancellation (fs R6) at a finer granularity. Replies are delayed so that they arrive one
+/// at a time, which lets the test drop the future between any two of them.
 #[tokio::test]
 async fn curator_79_no_node_is_leaked_if_acquire_is_canceled_between_replies() {
     let server = server().await;
@@ -239,7 +242,7 @@ async fn curator_79_no_node_is_leaked_if_acquire_is_canceled_between_replies() {
     }
 }
 
-/// The recorded history of lock holds, used to check mutual exclusion.
+/// A record of which sessions hold the lock, used to check mutual exclusion.
 #[derive(Default)]
 struct History {
     /// The sessions of the current holders, by fencing token.
@@ -249,8 +252,9 @@ struct History {
     losses: usize,
 }
 
-/// Clients contend while sessions expire, connections drop and replies are lost. A grant may
-/// overlap an earlier hold only if the server has already expired that holder's session (T10).
+/// Clients contend for the lock while sessions expire, connections drop and replies are lost. A
+/// client may acquire the lock before the previous holder releases it only if the server has
+/// already expired that holder's session (T10).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
     let seed = seed();
@@ -259,8 +263,9 @@ async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
     let running = Arc::new(AtomicUsize::new(0));
     let mut tasks = Vec::new();
     for index in 0..6u64 {
-        // A client dropped while disconnected leaves its node until the session expires, so the
-        // timeout must be shorter than the final wait.
+        // If a client is dropped while disconnected, its lock node remains until the session
+        // expires. The session timeout must therefore be shorter than the wait for cleanup at the
+        // end of the test.
         let client = client(&server, Duration::from_secs(5)).await;
         let (server, history, running) = (
             Arc::clone(&server),
@@ -305,7 +310,8 @@ async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
             started.elapsed() < WAIT_TIMEOUT * 2,
             "no progress; seed {seed}"
         );
-        // Inject faults first to check safety, then stop so that every client can finish.
+        // Inject faults for the first few seconds to check safety. Then stop injecting them so that
+        // every client can finish.
         if started.elapsed() < Duration::from_secs(3) {
             let sessions = server.sessions();
             let victim = rng.choice(sessions);
@@ -317,8 +323,8 @@ async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
                 _ => drop(server.drop_next_reply(Operation::GetData, AfterDrop::Close)),
             }
         } else {
-            // Clear pending faults too. Each would cost a client its connection and increase its
-            // backoff.
+            // Also clear the faults that have not triggered yet. Each would disconnect a client and
+            // increase its reconnect backoff.
             server.clear_faults();
         }
         tokio::time::sleep(Duration::from_millis(rng.u64(1..30))).await;
@@ -349,7 +355,8 @@ fn record_grant(
     for (other, owner) in &history.holders {
         assert!(
             !live.contains(owner),
-            "{token:#x} was granted while {other:#x} is held by live session {owner}; seed {seed}"
+            "lock granted with token {token:#x} while live session {owner} holds it with token \
+             {other:#x}; seed {seed}"
         );
     }
     assert!(

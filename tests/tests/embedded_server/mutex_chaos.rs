@@ -1,8 +1,9 @@
 //! Chaos tests for the lock recipes.
 //!
-//! For up to an hour of simulated time per seed, contenders use every way to acquire and release,
-//! futures are canceled at arbitrary points, and the network injects faults. Mutual exclusion must
-//! hold, fencing tokens must increase, no step may hang, and no nodes, watches or tasks may leak.
+//! Each seed runs for up to an hour of simulated time. Contenders use all of the acquire and
+//! release methods, futures are canceled at arbitrary points, and network faults are injected.
+//! Mutual exclusion must hold, fencing tokens must increase, no operation may hang, and no nodes,
+//! watches or tasks may leak.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -26,13 +27,16 @@ use zk_recipes::{
 
 pub(super) const PATH: &str = "/locks/a";
 pub(super) const TIMEOUT: Duration = Duration::from_secs(9);
-/// Upper bound on one step, including waiting for other holders and for outages.
+/// The time limit for a single lock operation, including time spent waiting for other holders or
+/// for an outage to end.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// The permits that model a read-write lock. A reader takes one and a writer takes all.
+/// The number of permits used to model a read-write lock as a semaphore. A reader takes one permit
+/// and a writer takes all of them.
 const RW_PERMITS: u32 = 1_000;
 
-/// The permits currently in use, and statistics about the run.
+/// Models the lock as a pool of permits to detect conflicting holders, and collects statistics
+/// about the run.
 #[derive(Debug)]
 pub(super) struct History {
     /// The total number of permits.
@@ -66,11 +70,12 @@ impl CriticalSection {
         let mut state = history.lock();
         assert!(
             state.in_use + share <= state.capacity,
-            "token {token} took {share} permits, exceeding the capacity of {state:?}; seed {seed}"
+            "the holder of token {token} took {share} permits, exceeding the capacity: {state:?}; \
+             seed {seed}"
         );
         assert!(
             token >= state.highest_token,
-            "token {token} started work after newer token {}; seed {seed}",
+            "work started with token {token} after newer token {} had been used; seed {seed}",
             state.highest_token
         );
         state.overlaps += usize::from(state.in_use > 0);
@@ -128,7 +133,8 @@ pub(super) async fn network_faults(proxy: Proxy, mut rng: fastrand::Rng) {
 
 /// Sends revocation requests to random contenders.
 ///
-/// They ignore the request, but the write fires the watch of the next waiter.
+/// The contenders ignore these requests, but each request writes to a lock node and so triggers the
+/// next waiter's watch.
 async fn revoke_randomly<R: TimedRecipe>(client: Client, mut rng: fastrand::Rng) {
     loop {
         tokio::time::sleep(random_millis(&mut rng, 10_000)).await;
@@ -144,7 +150,8 @@ async fn revoke_randomly<R: TimedRecipe>(client: Client, mut rng: fastrand::Rng)
     }
 }
 
-/// Acquires the recipe by a randomly chosen method, and returns the guard and its permit count.
+/// Acquires the lock using a randomly chosen method. Returns the guard and the number of permits
+/// that it represents.
 async fn acquire_randomly<R: TimedRecipe>(
     recipe: &R,
     share: u32,
@@ -178,7 +185,8 @@ async fn acquire_randomly<R: TimedRecipe>(
 
 struct Contender<R> {
     recipe: R,
-    /// The share of the [capacity](History::capacity) taken by each hold.
+    /// The number of permits, out of the total [capacity](History::capacity), that this contender
+    /// takes while it holds the lock.
     share: u32,
     history: Arc<Mutex<History>>,
     rng: fastrand::Rng,
@@ -229,7 +237,8 @@ impl<R: TimedRecipe> Contender<R> {
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::MayHaveExpired) => {
                     self.history.lock().interrupted += 1;
-                    // Either drop the guard, or resume work if it turns out to be still held.
+                    // Either drop the guard, or resume the work if the lock turns out to still be
+                    // held.
                     if self.rng.bool() {
                         return Ok(());
                     }

@@ -1,4 +1,4 @@
-//! Clients of the embedded server under tokio's paused clock, which the server also follows.
+//! Tests that run the embedded server and its clients with tokio's clock paused.
 
 use std::time::Duration;
 
@@ -114,8 +114,8 @@ async fn tcp_connect_error_suggests_in_process_connector() {
     Client::connect(server.connect_string()).await.unwrap();
 }
 
-/// A read-only server is treated like a disconnection: `enter` and `leave` wait for a read-write
-/// server and leak no nodes.
+/// The barrier treats a read-only connection like being disconnected. `enter` and `leave` must wait
+/// for a read-write server, and must not leak nodes.
 #[tokio::test(start_paused = true)]
 async fn double_barrier_waits_for_read_write_server() {
     let server = SimulatedServer::start(Duration::from_millis(100));
@@ -145,8 +145,8 @@ async fn double_barrier_waits_for_read_write_server() {
     assert_eq!(children.names, [""; 0]);
 }
 
-/// Regression test: the client's watchdog thread compared the system clock with deadlines on the
-/// paused clock.
+/// Regression test: the client's watchdog thread used to compare the system clock with deadlines
+/// that were computed from tokio's paused clock.
 #[tokio::test(start_paused = true)]
 async fn session_does_not_expire_in_real_time_while_clock_is_paused() {
     let session_timeout = Duration::from_millis(50);
@@ -155,7 +155,8 @@ async fn session_does_not_expire_in_real_time_while_clock_is_paused() {
     let client = builder.connection_timeout(Duration::from_secs(1)).connect();
     let client = client.await.unwrap();
     let state = client.state();
-    // Sleep for several watchdog periods, each an eighth of the connection timeout.
+    // Sleep long enough for the watchdog to run several times. It runs eight times per connection
+    // timeout.
     #[expect(
         clippy::disallowed_methods,
         reason = "the test needs real time to pass"

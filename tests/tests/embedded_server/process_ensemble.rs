@@ -28,8 +28,8 @@ async fn wiped_member_does_not_form_quorum_with_lagging_member() {
     guarantees::wiped_member_does_not_form_quorum(None, &THREE_PROCESSES).await;
 }
 
-/// Connections to the quorum and election ports that send garbage, or nothing, must not affect the
-/// ensemble (fs M9).
+/// Connecting to the quorum or election port and then sending garbage, or nothing at all, must not
+/// affect the ensemble (fs M9).
 #[tokio::test]
 async fn fs_m9_garbage_on_peer_ports_does_not_disrupt_ensemble() {
     let ensemble = MixedEnsemble::start(None, &THREE_PROCESSES, 0).await;
@@ -87,7 +87,7 @@ async fn standalone_server_grows_into_ensemble_without_data_loss() {
     let probe = probe.connection_timeout(Duration::from_secs(3));
     assert!(
         probe.connect().await.is_err(),
-        "the empty members elected a leader without the data"
+        "the empty members elected a leader before the member with the data joined"
     );
     ensemble.start_member(0, Kind::Process).await;
     let leader = ensemble.wait_all_serving().await;

@@ -1,7 +1,7 @@
 //! Chaos and fault tests for work queues.
 //!
-//! In the chaos test, producers and consumers are canceled at arbitrary points and lose their
-//! connections and sessions for up to an hour of simulated time. Each item must be acknowledged
+//! The chaos test runs for up to an hour of simulated time. Producers and consumers lose their
+//! connections and sessions, and are canceled at arbitrary points. Each item must be acknowledged
 //! once, no two consumers may process an item concurrently, and no nodes or watches may leak.
 
 use std::collections::BTreeSet;
@@ -30,7 +30,8 @@ const CLIENTS: u64 = 3;
 struct PutOutcomes {
     /// Items that were definitely enqueued.
     confirmed: BTreeSet<String>,
-    /// Items whose put lost its reply or was canceled.
+    /// Items that may or may not have been enqueued, because the put was canceled or its reply was
+    /// lost.
     unknown: BTreeSet<String>,
 }
 
@@ -58,8 +59,8 @@ async fn produce(queue: DistributedQueue, index: u64, mut rng: fastrand::Rng) ->
                 };
                 match request.outcome() {
                     zk_client::Outcome::Unknown => puts.unknown.insert(item),
-                    // The put was not applied. The final ledger check fails if a consumer
-                    // acknowledges it anyway.
+                    // The put was not applied. If a consumer acknowledges the item anyway, the
+                    // check at the end of the test fails.
                     _ => false,
                 }
             }
@@ -147,7 +148,7 @@ async fn each_item_is_acked_once_under_chaos() {
     {
         let ledger = ledger.lock();
         println!(
-            "{} acked, {} confirmed puts, {} acks in doubt",
+            "{} acked, {} confirmed puts, {} acks with an unknown outcome",
             ledger.acked.len(),
             confirmed.len(),
             ledger.in_doubt.len()
@@ -169,7 +170,8 @@ async fn each_item_is_acked_once_under_chaos() {
                 .all(|item| confirmed.contains(item) || unknown.contains(item))
         );
     }
-    // The server deletes the empty containers of expired claims once a minute.
+    // Expired claims leave empty container nodes behind, and the server deletes those only once a
+    // minute.
     eventually(
         "all claims and watches are removed",
         STEP_TIMEOUT + Duration::from_secs(120),
@@ -203,8 +205,8 @@ fn leave_read_only(proxy: &Proxy, client: &Client) {
     proxy.disconnect_all();
 }
 
-/// The request that releases an item is lost, and the client reconnects to a read-only server,
-/// which can neither confirm the request nor execute it.
+/// The request to release a claimed item is lost, and the client reconnects to a read-only server.
+/// There, the client can neither find out whether the request was applied nor retry it.
 #[tokio::test(start_paused = true)]
 async fn lost_release_request_is_retried_after_read_only_period() {
     let (server, proxy, client) = setup().await;
@@ -233,8 +235,8 @@ async fn lost_release_request_is_retried_after_read_only_period() {
     assert_eq!(client.session_id(), session);
 }
 
-/// The reply to a claim is lost, and the client reconnects to a read-only server. The consumer must
-/// later recognize the claim as its own.
+/// The reply to the request that claims an item is lost, and the client reconnects to a read-only
+/// server. The consumer must later recognize that it already holds the claim.
 #[tokio::test(start_paused = true)]
 async fn claim_with_lost_reply_is_recovered_after_read_only_period() {
     let (server, proxy, client) = setup().await;
@@ -299,7 +301,11 @@ async fn consumer_dropped_during_outage_leaks_no_tasks() {
         tokio::time::sleep(TIMEOUT * 2).await;
         leaked.push(tasks() - before);
     }
-    assert_eq!(leaked, [0, 0], "leaked tasks, without and with a consumer");
+    assert_eq!(
+        leaked,
+        [0, 0],
+        "tasks were leaked (left: counts without and with a consumer)"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -310,7 +316,8 @@ async fn idle_consumer_releases_last_prefetched_item() {
     queue.put("1").await.unwrap();
     let mut idle = queue.consume();
     let _first = idle.next().await.unwrap().unwrap();
-    // Polling again immediately makes the consumer prefetch, and canceling leaves it idle.
+    // Calling `next` again right away turns on prefetching. Canceling that call leaves the consumer
+    // idle.
     assert!(drop_after(idle.next(), 1).await.is_none());
     queue.put("2").await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -334,7 +341,8 @@ async fn failed_consumer_releases_prefetched_items() {
     let mut failed = DistributedQueue::new(&narrow, "/jobs").unwrap().consume();
     let _first = failed.next().await.unwrap().unwrap();
     assert!(drop_after(failed.next(), 1).await.is_none());
-    // It prefetches both items, and fails because the second exceeds its reply limit.
+    // The consumer prefetches both items, and fails because the second exceeds its client's reply
+    // size limit.
     queue.put_all(["2", &"x".repeat(20_000)]).await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     failed.next().await.unwrap().unwrap_err();
@@ -362,7 +370,7 @@ async fn sharded_consumer_polls_other_shards_after_one_fails() {
         let queue = DistributedQueue::builder(&client, shard).lock_path("/receipts");
         queue.build().unwrap().put_all(["1", "2"]).await.unwrap();
     }
-    // Shard b cannot be claimed.
+    // Make the lock path of shard `b` read-only, so that its items cannot be claimed.
     let read_only = vec![Acl {
         perms: Perms::READ,
         id: Id::anyone(),

@@ -1,5 +1,6 @@
-//! The safety deadline of locks, which only a quorum can extend. Replies from a single server are
-//! not enough.
+//! Tests for the safety deadline: the time until which no other client can acquire a held lock.
+//!
+//! Only a quorum can extend the deadline. Replies from a single server are not enough.
 
 use std::time::Duration;
 
@@ -41,7 +42,8 @@ async fn briefly_held_lock_needs_heartbeat_only_after_idle_period() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
-    // Otherwise the container is reaped, and creating it again would confirm the session.
+    // Make the parent node persistent. A container would be deleted while empty, and the write that
+    // recreates it would extend the safety deadline without a heartbeat.
     client.create("/lock", "").await.unwrap();
     let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
     for _ in 0..100 {
@@ -72,7 +74,8 @@ async fn leases_share_one_heartbeat_until_all_are_released() {
     assert_eq!(heartbeats(&proxy), sent);
 }
 
-/// Each is granted after a wait long enough for the session's safety deadline to have passed.
+/// A queue item and leadership are each granted after a wait that outlasts the session's safety
+/// deadline. Work must still be able to run in both cases.
 #[tokio::test(start_paused = true)]
 async fn consumer_and_leader_can_run_work_after_long_wait() {
     let server = SimulatedServer::start(Duration::from_millis(100));
@@ -114,7 +117,7 @@ async fn outage_stops_work_only_if_it_outlasts_safety_deadline() {
         proxy.blackhole(false);
         sleep(TIMEOUT * 2).await;
     };
-    // Start the outage at every phase of the heartbeat interval.
+    // Start the outage at a range of offsets within the heartbeat interval.
     for phase in 0..20 {
         guard.run(sleep(TIMEOUT / 60 * phase)).await.unwrap();
         guard.run(outage(TIMEOUT / 3)).await.unwrap();
@@ -122,7 +125,8 @@ async fn outage_stops_work_only_if_it_outlasts_safety_deadline() {
     assert!(guard.run(outage(TIMEOUT)).await.unwrap_err().is_in_doubt());
 }
 
-/// Without failover, the client would notice the dead connection only as the deadline passes.
+/// The client must abandon an unresponsive connection early. With the normal read timeout, it would
+/// notice the failure only when the safety deadline is reached.
 #[tokio::test(start_paused = true)]
 async fn work_survives_silent_connection_failure() {
     let server = SimulatedServer::start(Duration::from_millis(100));

@@ -1,8 +1,8 @@
 //! Chaos test for two-phase commit.
 //!
-//! For an hour of simulated time, services are killed and restarted at random points and lose their
-//! connections and sessions. All services must record the same decisions, and no pending work may
-//! remain.
+//! The test runs for up to an hour of simulated time. Services lose their connections and sessions,
+//! and are killed and restarted at random points. All services must record the same decisions, and
+//! no pending work may remain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -43,8 +43,8 @@ struct DurableState {
 }
 
 impl DurableState {
-    /// Records a decision, checking that it matches every earlier report for the transaction and
-    /// that a commit was prepared by all participants.
+    /// Records a transaction's decision. Asserts that it matches any decision recorded earlier and,
+    /// for a commit, that every participant had prepared the transaction.
     fn record_decision(&mut self, id: &str, decision: &TransactionDecision, seed: u64) {
         let recorded = self.decided.entry(id.to_owned());
         let recorded = recorded.or_insert_with(|| decision.clone());
@@ -117,7 +117,7 @@ impl Service {
         Ok(())
     }
 
-    /// Runs the coordinator with random kills and restarts until the run time has elapsed and every
+    /// Runs the coordinator, killing and restarting it at random, until the run is over and every
     /// transaction is decided.
     async fn run_coordinator(mut self) {
         let started = Instant::now();
@@ -233,7 +233,7 @@ async fn decisions_agree_despite_crashes_and_network_faults() {
     };
     let timed_out = count(is_timed_out);
     println!(
-        "{committed} of {} committed, {timed_out} timed out",
+        "{committed} of {} transactions committed, {timed_out} timed out",
         decided.len()
     );
     assert!(

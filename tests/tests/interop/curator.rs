@@ -1,9 +1,11 @@
 //! Mutex interoperability between Curator 5.4.0 and `zk-recipes`, on `zk-server` and Apache
 //! ZooKeeper 3.8.0.
 //!
-//! Also runs Curator's recipes against each other to test our server. The Curator clients come from
-//! [`testkit::curator`]. Every lock holder creates the same marker node, so a second concurrent
-//! holder fails with `NodeExists`.
+//! To test our server, this module also runs Curator's recipes against each other. The Curator
+//! clients come from [`testkit::curator`].
+//!
+//! Every lock holder creates the same marker node, so if two clients hold the lock at once, the
+//! second create fails with `NodeExists`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -29,8 +29,8 @@ use zk_recipes::{
 
 use super::curator::{client, on_both_servers};
 
-/// The recipe that each contender uses, in queue order. Contenders at even indices are Curator
-/// clients.
+/// The test scenarios. Each lists the recipe that each contender uses, in queue order. Contenders
+/// at even indices are Curator clients.
 const LINEUPS: [[Recipe; 6]; 7] = [
     [Recipe::Mutex; 6],
     [
@@ -141,7 +141,8 @@ impl Contender {
             .expect("the contender acquires before the timeout")
     }
 
-    /// Acquires with a timeout. Curator enforces the timeout itself; our future is dropped.
+    /// Acquires the recipe, or returns `None` after `timeout`. Curator enforces the timeout itself,
+    /// while a `zk-recipes` acquire is canceled by dropping its future.
     async fn acquire_timeout(&self, timeout: Duration) -> Option<Held> {
         match &self.client {
             ContenderClient::Curator(curator) => {
@@ -171,8 +172,8 @@ impl Contender {
     }
 }
 
-/// Connects contenders that alternate between the libraries. Ours connect to `our_addr`, which may
-/// be a proxy.
+/// Connects the contenders, alternating between Curator and `zk-recipes`. The `zk-recipes` clients
+/// connect to `our_addr`, which may be a proxy.
 async fn connect_contenders(
     curator: &'static Curator,
     target: &Target,
@@ -195,8 +196,8 @@ async fn connect_contenders(
     contenders
 }
 
-/// Returns whether `recipe` may be acquired alongside `holders`, whose names start with their
-/// recipe.
+/// Returns whether a contender may acquire `recipe` while `holders` hold the lock. Each holder's
+/// name starts with the name of its recipe.
 fn can_hold_with(holders: &[String], recipe: Recipe) -> bool {
     match recipe {
         Recipe::ReadLock => holders.iter().all(|holder| holder.starts_with("read")),
@@ -212,10 +213,10 @@ struct ExclusionChecker(Client);
 const HOLDERS_PATH: &str = "/witness";
 
 impl ExclusionChecker {
-    /// Registers a new holder.
+    /// Registers a new lock holder by creating a node for it.
     ///
-    /// If two clients hold concurrently, at least the second sees the first one's node. On a
-    /// conflict, the error lists the other holders.
+    /// If two clients hold the lock at once, the one that registers later is guaranteed to see the
+    /// other's node. On a conflict, the error lists the other holders.
     async fn enter(&self, name: &str, recipe: Recipe) -> Result<(), Vec<String>> {
         let node = self.0.create(format!("{HOLDERS_PATH}/{name}"), "");
         node.with_parents().await.unwrap();
@@ -307,8 +308,8 @@ fn contenders_from_both_libraries_acquire_in_arrival_order() {
                     let (next, acquiring) = waiting.pop_front().unwrap();
                     let held = with_timeout(acquiring).await.unwrap();
                     checker.enter(&next.name, next.recipe).await.unwrap();
-                    // A multi-lock has several nodes, and the libraries take the token from
-                    // different ones.
+                    // Skip multi-locks. They have several nodes, and the two libraries take the
+                    // fencing token from different nodes.
                     if next.recipe != Recipe::MultiLock {
                         assert!(
                             held.token > last_token,
@@ -343,8 +344,8 @@ fn contenders_from_both_libraries_acquire_in_arrival_order() {
     });
 }
 
-/// Contenders reacquire immediately and sometimes time out while queued. Our connections are
-/// dropped at random, but the sessions survive.
+/// Contenders reacquire the lock right after releasing it, and sometimes time out while queued. The
+/// connections of the `zk-recipes` clients are dropped at random, but their sessions survive.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn mutual_exclusion_survives_timeouts_and_disconnects() {
@@ -382,7 +383,10 @@ fn mutual_exclusion_survives_timeouts_and_disconnects() {
                         };
                         let entered = checker.enter(&contender.name, contender.recipe).await;
                         entered.unwrap_or_else(|holders| {
-                            panic!("{} acquired while {holders:?} held", contender.name)
+                            panic!(
+                                "{} acquired the lock while it was held by {holders:?}",
+                                contender.name
+                            )
                         });
                         grants.lock().unwrap().push(held.token);
                         checker.leave(&contender.name).await;
@@ -409,7 +413,8 @@ fn mutual_exclusion_survives_timeouts_and_disconnects() {
     });
 }
 
-/// Each library requests revocation from a holder of the other, which is notified and releases.
+/// Each library asks a lock holder from the other library to give up its lock. The holder must be
+/// notified, and then releases the lock.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn revocation_works_in_both_directions() {
@@ -473,11 +478,11 @@ const VICTIM_ADDR_ENV: &str = "ZK_TEST_VICTIM";
 /// Session timeout of the process to be killed. Long enough not to expire early on a loaded
 /// machine.
 const VICTIM_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// A survivor's acquire timeout, which covers queuing all survivors and expiring the killed
-/// session.
+/// The acquire timeout for clients that wait for the killed process's locks. It allows time for all
+/// of them to queue and for the killed process's session to expire.
 const SURVIVOR_TIMEOUT: Duration = WAIT_TIMEOUT.saturating_mul(4);
 
-/// Pairs of the recipe that the victim holds and the recipe that a survivor waits for.
+/// The test cases, as `(recipe held by the killed process, recipe that another client waits for)`.
 const KILL_CASES: [(Recipe, Recipe); 8] = [
     (Recipe::Mutex, Recipe::Mutex),
     (Recipe::WriteLock, Recipe::ReadLock),
@@ -500,8 +505,8 @@ fn victim_path(owner: &str, recipe: Recipe) -> String {
     }
 }
 
-/// Runs the child process, which holds every recipe on one session and waits for each on another
-/// until it is killed.
+/// The entry point of the child process. It holds every recipe in one session and waits for the
+/// same recipes in a second session, until it is killed.
 fn run_victim(addr: &str) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {

@@ -22,8 +22,8 @@ async fn kill_our_session(addr: SocketAddr, client: &Client) {
     killed.await.unwrap();
 }
 
-/// Kills Curator's session and waits until Curator has recovered with a new one. A selector started
-/// any earlier would give up.
+/// Expires Curator's session and waits until Curator has a new one. A Curator leader selector that
+/// starts before then would give up.
 async fn kill_curator_session(addr: SocketAddr, curator: &CuratorClient) {
     let (session, password) = curator.session().await;
     let killed = blocking(move || kill_session(addr, session, &password));

@@ -76,10 +76,11 @@ fn members_from_both_libraries_enter_and_leave_double_barrier_together() {
     });
 }
 
-/// One of our members repeatedly times out until it gets in.
+/// One `zk-recipes` member retries `enter_timeout` with very short timeouts until it enters the
+/// barrier.
 ///
-/// No member leaves before Curator's has entered, and none reenters before all have left. Otherwise
-/// Curator's member could hang, as in the next test.
+/// No member leaves before the Curator member has entered, and none reenters before all have left.
+/// Otherwise the Curator member could hang, as in the next test.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn member_that_times_out_entering_barrier_does_not_block_others() {
@@ -124,9 +125,11 @@ fn member_that_times_out_entering_barrier_does_not_block_others() {
     });
 }
 
-/// A Curator 5.4.0 member hangs, ignoring its timeout, if it is notified of `ready` between first
-/// checking for that node and listing the members, and then finds too few members. Our members must
-/// still be able to leave.
+/// Our members must be able to leave the barrier even if a Curator member hangs.
+///
+/// A Curator 5.4.0 member first checks for the `ready` node and then lists the members. If its
+/// watch on `ready` fires between those two steps, and the list then has too few members, it hangs
+/// and ignores its timeout.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn leave_timeout_returns_when_curator_member_hangs() {
@@ -183,7 +186,7 @@ fn leave_timeout_returns_when_curator_member_hangs() {
             .await;
         };
         wait_children(2).await;
-        // Once notified that the barrier was complete, Curator waits without a timeout.
+        // Once Curator has been notified that `ready` was created, it waits without a timeout.
         java.wait_wakeups(1).await;
         proxy.heal();
         wait_children(3).await;

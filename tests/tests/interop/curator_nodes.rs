@@ -11,7 +11,7 @@ use zk_recipes::{DistributedBarrier, Group, PersistentNode, PersistentTtlNode};
 
 use super::curator::{client, on_both_servers};
 
-/// Long enough to observe that a barrier is set.
+/// How long a test waits on a barrier before concluding that the barrier is set.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The libraries must not keep replacing each other's node in an endless loop.
@@ -31,7 +31,7 @@ fn shared_persistent_node_exists_until_both_libraries_close() {
         let wait_node_stable = async || {
             eventually("the node exists", WAIT_TIMEOUT, czxid).await;
             let node = wait_stable("the node's czxid", czxid).await;
-            node.expect("one of the libraries maintains the node");
+            node.expect("one of the libraries should keep the node in existence");
         };
         for ours_first in [false, true] {
             for ours_leaves_first in [false, true] {
@@ -67,7 +67,8 @@ fn shared_persistent_node_exists_until_both_libraries_close() {
     });
 }
 
-/// Curator creates a container node and we create a TTL node. Both touch the same child.
+/// Curator creates the shared node as a container, while `zk-recipes` creates it as a TTL node.
+/// Both libraries keep it alive by periodically updating its `touch` child.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn ttl_node_is_kept_alive_by_either_library() {

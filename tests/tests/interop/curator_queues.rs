@@ -38,8 +38,8 @@ async fn item_nodes(client: &Client) -> Vec<(String, Vec<u8>)> {
     nodes
 }
 
-/// Both libraries put the same item. The nodes must match in name and data, and each library must
-/// be able to consume both.
+/// Each library puts an identical item. The two nodes must have the same name prefix and data, and
+/// each library must be able to consume both items.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn queue_item_format_matches_curator() {
@@ -86,8 +86,8 @@ fn queue_item_format_matches_curator() {
             assert_eq!(both.len(), 2);
             assert_eq!(both[0], both[1]);
             let items = [next(&mut consumer).await, next(&mut consumer).await];
-            // Our consumer would claim the requeued items, and Curator skips a claimed item until
-            // the queue changes.
+            // Drop our consumer so that it does not claim the requeued items. Once Curator finds an
+            // item claimed, it skips that item until the queue changes.
             drop(consumer);
             for item in items {
                 assert_eq!(item_text(&item), "item");
@@ -112,8 +112,8 @@ fn queue_item_format_matches_curator() {
     });
 }
 
-/// Curator's `putMulti` stores several items in one node. We acknowledge them individually, and
-/// Curator must be able to read the remainder.
+/// Curator's `putMulti` stores several items in one node. Our consumer acknowledges these items
+/// individually, and Curator must still be able to read the remaining items.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn items_from_put_multi_can_be_acknowledged_individually() {
@@ -131,8 +131,8 @@ fn items_from_put_multi_can_be_acknowledged_individually() {
         );
         assert_eq!([&x, &y, &z].map(item_text), ["x", "y", "z"]);
         with_timeout(y.ack()).await.unwrap();
-        // Our consumer would also claim the next item, and Curator only rescans when the queue
-        // changes.
+        // Drop our consumer so that it does not claim the next item. Curator would skip a claimed
+        // item until the queue changes.
         drop(consumer);
         // Curator's consumer must not receive the items that we have claimed.
         let mut items = theirs.consume(Queue::Plain, PATH, LOCKS).await;
@@ -211,7 +211,8 @@ fn consumers_from_both_libraries_receive_each_item_once() {
     });
 }
 
-/// Curator requeues a failed item with its id but without its priority or due time.
+/// When Curator requeues an item that failed, it keeps the item's id but drops its priority or due
+/// time.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn items_requeued_by_curator_can_be_consumed() {

@@ -15,7 +15,7 @@ use zk_recipes::{
 use super::curator::{client, on_both_servers};
 
 const PATH: &str = "/interop/recipes";
-/// Long enough to observe that another client holds the lock.
+/// How long a test waits to acquire a lock before concluding that another client holds it.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[test]
@@ -151,8 +151,8 @@ async fn wait_position(latch: &LeaderLatch, position: usize) {
     .await;
 }
 
-/// Leadership changes through session expiry, node deletion and close. Both libraries must agree on
-/// a single leader throughout.
+/// Leadership changes hands when a session expires, a latch's node is deleted, or a latch is
+/// closed. Both libraries must agree on a single leader throughout.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn latches_from_both_libraries_elect_single_leader() {
@@ -224,8 +224,11 @@ fn latches_from_both_libraries_elect_single_leader() {
     });
 }
 
-/// Curator's latch cannot be moved. A handover fails if that latch is ahead of the successor,
-/// leaves it alone if it is queued after the successor, and can make it the leader.
+/// A handover moves every latch that is ahead of the successor to the back of the queue, but
+/// Curator's latch cannot be moved reliably.
+///
+/// The handover must therefore fail if Curator's latch is ahead of the successor. It succeeds if
+/// Curator's latch is queued after the successor or is the successor itself.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn handover_never_requeues_curator_latch() {
@@ -270,7 +273,8 @@ fn handover_never_requeues_curator_latch() {
         wait_position(&last, 3).await;
         assert!(first.is_leading() && !waiting.is_finished());
 
-        // This moves the third latch, whose node Curator's latch is watching.
+        // This handover requeues the third latch, which deletes the node that Curator's latch is
+        // watching.
         assert_eq!(
             with_timeout(first.hand_over(&name)).await.unwrap().id(),
             name

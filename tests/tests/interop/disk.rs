@@ -50,8 +50,8 @@ fn create<'a>(path: &'a str, data: &'static [u8], acl: Vec<Acl>, flags: i32) -> 
     }
 }
 
-/// Writes every kind of node and transaction under `/<name>`, and returns the still-open session
-/// that owns the ephemeral nodes.
+/// Creates every kind of node under `/<name>`, using every kind of transaction. Returns the open
+/// connection whose session owns the ephemeral nodes.
 fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
     let (mut conn, _) = RawConnection::session(addr, 600_000).unwrap();
     let open = || vec![Acl::open_unsafe()];
@@ -197,8 +197,8 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
 /// Makes our server log the largest transaction it accepts, which is also the largest that Apache
 /// can read.
 ///
-/// The transaction is a multi of creates whose `auth` ACLs expand to a long identity, padded with
-/// as much data as fits.
+/// The transaction is a multi of several create operations. Their `auth` ACLs expand to a long
+/// identity, and the last node is padded with as much data as fits.
 fn write_largest_transaction(conn: &mut RawConnection) {
     let packet = AuthPacket {
         auth_type: 0,
@@ -247,8 +247,8 @@ fn verify_digests(directory: &Path) {
     assert_eq!(database.digest_mismatch(), None);
 }
 
-/// Starts a server on `directory`, checks that it serves `before`, writes more nodes and returns
-/// the resulting tree.
+/// Starts a server on `directory` and checks that its tree matches `before`. Then writes more nodes
+/// and returns the resulting tree.
 fn take_over(
     kind: Kind,
     directory: &Path,
@@ -393,9 +393,11 @@ fn ensemble_member_logs_have_digests_that_apache_accepts() {
     }
 }
 
-/// Deletes all logs and all snapshots except the newest, and renames that snapshot to `zxid`.
+/// Deletes all logs and all snapshots except the newest, then changes the zxid in that snapshot's
+/// file name to `zxid`.
 ///
-/// An earlier zxid simulates a fuzzy snapshot whose subsequent log was lost.
+/// Passing a zxid that is lower than the original simulates a fuzzy snapshot whose transaction log
+/// was lost.
 fn keep_only_snapshot_as(directory: &Path, zxid: i64) {
     let (newest_zxid, newest_path) = list_files(directory, "snapshot.").pop().unwrap();
     assert_ne!(newest_zxid, zxid);
@@ -447,8 +449,8 @@ fn fuzzy_snapshot_without_log_is_portable_between_servers() {
         keep_only_snapshot_as(path, 5);
         let options = options();
 
-        // The first server acknowledges writes to nodes that are newer than the snapshot's zxid.
-        // The second server must have those writes.
+        // Use the first server to modify nodes whose zxids are higher than the one in the
+        // snapshot's file name. The second server must recover those writes.
         let target = Target::start_in(first, options.clone(), path).unwrap();
         let found = dump::tree(target.addr()).unwrap();
         let (mut conn, _) = RawConnection::session(target.addr(), 600_000).unwrap();
@@ -506,8 +508,9 @@ fn data_is_portable_between_servers_after_zxid_counter_overflows() {
     }
 }
 
-/// A snapshot stores its ACL table before its nodes. A node that receives a new ACL while the nodes
-/// are being written must not end up with an open ACL on either server.
+/// A snapshot writes its ACL table before its nodes, so an ACL that is set in between is missing
+/// from the table. The affected node must not end up with an open ACL when either server recovers
+/// from the snapshot.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn acls_set_during_snapshot_survive_recovery() {

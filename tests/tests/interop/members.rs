@@ -112,8 +112,8 @@ async fn our_wiped_member_does_not_form_quorum_with_lagging_apache_member() {
     guarantees::wiped_member_does_not_form_quorum(Some(&apache), &[Apache, Ours, Ours]).await;
 }
 
-/// With two of our members and one Apache member, each leads once while clients write through every
-/// member.
+/// The ensemble has two of our members and one Apache member. Each member takes a turn as leader,
+/// while clients write through every member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn leadership_rotates_through_mixed_ensemble() {
@@ -154,8 +154,8 @@ async fn leadership_rotates_through_mixed_ensemble() {
     }
 }
 
-/// Our server cannot follow membership changes, so Apache members with reconfiguration enabled must
-/// continue without it.
+/// Our server does not support dynamic reconfiguration. If the Apache members have it enabled, our
+/// member must not join, and the others must keep running without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn our_member_does_not_join_ensemble_with_reconfig_enabled() {
@@ -205,7 +205,8 @@ async fn assert_trees_equal(ensemble: &MixedEnsemble) {
         reader.sync("/").await.unwrap();
         let addr = ensemble.addr(member).parse().unwrap();
         let mut tree = blocking(move || dump::tree(addr)).await.unwrap();
-        // No transaction writes the config node, so its mtime is each member's start time.
+        // No transaction writes the config node, so on each member its mtime is the time at which
+        // that member started.
         let config = tree.get_mut("/zookeeper/config").unwrap();
         config.stat.mtime = 0;
         let first = first.get_or_insert_with(|| tree.clone());
@@ -215,7 +216,7 @@ async fn assert_trees_equal(ensemble: &MixedEnsemble) {
 }
 
 /// Checks that the first member catches up after downtime, once with its data intact and once with
-/// an empty disk. The last member leads.
+/// an empty disk. The last member is the leader.
 async fn check_learner_catches_up(learner: Kind, others: Kind) {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::start(Some(&apache), &[learner, others, others], 0).await;
@@ -268,7 +269,7 @@ async fn apache_learner_catches_up_from_our_leader() {
     check_learner_catches_up(Apache, Ours).await;
 }
 
-/// Our leader's log no longer reaches back to the learner's last zxid.
+/// Our leader has purged the logs that follow the learner's last zxid, so it cannot send a DIFF.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn our_leader_sends_snapshot_to_apache_learner_after_log_purge() {
@@ -309,8 +310,9 @@ async fn our_leader_sends_snapshot_to_apache_learner_after_log_purge() {
     );
 }
 
-/// Checks that a former leader truncates a transaction that only it logged before it was killed.
-/// The last member leads initially.
+/// Checks that a former leader truncates an uncommitted transaction when it rejoins. The leader is
+/// killed after logging the transaction, before any follower has logged it. The last member is the
+/// initial leader.
 async fn check_uncommitted_tail_is_truncated(former_leader: Kind, others: Kind) {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble =
@@ -379,8 +381,8 @@ async fn apache_member_truncates_uncommitted_txn_when_following_our_leader() {
     check_uncommitted_tail_is_truncated(Apache, Ours).await;
 }
 
-/// Creates nodes until `stop` is set. Maps each node's number to `true` if the write was
-/// acknowledged, or `false` if its outcome is unknown.
+/// Creates numbered nodes until `stop` is set. Returns a map from each node's number to `true` if
+/// the write was acknowledged, or `false` if its outcome is unknown.
 async fn write_until_stopped(client: Client, stop: Arc<AtomicBool>) -> BTreeMap<u32, bool> {
     let mut written = BTreeMap::new();
     for number in 0.. {
@@ -444,7 +446,8 @@ async fn rolling_migration_from_apache_and_back_loses_no_writes() {
     assert_trees_equal(&ensemble).await;
 }
 
-/// Apache ZooKeeper sends these rejections ahead of the replies to earlier requests.
+/// Apache ZooKeeper can send a `NotReadOnly` or `NoAuth` error before it replies to earlier
+/// requests.
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
 async fn out_of_order_error_replies_do_not_break_connection() {
@@ -481,8 +484,9 @@ async fn out_of_order_error_replies_do_not_break_connection() {
     }
 }
 
-/// Apache's leader does not log session moves, so our follower must close connections whose session
-/// ownership it cannot verify.
+/// An Apache leader does not log a transaction when a session moves to another member. Our follower
+/// must therefore close a connection if it cannot verify that the connection still owns its
+/// session.
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
 async fn stale_connections_are_fenced_when_leader_is_apache() {

@@ -11,7 +11,8 @@ use testkit::{java, python};
 
 /// The API names that a migration guide mentions.
 struct Page {
-    /// One entry per heading, with the first column of each table under it.
+    /// The guide's sections, one per heading. Each holds the names from the heading and from the
+    /// first column of its tables.
     sections: Vec<Section>,
 }
 
@@ -46,7 +47,8 @@ impl Page {
         Self { sections }
     }
 
-    /// Returns the class if the guide does not mention it, or else its members that are not listed.
+    /// Returns the names that the guide is missing for `class`: the class itself if it is not
+    /// mentioned at all, or otherwise any of its members that are not listed.
     fn find_missing(&self, package: &str, class: &str, members: &[String]) -> Vec<String> {
         let names_class =
             |codes: &[String]| codes.iter().any(|code| code == class || code == package);

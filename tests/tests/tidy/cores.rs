@@ -15,7 +15,8 @@ const CORES: [&str; 7] = [
     "zk-server-lite/src/time.rs",
 ];
 
-/// Patterns that must not appear in a core, each with what it would introduce.
+/// Patterns that must not appear in a sans-I/O core, each paired with the side effect that it
+/// indicates.
 const FORBIDDEN_IN_CORES: [(&str, &str); 18] = [
     ("tokio", "a runtime"),
     ("std::net::Tcp", "I/O"),
@@ -64,12 +65,12 @@ fn fs_k1_client_and_recipes_do_not_read_wall_clock() {
     for path in find_files("zk-client/src", &[".rs"])
         .into_iter()
         .chain(find_files("zk-recipes/src", &[".rs"]))
-        // Computes a node's age, for display only.
+        // This file reads the wall clock to compute a node's age, for display only.
         .filter(|path| path != "zk-recipes/src/participant.rs")
-        // Records a service instance's registration time, also for display only.
+        // This file records a service instance's registration time, also for display only.
         .filter(|path| path != "zk-recipes/src/discovery/instance.rs")
-        // A delayed item's name holds its due time, which needs a clock that all processes share.
-        // No session depends on it.
+        // The node name of a delayed queue item contains its due time, so it needs a clock that all
+        // processes share. Session timing does not depend on that clock.
         .filter(|path| !path.starts_with("zk-recipes/src/queues/"))
     {
         for clock in ["SystemTime", "UNIX_EPOCH"] {
@@ -101,8 +102,8 @@ fn cores_do_not_iterate_over_hash_tables() {
     );
 }
 
-/// Exempts a hash table iteration when it appears, with a justification, in a comment on the line
-/// above.
+/// The marker that exempts a hash table iteration from the lint. Put it in a comment on the
+/// preceding line, along with a justification.
 const ANY_ORDER_MARKER: &str = "tidy: any order";
 
 /// Finds the lines that iterate over a hash map, set or table declared in the same source.
@@ -184,8 +185,10 @@ fn find_hash_iterations(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Returns whether `line` contains `text` other than as the tail of a longer identifier or a field
-/// access. `text` must start with `name`.
+/// Returns whether `line` contains `text`, which must start with `name`.
+///
+/// If `name` is a variable, matches that directly follow an identifier character or a `.` are
+/// ignored, because they refer to a different name.
 fn contains_use(line: &str, name: &str, text: &str) -> bool {
     line.match_indices(text).any(|(index, _)| {
         name.starts_with('.')

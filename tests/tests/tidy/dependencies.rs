@@ -23,7 +23,7 @@ const BANNED_CRATES: [&str; 7] = [
 /// Returns `true` for a banned version.
 type VersionPredicate = fn(Version) -> bool;
 
-/// Crates that are banned in some versions, with the reason.
+/// Crates for which only some versions are banned, as `(name, predicate, reason)`.
 const BANNED_VERSIONS: [(&str, VersionPredicate, &str); 3] = [
     (
         "rustls",
@@ -38,7 +38,7 @@ const BANNED_VERSIONS: [(&str, VersionPredicate, &str); 3] = [
     (
         "parking_lot",
         |version| version >= Version(0, 13, 0),
-        "versions from 0.13 exceed our MSRV",
+        "versions 0.13 and later require a newer Rust than our MSRV",
     ),
 ];
 
@@ -52,8 +52,9 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 5] = [
     ("testkit", &["zk-proto"]),
 ];
 
-/// The maximum number of third-party crates, including build-time ones, that a user compiles for
-/// each crate and feature set. Raise a limit only with good reason.
+/// The maximum size of the dependency tree for each crate and feature set. The size is the number
+/// of third-party crates that a user compiles, including build dependencies. Raise a limit only
+/// with good reason.
 const TREE_LIMITS: [(&str, &[&str], usize); 6] = [
     ("zk-proto", &[], 7),
     ("zk-client", &[], 22),
@@ -161,8 +162,8 @@ fn members_inherit_workspace_versions_and_lints() {
     );
 }
 
-/// The workspace profile applies to `zk-server`. Applications that embed the library use their own
-/// profile.
+/// Checks the workspace's release profile, which is used to build `zk-server`. Applications that
+/// embed the library use their own profile.
 #[test]
 fn fs_m16_overflow_checks_are_enabled_in_release_builds() {
     let manifest = read("Cargo.toml");
@@ -216,7 +217,8 @@ fn lockfile_has_no_banned_crates() {
                 violations.push(format!("{name}: {reason}"));
             }
         }
-        // `tracing-subscriber` needs `sharded-slab`. `x509-parser` is optional and never built.
+        // Two packages may depend on `lazy_static`: `sharded-slab`, which `tracing-subscriber`
+        // needs, and `x509-parser`, which is optional and never built.
         if dependencies
             .iter()
             .any(|dependency| dependency == "lazy_static")

@@ -10,7 +10,8 @@ fn citations_resolve_to_reference_docs() {
     let pages = ["client-protocol", "disk-formats", "quorum-protocol"]
         .map(|name| (name, read(&format!("docs/reference/{name}.md"))));
     let faults = read("docs/reference/faults.md");
-    // Returns the run of `allowed` characters after each occurrence of `marker`.
+    // For each occurrence of `marker` in `line`, returns the `allowed` characters that directly
+    // follow it.
     let cited = |line: &str, marker: &str, allowed: fn(char) -> bool| -> Vec<String> {
         line.split(marker)
             .skip(1)
@@ -159,7 +160,8 @@ fn last_table_columns(page: &str) -> String {
     last.collect::<Vec<_>>().join("\n")
 }
 
-/// Names in those columns that refer to other libraries, programs or Cargo features.
+/// Names in the migration guides that are not items in our API, because they refer to other
+/// libraries, programs or Cargo features.
 const EXTERNAL_NAMES: [&str; 10] = [
     "CuratorFramework",
     "CuratorZookeeperClient",
@@ -173,7 +175,7 @@ const EXTERNAL_NAMES: [&str; 10] = [
     "zk",
 ];
 
-/// Looks up functions, fields, types and variants by name only.
+/// Functions, fields, types and variants are matched by name only, not by their full path.
 #[test]
 fn items_mentioned_in_migration_guides_exist() {
     let crates = ["zk-proto", "zk-client", "zk-recipes", "zk-server-lite"];
@@ -244,7 +246,8 @@ fn is_java_name(name: &str) -> bool {
         || !name.contains(char::is_lowercase)
 }
 
-/// Each program in a migration guide follows a link to its source file, which a test runs.
+/// In a migration guide, each program listing is preceded by a link to its source file. The listing
+/// must match that file, which is run by a test.
 #[test]
 fn migration_guide_listings_match_tested_programs() {
     let (mut shown, mut violations) = (BTreeSet::new(), Vec::new());
@@ -285,7 +288,8 @@ fn migration_guide_listings_match_tested_programs() {
 fn rust_samples_are_compiled() {
     let doctests = read("examples/src/lib.rs");
     let mut violations = find_files("docs", &[".md"]);
-    // The samples on this page are tests, so they are compared with a file that runs them instead.
+    // The samples in `docs/testing.md` are `#[test]` functions, so they are not compiled as
+    // doctests. They are compared with a test file instead.
     violations.retain(|page| page != "docs/testing.md");
     violations.retain(|page| read(page).contains("```rust") && !doctests.contains(page));
     assert_no_violations(

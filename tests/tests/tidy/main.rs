@@ -8,16 +8,17 @@
 //!   clock jumps.
 //! * Every source file starts with module documentation and is part of the module tree, so that a
 //!   new reader can navigate by the file tree.
-//! * Dependencies between workspace crates go in one direction. Otherwise, a misreading of the
-//!   protocol could be tested against itself.
+//! * Dependencies between workspace crates go in one direction. Otherwise, the client and the
+//!   server could share a misreading of the protocol and still pass the tests.
 //! * Every declared dependency is used.
 //! * Versions and lints are set in the workspace manifest, and no banned crate is used. Users
-//!   should compile few crates, and none with security advisories.
+//!   should have to compile only a few crates, none of which has a security advisory.
 //! * No file contains a machine-specific path, so that a clone works anywhere.
 //! * Citations in comments resolve to `docs/reference`.
 //! * The files and methods that the documentation refers to exist.
 //! * The programs in the migration guides are identical to the ones that the tests run.
-//! * Every quorum protocol rule is tagged where it is implemented and in the name of a test.
+//! * Every quorum protocol rule's tag appears both where the rule is implemented and in the name of
+//!   a test.
 //! * Every session and standalone server scenario in the fault catalog has a test.
 
 #![expect(

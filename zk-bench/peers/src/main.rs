@@ -1,7 +1,8 @@
 //! Benchmarks a third-party ZooKeeper client library.
 //!
-//! `zk-bench-peers CLIENT HOST:PORT WINDOW SECONDS` prints the results as one line of JSON. The
-//! workload comes from the same source file that `zk-bench client` uses for `zk-client`.
+//! `zk-bench-peers CLIENT HOST:PORT WINDOW SECONDS` keeps `WINDOW` requests in flight and prints
+//! the results as one line of JSON. The workload comes from the same source file that
+//! `zk-bench client` uses for `zk-client`.
 
 use std::error::Error;
 use std::time::Duration;

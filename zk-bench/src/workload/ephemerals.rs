@@ -1,7 +1,7 @@
 //! The ephemeral cleanup workload: many sessions that own ephemeral nodes are closed at once.
 //!
-//! Latency is the time from the first closeSession request to the last reply, after which the
-//! parent must have no children. The rate counts sessions.
+//! Latency is the time from the first closeSession request to the last reply. By then, the server
+//! must have deleted all the ephemeral nodes. The rate is the number of sessions closed per second.
 
 use std::net::SocketAddr;
 use std::time::Instant;

@@ -1,7 +1,7 @@
-//! The watch fan-out workload: many sessions watch one node's data, and another session sets it.
+//! The watch fan-out workload: many sessions watch one node, and another session changes its data.
 //!
-//! Latency is the time from the setData request to the last notification. The rate counts
-//! notifications.
+//! Latency is the time from the setData request to the last notification. The rate is the number of
+//! notifications per second.
 
 use std::net::SocketAddr;
 use std::time::Instant;

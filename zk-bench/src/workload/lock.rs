@@ -1,9 +1,12 @@
-//! The lock workload: ZooKeeper's lock recipe, implemented with raw operations.
+//! The lock workload: ZooKeeper's lock recipe, implemented with raw ZooKeeper operations.
 //!
 //! A contender creates an ephemeral sequential node, lists the children and watches its
-//! predecessor. A holder releases immediately and contends again, so there is always a waiter.
-//! Latency is the handoff time, from the delete until the next contender receives a child list in
-//! which it is first. Grants must follow sequence number order and must never overlap.
+//! predecessor. On acquiring the lock, it releases the lock immediately and queues again, so there
+//! is always a waiter.
+//!
+//! Latency is the handoff time: from when the holder sends its delete request until a getChildren
+//! reply shows the next contender that its node is first. The workload checks that the lock is
+//! granted in sequence number order and never has two holders.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -22,7 +25,7 @@ enum State {
     Exists,
     /// The watch event for the predecessor's deletion.
     Event,
-    /// The reply to `exists`, after the watch event arrived first.
+    /// The reply to `exists`, when the watch event has already arrived.
     ExistsAfterEvent,
     Delete,
 }
@@ -48,9 +51,9 @@ struct SharedState {
     parent: String,
     create_request: Vec<u8>,
     children_request: Vec<u8>,
-    /// Sequence number of the last grant, which must increase with every grant.
+    /// Sequence number of the most recent holder's node. Each new holder must have a higher number.
     last_granted: Option<u64>,
-    /// When the previous holder sent its delete, which is the start of the handoff.
+    /// When the previous holder sent its delete request. The handoff is timed from this instant.
     last_release: Option<Instant>,
     meter: Meter,
     grants: u64,
@@ -112,7 +115,9 @@ pub(super) fn run(
         if had_events {
             last_progress = now;
         } else if last_progress.elapsed() > REPLY_TIMEOUT {
-            return Err(BenchError::TimedOut("no lock handoff for 60 s".into()));
+            return Err(BenchError::TimedOut(
+                "the lock did not pass to another contender within 60 s".into(),
+            ));
         }
     }
 }
@@ -131,7 +136,7 @@ impl SharedState {
             ensure!(
                 kind == wire::EVENT_DELETED
                     && path == format!("{}/{}", self.parent, contender.predecessor).as_bytes(),
-                "unexpected watch event of type {kind} for {} while waiting for {}",
+                "unexpected watch event of type {kind} for {} while waiting for {} to be deleted",
                 path.escape_ascii(),
                 contender.predecessor
             );
@@ -219,7 +224,9 @@ impl SharedState {
                 // The node existed when `exists` set the watch, so the reply must precede the
                 // deletion event.
                 return Err(BenchError::Validation(
-                    "reply to exists arrived after the event for the watch that it set".into(),
+                    "the watch event arrived before the reply to the exists request that set the \
+                     watch"
+                        .into(),
                 ));
             }
         }

@@ -1,8 +1,8 @@
-//! The named workloads, with their setup and execution.
+//! The named workloads and the code that sets them up and runs them.
 //!
-//! Workloads see only a server's address and do not depend on its implementation. Each run works
-//! under its own root node, so runs against the same server do not interfere. [`Workload::run`]
-//! leaves its nodes in place; [`Run::clean_up`] deletes them.
+//! A workload needs only a server's address, so it works with any server implementation. Each run
+//! works under its own root node, so runs against the same server do not interfere.
+//! [`Workload::run`] leaves its nodes in place; [`Run::clean_up`] deletes them.
 
 mod ephemerals;
 mod fanout;
@@ -36,7 +36,8 @@ pub(crate) enum Workload {
         conns: usize,
         window: usize,
     },
-    /// Creates of 100-byte nodes, batched into a multi if `per_request` is greater than one.
+    /// Create requests for 100-byte nodes. If `per_request` is greater than one, that many creates
+    /// are batched into each multi.
     Create {
         per_request: usize,
         conns: usize,
@@ -106,7 +107,7 @@ pub(crate) const ALL: [(&str, Workload, &str); 15] = [
     (
         "multi-4x16",
         create(MULTI_LEN, 4, 16),
-        "multi of 10 creates of 100 B (rate: multis)",
+        "multi requests that each create 10 nodes of 100 B (rate: multi requests)",
     ),
     (
         "sessions-8",
@@ -124,7 +125,8 @@ pub(crate) const ALL: [(&str, Workload, &str); 15] = [
             sessions: 200,
             nodes_per_session: 10,
         },
-        "close 200 sessions with 10 ephemerals each at once (rate: sessions; latency: last close)",
+        "close 200 sessions at once, each with 10 ephemeral nodes (rate: sessions; latency: last \
+         close)",
     ),
     (
         "lock-2",
@@ -155,7 +157,8 @@ pub(crate) struct Target {
     pub(crate) addr: SocketAddr,
     /// The server's PID if it is a local process, used to measure its CPU time.
     pub(crate) pid: Option<u32>,
-    /// `false` for the null server, whose versions and data are canned and cannot be verified.
+    /// Whether the server stores data. `false` for the null server, whose replies are canned, so
+    /// their versions and data cannot be verified.
     pub(crate) has_data_tree: bool,
 }
 
@@ -291,7 +294,7 @@ fn create_data_nodes(target: Target, root: &str) -> BenchResult<Vec<String>> {
     Ok(paths)
 }
 
-/// A description of the nodes that [`fill`] created under four parents.
+/// The result of [`fill`], which spreads its nodes over four parents under `root`.
 pub(crate) struct FillResult {
     /// The last node created on the first connection.
     pub(crate) last_path: String,
@@ -300,8 +303,8 @@ pub(crate) struct FillResult {
     pub(crate) seconds: f64,
 }
 
-/// Creates at least `nodes` 100-byte nodes, using 4 connections with 256 requests in flight on
-/// each.
+/// Creates at least `nodes` nodes with 100 bytes of data each, using 4 connections with 256
+/// requests in flight per connection.
 pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
     let root = "/zk-bench-fill".to_owned();
     let conns = 4;
@@ -330,7 +333,7 @@ pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
         let had_events = pool.poll_once(Duration::from_secs(60), |slot, event, out| {
             let ConnEvent::Frame(frame) = event else {
                 return Err(BenchError::Validation(
-                    "connection closed under load".into(),
+                    "the server closed the connection while requests were in flight".into(),
                 ));
             };
             let mut cursor = wire::Cursor::new(frame);
@@ -348,7 +351,9 @@ pub(crate) fn fill(addr: SocketAddr, nodes: usize) -> BenchResult<FillResult> {
             Ok(())
         })?;
         if !had_events {
-            return Err(BenchError::TimedOut("no reply to a create for 60 s".into()));
+            return Err(BenchError::TimedOut(
+                "no reply to a create request within 60 s".into(),
+            ));
         }
     }
     let seconds = start.elapsed().as_secs_f64();

@@ -16,14 +16,15 @@ use crate::procfs;
 use crate::sample::{Latency, Sample};
 use crate::wire::Cursor;
 
-/// A generator of one connection's requests that also verifies their replies.
+/// A source of requests for one connection. It also verifies the replies.
 pub(super) trait RequestSource {
     /// Appends the next request, using the given xid.
     fn put_request(&mut self, xid: i32, out: &mut Vec<u8>);
 
     /// Verifies the reply to the oldest outstanding request.
     ///
-    /// `body` is positioned after the reply header, whose error code was 0.
+    /// The caller has already consumed the reply header from `body` and checked that its error code
+    /// is 0.
     fn check_reply(&mut self, body: Cursor<'_>) -> BenchResult<()>;
 }
 
@@ -40,7 +41,8 @@ pub(crate) struct Span {
 struct InFlight {
     next_xid: i32,
     expected_xid: i32,
-    /// Pairs of send time (in nanoseconds) and request count, oldest first.
+    /// The send time (in nanoseconds) and number of outstanding requests of each batch, oldest
+    /// batch first.
     sent: VecDeque<(u64, u32)>,
     /// The zxid of the last reply, which must never decrease on a connection.
     last_zxid: i64,
@@ -95,7 +97,7 @@ pub(super) fn drive<S: RequestSource>(
         let had_events = pool.poll_once(Duration::from_millis(200), |slot, event, out| {
             let ConnEvent::Frame(frame) = event else {
                 return Err(BenchError::Validation(
-                    "connection closed under load".into(),
+                    "the server closed the connection while requests were in flight".into(),
                 ));
             };
             let timestamp = *timestamp.get_or_insert_with(|| nanos(start.elapsed()));
@@ -146,7 +148,9 @@ pub(super) fn drive<S: RequestSource>(
         if had_events {
             last_progress = Instant::now();
         } else if last_progress.elapsed() > REPLY_TIMEOUT {
-            return Err(BenchError::TimedOut("no reply for 60 s".into()));
+            return Err(BenchError::TimedOut(
+                "no reply from the server within 60 s".into(),
+            ));
         }
         if stopping
             && in_flight
@@ -166,7 +170,8 @@ fn nanos(elapsed: Duration) -> u64 {
 pub(super) struct Meter {
     pid: Option<u32>,
     histogram: Histogram<u64>,
-    /// The latest latency and its repeat count, so that equal values take one histogram update.
+    /// The most recent latency and how many times in a row it occurred. Equal values are added to
+    /// the histogram in a single update.
     pending: (u64, u64),
     pub(super) running: bool,
     started: Option<(Instant, Option<Duration>, Duration)>,
@@ -199,7 +204,7 @@ impl Meter {
         Ok(())
     }
 
-    /// Adds the time since [`Self::start`] to the totals.
+    /// Stops the meter and adds the elapsed time and CPU time since [`Self::start`] to the totals.
     ///
     /// A workload can start and stop the meter repeatedly to exclude setup work.
     pub(super) fn stop(&mut self, now: Instant) -> BenchResult<()> {
@@ -232,8 +237,8 @@ impl Meter {
 
     /// Returns the number of recorded latencies.
     ///
-    /// Runs are extended until this is nonzero, so that a stalled machine yields a low rate instead
-    /// of an error.
+    /// Workloads keep running past their deadline until they have recorded at least one latency, so
+    /// that a stalled machine yields a low rate instead of an error.
     pub(super) fn recorded(&self) -> u64 {
         self.histogram.len() + self.pending.1
     }

@@ -17,7 +17,8 @@ const CREATE_DATA_LEN: usize = 100;
 /// Number of creates per multi.
 pub(crate) const MULTI_LEN: usize = 10;
 
-/// Returns the data of a node at a given version: the node number, the version, then filler.
+/// Returns the data that a node should hold at the given version: the node number and the version,
+/// followed by filler bytes.
 pub(crate) fn content(node: u32, version: u32) -> Vec<u8> {
     let mut data = vec![b'z'; DATA_LEN];
     data[..4].copy_from_slice(&node.to_be_bytes());
@@ -25,11 +26,11 @@ pub(crate) fn content(node: u32, version: u32) -> Vec<u8> {
     data
 }
 
-/// The getData and setData requests of one connection, on nodes created in advance.
+/// Generates the getData and setData requests for one connection. The nodes must already exist.
 pub(super) struct DataRequests {
     gets: Rc<Vec<Vec<u8>>>,
-    /// A setData template for each of this connection's nodes. The version in the data is patched
-    /// for each request.
+    /// A prebuilt setData request for each of this connection's nodes. Each time a request is sent,
+    /// the version number embedded in its data is updated.
     sets: Vec<Vec<u8>>,
     content_offset: usize,
     /// This connection uses nodes `first`, `first + step`, and so on.
@@ -86,9 +87,10 @@ impl DataRequests {
         }
     }
 
-    /// Maps request `n` to one of this connection's nodes.
+    /// Returns the index of the node that the `n`-th request uses.
     ///
-    /// The mapping is a hash, so that reads also hit nodes that have been written.
+    /// `n` is hashed because a round-robin order could send reads and writes to disjoint sets of
+    /// nodes.
     fn node_index(&self, n: usize) -> usize {
         let scattered = (n as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
         usize::try_from(scattered).expect("a 32-bit value fits in a usize")
@@ -160,8 +162,10 @@ impl RequestSource for DataRequests {
     }
 }
 
-/// The create requests of one connection: consecutively numbered nodes under one parent, sent
-/// singly or batched into multis.
+/// Generates the create requests for one connection.
+///
+/// The nodes are numbered consecutively under one parent, and are created either individually or in
+/// multi requests.
 pub(super) struct CreateRequests {
     template: Vec<u8>,
     /// Offset in `template` of each path's ten-digit suffix.

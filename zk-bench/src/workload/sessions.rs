@@ -1,7 +1,7 @@
-//! The session churn workload: opens and closes sessions at a fixed concurrency.
+//! The session churn workload: repeatedly opens and closes sessions, a fixed number at a time.
 //!
-//! Latency is the time to open a session. The rate counts sessions that were both opened and
-//! closed.
+//! Latency is the time to open a session. The rate is the number of sessions opened and closed per
+//! second.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -87,7 +87,7 @@ pub(super) fn run(
         }
         if last_progress.elapsed() > REPLY_TIMEOUT {
             return Err(BenchError::TimedOut(
-                "no session was closed for 60 s".into(),
+                "no session finished closing within 60 s".into(),
             ));
         }
     }

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-/// Headings and their space-separated commands, in display order.
+/// The help headings in display order, each with a space-separated list of its commands.
 const GROUPS: [(&str, &str); 10] = [
     (
         "Nodes",
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn every_command_is_in_exactly_one_group() {
-        // The shell has every command of the command line, plus its own.
+        // The shell's definition includes all regular commands as well as the shell built-ins.
         let shell = crate::shell::line::definition();
         let mut commands: Vec<_> = shell.get_subcommands().map(Command::get_name).collect();
         let mut grouped: Vec<_> = GROUPS

@@ -11,7 +11,7 @@ const COMMAND_EQUIVALENTS: [(&str, &str); 6] = [
     ("ls2", "ls -s"),
     ("cat", "get"),
 ];
-/// Options from other tools, paired with a hint at the `zk` equivalent.
+/// Options from other tools, paired with a hint that names the `zk` equivalent.
 const OPTION_HINTS: [(&str, &str); 4] = [
     ("-w", "use `watch PATH` to print the changes to a node"),
     ("--watch", "use `watch PATH` to print the changes to a node"),
@@ -22,7 +22,7 @@ const OPTION_HINTS: [(&str, &str); 4] = [
     ("--endpoints", "use --servers to specify the servers"),
 ];
 
-/// The most edits that count as a typo.
+/// The maximum edit distance at which an argument counts as a typo.
 const MAX_EDITS: usize = 2;
 
 /// Returns a hint for the unknown command `arg`.
@@ -63,10 +63,11 @@ pub(super) fn for_value(arg: &str, valid: &[String]) -> Option<String> {
     Some(format!("did you mean `{value}`?"))
 }
 
-/// Returns the candidate closest to `arg`, if it differs in less than half of its characters.
+/// Returns the candidate closest to `arg`, provided that fewer than half of the candidate's
+/// characters differ.
 ///
-/// This is stricter than clap's suggestions, because a match also decides that `arg` is not a
-/// password and can be shown in the error.
+/// This is stricter than clap's suggestions, because an argument with a match is assumed not to be
+/// a password and is shown in the error.
 fn nearest<'a>(arg: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     candidates
         .filter(|name| name.len().abs_diff(arg.len()) <= MAX_EDITS)

@@ -14,14 +14,15 @@ const GLOBAL_FLAG_ALIASES: [(&str, &str); 3] = [
 const CLIENT_CONFIG_FLAG: &str = "-client-configuration";
 /// The `zkCli.sh` session timeout option, whose value is in milliseconds without a unit suffix.
 const TIMEOUT_FLAG: &str = "-timeout";
-/// Accepted and ignored, because `zk` always waits for a connection.
+/// A `zkCli.sh` option that is accepted but ignored, because `zk` always waits for a connection.
 const WAIT_FOR_CONNECTION_FLAG: &str = "-waitforconnection";
-/// The `reconfig` options that only need a second hyphen.
+/// The `zkCli.sh` options of `reconfig`, which are translated by adding a second hyphen.
 const RECONFIG_FLAGS: [&str; 4] = ["-add", "-remove", "-members", "-file"];
 
-/// Arguments after the path that request a watch, as in `get /a true`.
+/// Trailing arguments that request a watch in the legacy syntax, as in `get /a true`.
 ///
-/// `zkCli.sh` treats any extra argument this way, even one that was passed by mistake.
+/// Only these values are accepted. `zkCli.sh` sets a watch for any extra argument, even one passed
+/// by mistake.
 const LEGACY_WATCH_ARGS: [&str; 3] = ["true", "watch", "1"];
 
 /// Translates a full command line, excluding the program name, into native syntax.

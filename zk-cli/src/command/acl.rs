@@ -73,7 +73,7 @@ pub(crate) struct SetAcl {
     path: String,
     /// Comma-separated scheme:id:perms entries
     acl: String,
-    /// Fail unless the node's ACL version matches (descendants are not checked)
+    /// Fail unless the ACL version matches (not checked for descendants)
     #[arg(short, value_name = "VERSION", allow_negative_numbers = true)]
     version: Option<i32>,
     /// Also set the ACL of all descendants

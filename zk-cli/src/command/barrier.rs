@@ -36,7 +36,7 @@ enum Action {
     /// Wait until the barrier is not set
     #[command(after_help = "Example: zk barrier /app/migration wait --timeout 2m")]
     Wait {
-        /// Exit with status 75 if the barrier is still set after this long (e.g. 500ms, 5s, 2m)
+        /// Maximum time to wait, such as 5s; exit with status 75 on timeout
         #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
         timeout: Option<Duration>,
     },

@@ -9,11 +9,12 @@ use crate::session::Session;
 
 /// Print a subtree with its data, then stream changes
 ///
-/// Each line has three tab-separated fields: "created", "changed" or "deleted", the path, and the
-/// data. "live PATH" means that the output has caught up with the server. "stale PATH" means that
-/// the connection was lost; changes made in the meantime are printed after reconnecting.
+/// Each line has three tab-separated fields: the event ("created", "changed" or "deleted"), the
+/// path and the data. "live PATH" means that the output has caught up with the server. "stale PATH"
+/// means that the connection was lost; changes made in the meantime are printed after reconnecting.
 ///
-/// Unlike watch, this command leaves no gaps, but it may merge rapid changes into one event.
+/// Unlike watch, this command catches up on changes that it missed while disconnected. Rapid
+/// changes may be merged into one event.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk cache /app/config")]
 pub(crate) struct Cache {

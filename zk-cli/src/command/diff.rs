@@ -17,9 +17,9 @@ use crate::session::Session;
 
 /// Compare two subtrees, optionally across ensembles
 ///
-/// Like diff -ru, prints differences in data and ACLs, and nodes that exist on only one side
-/// (without their descendants). With -q, only reports which nodes differ. /zookeeper is skipped, as
-/// are ephemeral nodes unless --ephemeral is given.
+/// Prints differences in data and ACLs in the style of diff -ru. A node that exists on only one
+/// side is reported without its descendants. With -q, only reports which nodes differ. /zookeeper
+/// is always skipped, and ephemeral nodes are skipped unless --ephemeral is given.
 ///
 /// Exit status: 0 if the trees are identical, 1 if they differ, 2 if a node could not be read.
 #[derive(Debug, Args)]
@@ -94,7 +94,7 @@ impl Diff {
     }
 }
 
-/// Prints the differences in a batch of steps and returns whether there were any.
+/// Prints the differences found in `steps`. Returns `true` if there were any.
 async fn print_differences(
     sides: &[Side<'_>; 2],
     steps: &[Step],
@@ -201,7 +201,8 @@ impl<'a> Side<'a> {
         relative_path(self.root, &node.path).split('/')
     }
 
-    /// Returns the full path to display, prefixed with the connect string on the `--to` side.
+    /// Returns a node's full path for display. Paths on the `--to` ensemble are prefixed with its
+    /// connect string.
     fn display_name(&self, relative_path: &str) -> String {
         let servers = self.session.settings().servers;
         let servers = servers.filter(|_| self.is_on_target);

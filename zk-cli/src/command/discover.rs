@@ -87,7 +87,7 @@ struct Register {
     /// JSON payload to publish with the instance
     #[arg(long, value_name = "JSON", value_parser = parse_json, allow_hyphen_values = true)]
     payload: Option<Value>,
-    /// Command to run while registered; without one, stay registered until stdin closes
+    /// Command to run while registered [default: wait until stdin closes]
     #[arg(last = true, value_name = "CMD")]
     command: Vec<OsString>,
 }

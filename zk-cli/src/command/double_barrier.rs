@@ -14,12 +14,12 @@ use crate::hold::{
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Run a command in step with the other members of a barrier
+/// Start and finish a command together with other processes
 ///
-/// Waits for all members to arrive, then prints "entered PATH" (to stderr if a command is given).
-/// After the command exits, or stdin closes if there is none, waits for all other members to
-/// finish. If the session is lost, the others stop waiting for this member and the command is
-/// stopped.
+/// Waits for all members to arrive at the barrier, then prints "entered PATH" (to stderr if a
+/// command is given). After the command exits, waits for all other members to finish. Without a
+/// command, this member finishes when stdin closes. If the session is lost, the command is stopped
+/// and the other members no longer wait for this one.
 ///
 /// Exit status: the command's own status, 75 if not all members arrived in time, or 76 if the
 /// others stopped waiting for this member.
@@ -69,7 +69,7 @@ impl DoubleBarrier {
         })?;
         let (event, zxid) = ("entered", None);
         let entered = view::Event { event, path, zxid };
-        // If the session has already been replaced, `leave` reports the loss.
+        // If the session that entered the barrier has already expired, `leave` reports the loss.
         let member = SessionHold::new(client, client.session_id(), Vec::new()).await;
         match run_while_held(
             client.session_timeout(),
@@ -94,7 +94,8 @@ async fn leave(
     status: u8,
     signals: &mut Signals,
 ) -> Result<u8, Failure> {
-    // This includes an earlier signal that made the child command exit.
+    // A signal that was received earlier and made the child command exit also counts as an
+    // interruption.
     let interrupted = async {
         match signals.shutdown_signal() {
             Some(signal) => signal,

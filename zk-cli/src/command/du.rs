@@ -19,7 +19,9 @@ pub(crate) struct Du {
     /// Root of the subtree
     #[arg(default_value = "/")]
     path: String,
-    /// List subtrees down to this level (0 is the node itself); totals include all levels
+    /// List subtrees down to this depth (0 is the node itself)
+    ///
+    /// The totals always include all descendants.
     #[arg(long, value_name = "LEVELS", default_value = "1")]
     depth: usize,
 }

@@ -17,8 +17,8 @@ use crate::session::Session;
 /// Edit a node's data in a text editor
 ///
 /// Uses $VISUAL, $EDITOR or vi, in that order. A graphical editor must block until the file is
-/// closed, as "code --wait" does. If the data had no trailing newline, one added by the editor is
-/// removed.
+/// closed, as "code --wait" does. If the editor adds a trailing newline that the original data did
+/// not have, the newline is removed.
 ///
 /// Nothing is written if the data is unchanged. If the editor fails or another client modifies the
 /// node in the meantime, nothing is written and your changes are kept in a file that only you can
@@ -58,8 +58,8 @@ impl Edit {
         let written = match editor_result {
             Ok(()) => {
                 async {
-                    // A node that was deleted and recreated during the edit can have the same
-                    // version.
+                    // The version check alone is not enough, because a node that was deleted and
+                    // recreated during the edit can have the same version.
                     client.sync(path).await?;
                     let current = client.exists(path).await?;
                     if current.is_some_and(|current| current.czxid != before.stat.czxid) {
@@ -162,11 +162,11 @@ async fn run_editor(file: &Path) -> Result<(), Failure> {
         || "vi".to_owned(),
         |editor| editor.to_string_lossy().into_owned(),
     );
-    // Catch Ctrl-C and Ctrl-\, which are meant for the editor and would otherwise kill `zk` and
-    // orphan it.
+    // Catch Ctrl-C and Ctrl-\, which are meant for the editor. They would otherwise kill `zk` and
+    // leave the editor running.
     let signal_handlers = [SignalKind::interrupt(), SignalKind::quit()].map(signal);
-    // Go through `sh`, because the setting may include arguments ("code --wait") and leading
-    // variable assignments. Use `exec` so that no shell remains for Ctrl-C to kill.
+    // Run the editor through `sh`, because the setting may include arguments ("code --wait") and
+    // leading variable assignments. `exec` replaces the shell, which Ctrl-C would otherwise kill.
     let result = Command::new("sh")
         .args(["-c", &format!("exec env {editor} \"$@\""), &editor])
         .arg(file)

@@ -62,8 +62,8 @@ impl Latch {
             acquire_interruptibly(&self.hold, client, path, &mut signals, async |wait_mode| {
                 acquire_exclusive(client, &[path], RecipeKind::LeaderLatch, async || {
                     let latch = LeaderLatch::builder(client, path).id(&self.id).start()?;
-                    // The latch is dropped here and only the guard keeps leadership, so no new term
-                    // follows a loss.
+                    // The latch is dropped at the end of this closure and only the guard holds
+                    // leadership, so the process does not rejoin the election after a loss.
                     Ok(match wait_mode {
                         WaitMode::Forever => Some(latch.leadership().await?),
                         WaitMode::Timeout(timeout) => latch.leadership_timeout(timeout).await?,
@@ -109,7 +109,9 @@ pub(crate) struct Elect {
     /// Candidate ID shown to other clients, such as the hostname
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     id: String,
-    /// Rejoin after each term, until interrupted or (without a command) until stdin closes
+    /// Rejoin the election after each term
+    ///
+    /// Runs until interrupted. Without a command, also exits when stdin closes.
     #[arg(long)]
     auto_requeue: bool,
     #[command(flatten)]
@@ -157,7 +159,7 @@ impl Elect {
                 return outcome.into_exit_status(path);
             }
             if let HoldOutcome::Completed(1..) = outcome {
-                // The command failed here, so give other candidates a head start.
+                // The command failed on this host, so give other candidates a head start.
                 tokio::select! {
                     _ = signals.wait_for_shutdown() => return outcome.into_exit_status(path),
                     () = tokio::time::sleep(REQUEUE_DELAY_AFTER_FAILURE) => {}
@@ -174,7 +176,8 @@ fn leader_view<'a>(path: &'a str, id: &'a str, token: FencingToken) -> view::Lea
     view::Leader { path, id, token }
 }
 
-/// Prints `announcement`, holds leadership for one term, and reports if it was lost.
+/// Prints `announcement` and holds leadership for one term. Prints a `lost` line if leadership is
+/// lost.
 async fn run_term(
     client: &Client,
     term: impl Held,

@@ -35,19 +35,19 @@ pub(crate) struct Find {
     /// Match nodes that are not ephemeral
     #[arg(long)]
     persistent: bool,
-    /// Match ephemeral nodes owned by this session ID, such as 0x100000000000001
+    /// Match ephemeral nodes owned by this session ID (in hexadecimal)
     #[arg(long, value_name = "SESSION", value_parser = parse_session_id)]
     owner: Option<i64>,
     /// Match nodes with no data and no children
     #[arg(long)]
     empty: bool,
-    /// Match nodes with more than this many bytes of data, such as 500 or 100k
+    /// Match nodes whose data is larger than this size, such as 500 or 100k
     #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     larger: Option<usize>,
-    /// Match nodes whose data was last modified longer ago than this, by the local clock
+    /// Match nodes whose data is older than this (uses the local clock)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older: Option<Duration>,
-    /// Match nodes whose data was modified within this duration, by the local clock
+    /// Match nodes whose data is newer than this (uses the local clock)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     newer: Option<Duration>,
     /// Descend at most this many levels (0 is the node itself)

@@ -39,7 +39,7 @@ pub(crate) struct Grep {
     /// Treat the pattern as a literal string
     #[arg(short = 'F', long)]
     fixed_strings: bool,
-    /// Treat binary data as text, such as Curator queue items with their binary header
+    /// Treat binary data, such as Curator queue items, as text
     #[arg(short = 'a', long)]
     text: bool,
     /// Select lines that do not match
@@ -103,7 +103,8 @@ impl Grep {
             .case_insensitive(self.ignore_case)
             .build();
         built.map_err(|error| {
-            // The last line has the reason; the earlier ones only mark the position in the pattern.
+            // Only the last line of a regex error gives the reason. The earlier lines mark the
+            // position in the pattern.
             let error = error.to_string();
             let reason = error.lines().last().unwrap_or_default();
             let reason = reason.trim_start_matches("error: ");

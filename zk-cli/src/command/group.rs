@@ -105,7 +105,8 @@ struct Members {
 impl Members {
     async fn run(self, path: &str, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let group = zk_recipes::Group::new(session.client()?, path)?;
-        // Read first even with `--watch`, which would wait forever if no server is reachable.
+        // Read the members even with `--watch`, so that the command fails instead of waiting
+        // forever if no server is reachable.
         let members = group.members().await?;
         if !self.watch {
             return Ok(output.print(&view::Members(&members))?);

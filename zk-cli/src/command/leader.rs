@@ -16,10 +16,14 @@ use crate::session::Session;
 pub(crate) struct Leader {
     /// Path of the election
     path: String,
-    /// Keep running and print each leader change ("no-leader PATH" if there is none)
+    /// Keep running and print each leader change
+    ///
+    /// Prints "no-leader PATH" when there is no leader.
     #[arg(short, long)]
     watch: bool,
-    /// Make this waiting candidate the next leader; stop the current leader to hand over
+    /// Make the waiting candidate with this ID the next leader
+    ///
+    /// The candidate takes over once you stop the current leader.
     #[arg(long, value_name = "ID", conflicts_with = "watch")]
     next: Option<String>,
 }
@@ -37,7 +41,8 @@ impl Leader {
                 Failure::from(error).replace_in_message("see participants()", &hint)
             });
         }
-        // Read first even with `--watch`, which would wait forever if no server is reachable.
+        // Read the leader even with `--watch`, so that the command fails instead of waiting forever
+        // if no server is reachable.
         let leader = observer.leader().await?;
         if !self.watch {
             let Some(leader) = leader else {

@@ -24,7 +24,7 @@ pub(crate) struct Ls {
     /// Also print the node's stat
     #[arg(short)]
     stat: bool,
-    /// Set a watch and report the next change to the children (with -R, to the subtree)
+    /// Report the next change to the children (with -R, to the subtree)
     #[arg(short)]
     watch: bool,
 }
@@ -97,8 +97,8 @@ impl TreeCommand {
 
 /// Reads the subtree at `root`, skipping nodes that are deleted during the walk.
 ///
-/// Nodes without read permission are reported on stderr and skipped. In that case, the inner result
-/// is a silent failure for the caller to return after printing the tree.
+/// Nodes that the client may not read are reported on stderr and skipped. The tree is then paired
+/// with a silent [`Failure`], which the caller should return after printing the tree.
 async fn read_tree(client: &Client, root: &str) -> Result<(Tree, Result<(), Failure>), Failure> {
     let mut walk = Walk::new(client, root).skip_unreadable();
     // The nodes on the path from the root to the last visited node.

@@ -23,7 +23,7 @@ use crate::session::Session;
 /// Options that identify a lock holder or waiter to other clients.
 #[derive(Debug, Args)]
 struct OwnerArguments {
-    /// Owner description shown to other clients [default: host address, hostname and PID]
+    /// Owner shown to other clients [default: address, hostname and PID]
     #[arg(long, value_name = "TEXT")]
     data: Option<OsString>,
 }
@@ -35,7 +35,8 @@ impl OwnerArguments {
         let data = match &self.data {
             Some(data) => data.as_bytes().to_vec(),
             None => {
-                // Start with the address, as Curator does, and add enough to locate the process.
+                // Start with the IP address, as Curator does, and add the hostname and PID to
+                // identify the process.
                 let address = client.default_data();
                 let address = String::from_utf8_lossy(&address);
                 let host = gethostname().unwrap_or_default();
@@ -250,7 +251,7 @@ impl MultiLock {
     }
 }
 
-/// Calls [`acquire_checked`] with an exclusive claim.
+/// Calls [`acquire_checked`] with [`Claim::Exclusive`].
 pub(super) async fn acquire_exclusive<T, A>(
     client: &Client,
     paths: &[&str],
@@ -266,7 +267,7 @@ where
 /// Runs `acquire` after checking `paths` for recipe conflicts and self-deadlock.
 ///
 /// Fails if a path is in use by a recipe other than `kind`, because different recipes do not
-/// exclude each other, or if this process would end up waiting for itself.
+/// exclude each other. Also fails if waiting would deadlock with a parent `zk` process.
 async fn acquire_checked<T, A>(
     client: &Client,
     paths: &[&str],
@@ -303,8 +304,8 @@ where
     }
     let held = acquire().await?;
     if held.is_some() {
-        // Check again in case of a race: the client that created its node last sees the other
-        // one's.
+        // Check again, because two clients with different recipes can both pass the first check.
+        // The client that created its node last is certain to see the conflict now.
         check_recipe_conflict().await?;
     }
     Ok(held)

@@ -141,8 +141,8 @@ impl Command {
             Self::PersistentNode(node) => Some(node.child_command()),
             Self::Group(group) => group.child_command(),
             Self::Discover(discover) => discover.child_command(),
-            // In the shell, `create -e` without a child command leaves the node to the shell's
-            // session.
+            // Without a child command, `create -e` returns immediately in the shell, because the
+            // shell's session keeps the node alive.
             Self::Create(create) => {
                 Some(create.child_command()).filter(|command| !command.is_empty())
             }

@@ -85,8 +85,10 @@ impl DataArguments {
         self.file.as_deref() == Some(Path::new(STDIO_PATH))
     }
 
-    /// Returns the data, if any was given. Blocking is fine here, as the command has nothing else
-    /// to do.
+    /// Returns the data, if any was given.
+    ///
+    /// Reads the file with blocking I/O, which is harmless because the command has no other work
+    /// yet.
     fn read(self) -> Result<Option<Bytes>, Failure> {
         let Some(file) = self.file else {
             return Ok(self.data.map(|data| data.into_vec().into()));
@@ -180,7 +182,7 @@ pub(crate) struct Create {
     /// ACL of the node, in setAcl format [default: world:anyone:cdrwa]
     #[arg(value_name = "ACL")]
     acl: Option<String>,
-    /// ACL of the node, as an option for use with --file
+    /// Same as the ACL argument; use this form together with --file
     #[arg(long = "acl", value_name = "ACL", conflicts_with = "acl")]
     acl_option: Option<String>,
     /// Create missing parent nodes
@@ -192,10 +194,14 @@ pub(crate) struct Create {
     /// Create a sequential node, with a unique number appended to its name
     #[arg(short, conflicts_with = "container")]
     sequential: bool,
-    /// Create a container node, which is eventually deleted once its last child is gone
+    /// Create a container node
+    ///
+    /// The server eventually deletes the node after its last child is removed.
     #[arg(short)]
     container: bool,
-    /// Create a TTL node, which expires if childless and unmodified for this many milliseconds
+    /// Create a TTL node with this TTL, in milliseconds
+    ///
+    /// The node expires if it has no children and is not modified within the TTL.
     #[arg(short, value_name = "MS", value_parser = parse_ttl, conflicts_with_all = ["ephemeral", "container"])]
     ttl: Option<Duration>,
     /// Command to run while the ephemeral node exists

@@ -1,8 +1,7 @@
-//! The `persistent-node` command, and the node supervision that `group` and `discover` share with
-//! it.
+//! The `persistent-node` command. `group` and `discover` reuse its node supervision.
 //!
-//! Unlike a lock, the node grants nothing to another client when it disappears. Losing it therefore
-//! does not stop the child command; the node is simply recreated.
+//! Unlike losing a lock, losing the node does not let another client take over a resource. The
+//! child command therefore keeps running, and the node is recreated.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -24,7 +23,7 @@ pub(super) struct NodeArguments {
     /// Data to store in the node [default: this host's address]
     #[arg(long, allow_hyphen_values = true)]
     data: Option<OsString>,
-    /// Command to run while keeping the node; without one, keep it until stdin closes
+    /// Command to run while the node exists [default: wait for EOF on stdin]
     #[arg(last = true, value_name = "CMD")]
     pub(super) command: Vec<OsString>,
 }
@@ -42,8 +41,8 @@ impl NodeArguments {
 
 /// Keep an ephemeral node while a command runs, or until stdin closes
 ///
-/// Unlike create -e, this recreates the node after session expiry or deletion. Prints "present
-/// PATH" once the node is visible to other clients, then a line for each state change:
+/// Unlike create -e, this recreates the node if it is deleted or the session expires. Prints
+/// "present PATH" once the node is visible to other clients, then a line for each state change:
 ///
 /// * suspended: the connection was lost, but other clients still see the node
 /// * absent: the node does not exist
@@ -79,7 +78,7 @@ impl PersistentNodeCommand {
     }
 }
 
-/// Waits for a managed node to be created, then runs `command` and reports the node's state
+/// Waits for the recipe to create its node, then runs `command` and reports the node's state
 /// changes.
 ///
 /// Returns when the command exits or the user stops `zk`. Closing the session then deletes the
@@ -143,7 +142,7 @@ pub(super) async fn supervise_node(
         zxid: Some(since),
     };
     let outcome = tokio::select! {
-        // The session timeout is irrelevant: `held` has no deadline.
+        // Pass a zero session timeout. The value has no effect, because `held` is never lost.
         outcome = run_while_held(Duration::ZERO, held, command, signals, output, &announcement) => outcome?,
         never = report_changes => never,
     };

@@ -198,8 +198,7 @@ impl<'a> QuotaTarget<'a> {
 
     /// Applies `update` to the limits, retrying on concurrent modification.
     ///
-    /// If the node has no quota, starts from no limits if `create_if_missing` is set, and fails
-    /// otherwise.
+    /// If the node has no quota, creates one when `create_if_missing` is set, and fails otherwise.
     async fn update(
         &self,
         update: impl Fn(StatsTrack) -> StatsTrack,

@@ -32,7 +32,7 @@ pub(crate) struct Reconfig {
     /// Replace the membership with these servers
     #[arg(long, value_name = "ID=ADDRESSES", value_delimiter = ',', conflicts_with_all = ["add", "remove", "file"])]
     members: Vec<String>,
-    /// Replace the membership with the servers in a file, such as zoo.cfg.dynamic
+    /// Replace the membership with the servers in a file (zoo.cfg.dynamic)
     #[arg(long, value_name = "FILE", conflicts_with_all = ["add", "remove"])]
     file: Option<PathBuf>,
     /// Fail unless the configuration version, as printed by config, matches

@@ -9,11 +9,14 @@ use crate::session::Session;
 
 #[derive(Debug, Args)]
 pub(super) struct TargetEnsemble {
-    /// Connect string of the ensemble that has the second path, in --servers format
+    /// Connect string of the second ensemble, in the format of --servers
     #[arg(id = "others", long = "to", value_name = "SERVERS")]
     servers: Option<String>,
-    /// Credentials for --to (repeatable) [default: $ZK_TO_AUTH, one per line, or else as for
-    /// --servers]
+    /// Credentials for the --to ensemble [default: $ZK_TO_AUTH]
+    ///
+    /// Repeat the option to add more credentials, or put one entry per line in ZK_TO_AUTH.
+    ///
+    /// If neither is set, both ensembles use the same credentials.
     #[arg(long, value_name = "SCHEME:CREDENTIALS", requires = "others")]
     to_auth: Vec<SecretString>,
 }

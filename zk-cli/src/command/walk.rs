@@ -1,7 +1,7 @@
 //! Streaming pre-order traversal of a subtree, with siblings sorted by name.
 //!
-//! To support trees of any size, the walk only keeps its frontier in memory: paths that have yet to
-//! be fetched, and prefetched nodes. Nodes deleted during the walk are skipped.
+//! To support trees of any size, the walk keeps only prefetched nodes and the paths still to be
+//! fetched in memory. Nodes deleted during the walk are skipped.
 
 use futures_util::future::join_all;
 use zk_client::{Client, Error, ErrorCode, Stat};
@@ -10,7 +10,8 @@ use crate::failure::Failure;
 
 /// Maximum number of `get_children` requests in flight.
 const MAX_CONCURRENT_REQUESTS: usize = 256;
-/// Maximum number of nodes per batch, which bounds the concurrent reads of callers that fetch data.
+/// Maximum number of nodes per batch. This also limits concurrent reads in callers that fetch the
+/// data of a whole batch at once.
 pub(super) const MAX_BATCH_NODES: usize = 64;
 /// Maximum total data size of a batch. A single node may exceed it.
 pub(super) const MAX_BATCH_BYTES: usize = 4 << 20;
@@ -117,7 +118,7 @@ impl<'a> Walk<'a> {
         Ok(batch)
     }
 
-    /// Skips the descendants of the last visited node, whose depth the caller passes as `depth`.
+    /// Skips the descendants of the last visited node. `depth` must be that node's depth.
     pub(super) fn skip_subtree(&mut self, depth: usize) {
         let is_descendant = |entry: &Pending| match entry {
             Pending::Unfetched {

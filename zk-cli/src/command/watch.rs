@@ -11,7 +11,8 @@ use crate::output::{Output, view};
 use crate::session::Session;
 use crate::watches::{WatchKind, event_view};
 
-/// Bounds memory use when the reader of the output is slow. Overflow is reported as a gap.
+/// Maximum number of events to buffer while the output is read slowly. An overflow is reported as a
+/// `gap` event.
 const MAX_BUFFERED_EVENTS: usize = 100_000;
 
 /// Watch a node and print a line for each change
@@ -25,7 +26,9 @@ const MAX_BUFFERED_EVENTS: usize = 100_000;
 pub(crate) struct Watch {
     /// Node to watch; it does not have to exist
     path: String,
-    /// Also watch all descendants; each reports its own events, so "children" is not printed
+    /// Also watch all descendants
+    ///
+    /// Each descendant reports its own events, so no "children" events are printed.
     #[arg(short = 'R')]
     recursive: bool,
 }
@@ -39,7 +42,8 @@ impl Watch {
             let zxid = None;
             output.print(&view::Event { event, path, zxid })?;
             while let Some(watched_event) = watch.next().await {
-                // The session ended. The next iteration sets a new watch and reports the gap.
+                // `Closed` means that the session ended. Skip it, because the outer loop sets a new
+                // watch and then prints a `gap` event.
                 if watched_event.kind != zk_client::EventKind::Closed {
                     output.print(&event_view(&watched_event))?;
                 }
@@ -122,7 +126,9 @@ pub(crate) struct RemoveWatches {
     /// Remove all watches
     #[arg(short)]
     all: bool,
-    /// Remove watches even when disconnected (always on; accepted for zkCli.sh compatibility)
+    /// Accepted for compatibility with zkCli.sh; has no effect
+    ///
+    /// Watches can always be removed, even while disconnected.
     #[arg(short = 'l')]
     _local: bool,
 }

@@ -13,7 +13,8 @@ pub(crate) trait Held {
     /// Returns each path with its fencing token, in acquisition order. Empty if the resource has no
     /// tokens.
     fn tokens(&self) -> Vec<(String, u64)>;
-    /// Returns the session that holds the resource, if other clients can queue for it.
+    /// Returns the ID of the session that holds the resource, or `None` if the resource is not one
+    /// that clients queue for.
     fn contender_session(&self) -> Option<SessionId> {
         None
     }
@@ -86,8 +87,8 @@ impl Held for GuardHold {
 
 /// A resource that is held for as long as the session lives.
 ///
-/// Only the session is monitored. Removing the resource in any other way is assumed to be
-/// deliberate.
+/// Only the session is monitored. If the resource is removed in another way, such as by deleting
+/// its node, the removal is assumed to be deliberate and does not count as a loss.
 pub(crate) struct SessionHold {
     client: Client,
     changes: StateChanges,
@@ -97,7 +98,8 @@ pub(crate) struct SessionHold {
 }
 
 impl SessionHold {
-    /// Waits until a quorum has confirmed the session or the session has ended.
+    /// Starts monitoring `session_id`. Waits until a quorum has confirmed that the session is
+    /// alive, or until the session has ended.
     pub(crate) async fn new(
         client: &Client,
         session_id: SessionId,

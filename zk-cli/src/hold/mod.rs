@@ -1,5 +1,8 @@
 //! The shared lifecycle of commands that hold a resource, such as a lock, leases or a multi-lock.
 //!
+//! A *hold* is the period from acquiring the resource until it is released or lost. CMD is the
+//! optional child command that runs during that time.
+//!
 //! ```text
 //!           acquired              about to be lost          lost
 //! Waiting -------------> Held -------------------> Terminating ---------> Lost
@@ -10,7 +13,8 @@
 //!  exit 75    release, exit with CMD's status      exit 76              exit 76
 //! ```
 //!
-//! * Acquisition is announced on stdout, or on stderr if there is a CMD, which then owns stdout.
+//! * The acquisition is announced on stdout. With CMD, it is announced on stderr, so that stdout
+//!   carries only CMD's output.
 //! * With CMD, the hold lasts until CMD exits. CMD inherits stdin, runs in a separate process group
 //!   and receives its fencing tokens in the environment. Signals are forwarded to the whole group.
 //! * Without CMD, the hold lasts until stdin is closed or `zk` receives SIGINT, SIGTERM or SIGHUP.
@@ -18,13 +22,13 @@
 //!   [`safe_for`](zk_client::Client::safe_for) has elapsed. The group receives SIGTERM one sixth of
 //!   the session timeout before that deadline, and SIGKILL just before it. Without CMD, `zk` exits
 //!   when it would have sent SIGTERM, which gives its caller the same time to react.
-//! * Once termination has started, the hold counts as lost even if the connection recovers in time,
-//!   because the work was interrupted.
+//! * Once SIGTERM has been sent, the resource counts as lost even if the connection recovers in
+//!   time, because the work was interrupted.
 //!
-//! This module ties together the following parts:
+//! The submodules are:
 //!
-//! * [`held`] abstracts over held resources, and [`term`] adapts a leader selector to that
-//!   interface.
+//! * [`held`] defines a common trait for held resources, and [`term`] implements it for a leader
+//!   selector.
 //! * [`phase`] decides when to stop the work, without touching clocks or processes.
 //! * [`process_group`] manages CMD and its children, [`terminal`] hands them the terminal, and
 //!   [`watchdog`] kills them if `zk` is killed.
@@ -69,19 +73,21 @@ const TOKEN_ENV_VAR: &str = "ZK_FENCING_TOKEN";
 const TOKENS_ENV_VAR: &str = "ZK_FENCING_TOKENS";
 /// The time allowed for connecting and for replies when `--try` is given without `--timeout`.
 const DEFAULT_TRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Extra time after the timeout for a pending request to fail with a more specific connection
-/// error.
+/// How long to keep waiting after the timeout, so that a pending request can fail with a more
+/// specific connection error.
 const ERROR_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// Arguments shared by all commands that hold a resource.
 #[derive(Debug, Args)]
 pub(crate) struct HoldArguments {
-    /// Maximum total time to wait for the servers and for other clients (500ms, 5s, 2m)
+    /// Maximum total time to wait, including connecting (500ms, 5s, 2m)
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     timeout: Option<Duration>,
-    /// Fail instead of waiting for other clients; wait up to 5s (or --timeout) for the servers
+    /// Fail instead of waiting for other clients
+    ///
+    /// Still waits up to 5s, or --timeout if given, for the servers to respond.
     #[arg(long = "try")]
     at_once: bool,
-    /// Command to run while holding; if omitted, hold until standard input is closed
+    /// Command to run once acquired [default: wait until stdin closes]
     #[arg(last = true, value_name = "CMD")]
     command: Vec<OsString>,
 }
@@ -93,9 +99,10 @@ impl HoldArguments {
     }
 }
 
-/// Reports a change in the state of a hold, on stderr if a child command owns stdout.
+/// Prints a status change of the held resource. Uses stderr if there is a child command, and stdout
+/// otherwise.
 ///
-/// Write errors are ignored, so the hold does not depend on the output being read.
+/// Write errors are ignored, so the resource stays held even if the output is closed.
 pub(crate) async fn report_status(command: &[OsString], output: &mut Output, view: &dyn View) {
     if command.is_empty() && !output.quiet {
         drop(output.print(view));
@@ -112,7 +119,7 @@ pub(crate) enum WaitMode {
     NoWait,
 }
 
-/// Calls the acquire method that matches a [`WaitMode`] on any lock-like type.
+/// Acquires any lock-like type, calling the method that corresponds to the given [`WaitMode`].
 macro_rules! acquire {
     ($lock:expr, $wait_mode:expr) => {
         match $wait_mode {
@@ -125,7 +132,8 @@ macro_rules! acquire {
 pub(crate) use acquire;
 
 impl HoldArguments {
-    /// Returns the client to acquire with, using the acquire timeout as its connection timeout.
+    /// Returns the client to use for the acquisition. Its connection timeout is the acquire
+    /// timeout, if there is one.
     pub(crate) fn client(&self, session: &Session) -> Result<Client, Failure> {
         let client = match self.acquire_timeout() {
             Some(timeout) => session.client_with_timeout(timeout)?,
@@ -139,7 +147,7 @@ impl HoldArguments {
         let cause = if self.at_once {
             "held by another client; use `explain` to see the holder"
         } else {
-            "timed out waiting to acquire; use `explain` to see the holder"
+            "timed out waiting for another client to release it; use `explain` to see the holder"
         };
         let hint = self.wait_longer_hint();
         Failure::with_status(EXIT_NOT_ACQUIRED, format!("{path}: {cause}, or {hint}"))
@@ -225,7 +233,8 @@ where
         if let Ok(result) = tokio::time::timeout(timeout, &mut attempt).await {
             return result;
         }
-        // Attribute the timeout to contention only if connected and waiting for other clients.
+        // Report that another client holds the resource only if this client is connected and was
+        // allowed to wait. Otherwise, the servers caused the timeout.
         if client.state().is_connected() && !arguments.at_once {
             return Ok(None);
         }
@@ -240,20 +249,20 @@ where
     tokio::select! {
         result = acquisition => result,
         signal = signals.wait_for_shutdown() => {
-            let message = format!("{path}: interrupted by {signal} while waiting to acquire; rerun \
-                the command to try again");
+            let message = format!("{path}: interrupted by {signal} while waiting to acquire it; \
+                rerun the command to try again");
             Err(Failure::with_status(EXIT_NOT_ACQUIRED, message))
         }
     }
 }
 
-/// The way a hold ended.
+/// Whether a resource was released normally or lost.
 #[derive(Debug)]
 #[must_use]
 pub(crate) enum HoldOutcome {
     /// The work finished with this exit status, and the resource was released.
     Completed(u8),
-    /// The resource was lost, or about to be, and another client may acquire it.
+    /// The resource was lost or was about to be lost, so another client may acquire it.
     Lost {
         /// The cause of the loss, or `None` if no server responded in time.
         reason: Option<LossReason>,
@@ -365,8 +374,8 @@ impl Work {
     }
 }
 
-/// Supervises `work` until it finishes, then releases `held`. Stops the work if the hold is at
-/// risk.
+/// Supervises `work` until it finishes, then releases `held`. Stops the work early if the resource
+/// is lost or about to be lost.
 async fn supervise(
     session_timeout: Duration,
     mut held: impl Held,
@@ -395,7 +404,8 @@ async fn supervise(
             } => {}
         }
     };
-    // Work that finished on its own counts as completed only if the hold was not lost meanwhile.
+    // Work that finished on its own counts as completed only if the resource was not lost in the
+    // meantime.
     let (final_phase, action, _) = tracker.update_from(&held);
     let is_completed = phase == Phase::Held && final_phase != Phase::Lost;
     if let (false, Some(action)) = (is_completed, action) {
@@ -420,8 +430,8 @@ async fn supervise(
 
 impl phase::PhaseTracker {
     fn update_from(&mut self, held: &impl Held) -> (Phase, Option<StopAction>, Option<Duration>) {
-        // Read `safe_for` before the state. If the state still refers to this session, then so did
-        // `safe_for`.
+        // Read `safe_for` before the state. If the state then shows that the resource is still
+        // held, `safe_for` cannot have come from a newer session.
         let safe_for = held.safe_for();
         self.update(held.state(), safe_for)
     }
@@ -429,7 +439,7 @@ impl phase::PhaseTracker {
 
 /// Returns a receiver whose channel closes when stdin reaches EOF. All input is discarded.
 fn stdin_eof() -> Result<watch::Receiver<()>, Failure> {
-    // All holds in this process share one reader, because a terminal reports EOF only once.
+    // Share one reader across the process, because a terminal reports EOF only once.
     static EOF: OnceLock<watch::Receiver<()>> = OnceLock::new();
     if let Some(eof) = EOF.get() {
         return Ok(eof.clone());

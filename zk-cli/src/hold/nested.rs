@@ -25,7 +25,8 @@ pub(crate) enum Claim {
     },
 }
 
-/// Returns the value of [`SESSIONS_ENV_VAR`] for this session's child command.
+/// Returns the value of [`SESSIONS_ENV_VAR`] for a child command: the inherited list, followed by
+/// `session_id`.
 pub(super) fn sessions_env_value(session_id: SessionId) -> String {
     let ancestor_sessions = std::env::var(SESSIONS_ENV_VAR).unwrap_or_default();
     format!("{ancestor_sessions} {session_id}")
@@ -33,7 +34,7 @@ pub(super) fn sessions_env_value(session_id: SessionId) -> String {
         .to_owned()
 }
 
-/// Fails if `claim` could never be granted because of what an ancestor `zk` holds.
+/// Fails if waiting for `claim` would deadlock because an ancestor `zk` process holds the resource.
 pub(crate) async fn check_self_deadlock(
     client: &Client,
     path: &str,

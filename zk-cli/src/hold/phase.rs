@@ -1,25 +1,31 @@
-//! The state machine that decides when to stop work running under a hold.
+//! The state machine that decides when to stop work that depends on a lock or other held resource.
 //!
-//! It performs no I/O; time and hold state are passed in. Invariants:
+//! It performs no I/O; the caller passes in the remaining time and the resource's state.
+//! Invariants:
 //!
-//! * Phases only advance.
-//! * The work is terminated before it is killed, unless the loss comes without warning.
+//! * The phase never moves backwards.
+//! * The work gets SIGTERM before SIGKILL, unless the resource is lost without warning.
 //! * Each stop action is issued at most once.
 
 use std::time::Duration;
 
 use zk_recipes::HoldState;
 
-/// The command gets SIGTERM when this fraction of the session timeout is left. By then the client
-/// has given up on a silent server and tried another one.
+/// The divisor that sets the SIGTERM margin.
+///
+/// The command gets SIGTERM when `session_timeout / TERMINATE_TIMEOUT_DIVISOR` is left. By then,
+/// the client has given up on an unresponsive server and tried another one.
 const TERMINATE_TIMEOUT_DIVISOR: u32 = 6;
-/// The command gets SIGKILL when this fraction of the session timeout is left. The margin gives
+/// The divisor that sets the SIGKILL margin.
+///
+/// The command gets SIGKILL when `session_timeout / KILL_TIMEOUT_DIVISOR` is left, which gives
 /// large processes time to exit.
 const KILL_TIMEOUT_DIVISOR: u32 = 50;
-/// The minimum time between SIGKILL and the deadline, to allow for late timers.
+/// The minimum time between SIGKILL and the earliest possible session expiry, to allow for timers
+/// that fire late.
 const MIN_KILL_MARGIN: Duration = Duration::from_millis(20);
 
-/// The phases of a hold after acquisition, in order.
+/// The phases of an acquired resource, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
     /// The resource is safely held.
@@ -36,7 +42,7 @@ pub(super) enum Phase {
 pub(super) enum StopAction {
     /// Request a graceful exit (SIGTERM).
     Terminate,
-    /// Kill it immediately (SIGKILL).
+    /// Kill the work immediately (SIGKILL).
     Kill,
 }
 
@@ -56,10 +62,11 @@ impl PhaseTracker {
         }
     }
 
-    /// Advances the phase, given the hold's state and the client's `safe_for`.
+    /// Advances the phase, given the resource's state and the time for which it is guaranteed to
+    /// stay held.
     ///
-    /// Returns the current phase, the stop action that is now due, and how soon to call again if
-    /// the state does not change.
+    /// Returns the new phase, the stop action to take now (if any), and how soon to call this
+    /// method again if the state does not change.
     pub(super) fn update(
         &mut self,
         state: HoldState,

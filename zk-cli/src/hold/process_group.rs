@@ -1,7 +1,7 @@
-//! The process group of the command that runs under a hold.
+//! The process group of the command that runs while a lock or other resource is held.
 //!
 //! Dropping a [`ProcessGroup`] before its command has exited kills the whole group, so the command
-//! cannot keep running without the hold.
+//! cannot keep running after the resource is released.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
@@ -18,9 +18,11 @@ use super::terminal::ForegroundGuard;
 use super::watchdog::{self, Watchdog};
 use crate::failure::{EXIT_FAILURE, EXIT_SIGNAL_BASE, Failure};
 
-/// How long the command's children may outlive it once the group has been signaled to terminate.
+/// How long the command's children may keep running after the command exits, when the group is
+/// being terminated.
 const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// How often to check for remaining children, whose exit triggers no notification.
+/// How often to check whether the command's children have exited. `zk` is not their parent, so it
+/// gets no SIGCHLD for them.
 const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often to check whether the terminal is available. Shells do not notify a running job when it
 /// moves to the foreground.
@@ -112,7 +114,7 @@ impl ProcessGroup {
     /// Resumes the command if it was stopped, because other clients may be waiting for it to
     /// finish.
     ///
-    /// A command that stopped on terminal access is given the terminal first.
+    /// If the command was stopped for accessing the terminal, it is moved to the foreground first.
     #[cfg(target_os = "linux")]
     fn resume_if_stopped(&mut self) {
         use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
@@ -146,7 +148,8 @@ impl ProcessGroup {
         }
     }
 
-    /// Does nothing, because this platform cannot check for a stop without also reaping the child.
+    /// Does nothing, because this platform cannot detect a stopped child without the risk of
+    /// reaping it.
     #[cfg(not(target_os = "linux"))]
     fn resume_if_stopped(&mut self) {}
 }

@@ -13,8 +13,8 @@ use crate::failure::Failure;
 const SHUTDOWN_SIGNALS: [Signal; 3] = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP];
 /// Other signals that are forwarded to the child command.
 ///
-/// SIGTSTP is included because it would otherwise stop `zk` and let the session expire. If it stops
-/// the command, the command is resumed.
+/// SIGTSTP is included because it would otherwise stop `zk` and let the session expire. If the
+/// forwarded signal stops the command, `zk` resumes it.
 const FORWARDED_SIGNALS: [Signal; 5] = [
     Signal::SIGQUIT,
     Signal::SIGUSR1,
@@ -31,11 +31,11 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Installs the handlers for a hold that runs `command`, which may be empty.
+    /// Installs the signal handlers. `command` is the child command, or empty if there is none.
     ///
-    /// Use one value from acquisition through release, so that no signal is lost in between.
-    /// Signals that were ignored at startup stay ignored for both `zk` and `command`, so work
-    /// started with `nohup` or in the background of a script keeps running.
+    /// Keep the same `Signals` from acquisition through release, so that no signal is lost in
+    /// between. Signals that were ignored at startup stay ignored for both `zk` and `command`, so
+    /// work started with `nohup` or in the background of a script keeps running.
     pub(crate) fn install(command: &[OsString]) -> Result<Self, Failure> {
         let signals = if command.is_empty() {
             SHUTDOWN_SIGNALS.to_vec()
@@ -67,8 +67,9 @@ impl Signals {
         self.shutdown_signal
     }
 
-    /// Waits for a shutdown signal, discarding other signals, which matter only while a command
-    /// runs.
+    /// Waits for a shutdown signal.
+    ///
+    /// Other signals are discarded, because they matter only while a child command runs.
     ///
     /// # Cancellation
     ///

@@ -1,9 +1,9 @@
 //! An adapter that exposes a leader selector's term as a held resource.
 //!
-//! The work passed to the selector only waits for the hold to be released. The selector's future is
-//! not polled in the meantime: on a loss it would drop that work and let another participant lead
-//! while the command is still shutting down. The command is stopped by the [common rules](super)
-//! for holds instead.
+//! The selector runs a placeholder future that only waits for the term to be released. The selector
+//! itself is not polled during the term. Otherwise, on losing leadership, it would drop the
+//! placeholder and let another participant lead while the command is still shutting down. The
+//! [parent module](super) stops the command instead, as it does for locks.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -21,7 +21,7 @@ pub(crate) struct LeaderTerm {
     path: String,
     watcher: GuardWatcher,
     changes: HoldStateChanges,
-    /// Dropping this sender completes the selector's work.
+    /// Dropping this sender completes the future that the selector runs, which ends the term.
     release_tx: oneshot::Sender<Infallible>,
     /// The selector's future, or `None` if it already completed because the term was lost
     /// immediately.
@@ -46,10 +46,10 @@ impl LeaderTerm {
         let mut run: SelectorRun = Box::pin(async move {
             let work = |watcher| {
                 let (release_tx, release_rx) = oneshot::channel();
-                // Received below, in the same task.
+                // The send cannot fail, because this task still owns the receiver.
                 drop(term_tx.send((watcher, release_tx)));
                 async move {
-                    // No value is ever sent; the sender is dropped when the hold ends.
+                    // No value is ever sent; the sender is dropped when the term ends.
                     let _released = release_rx.await;
                     Ok(())
                 }

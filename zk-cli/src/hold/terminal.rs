@@ -1,8 +1,9 @@
 //! Terminal handover to a command that runs in a separate process group.
 //!
 //! The kernel stops a background process group that reads from the terminal or changes its
-//! settings. The group is moved to the foreground only at that point, because in
-//! `zk lock /a -- ./report | less` the terminal must stay with `less`.
+//! settings. The command's group is moved to the foreground only after it has been stopped in this
+//! way. Moving it earlier would take the terminal away from `less` in
+//! `zk lock /a -- ./report | less`.
 
 use std::fs::File;
 

@@ -1,4 +1,5 @@
-//! Status lines that show a user at a terminal what `zk` is waiting for, whenever that changes.
+//! Status lines that show what `zk` is waiting for. They are printed only on a terminal, each time
+//! the status changes.
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal};
@@ -52,12 +53,12 @@ async fn report_member_count(
     let mut last_reported = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        // Ignore errors here; the main wait encounters them too.
+        // Ignore errors, because the operation being awaited runs into the same ones.
         let Ok(participants) = barrier.participants().await else {
             continue;
         };
         let present = participants.len();
-        // Once all members have arrived, the wait is about to end.
+        // Print nothing once all members have arrived, because the wait is about to end.
         if last_reported != Some(present) && present < members as usize {
             last_reported = Some(present);
             let view = view::WaitingForMembers {
@@ -75,7 +76,7 @@ async fn report_holder(client: &Client, paths: &[&str], output: &Output) -> Infa
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         for path in paths {
-            // Ignore errors here; the main wait encounters them too.
+            // Ignore errors, because the operation being awaited runs into the same ones.
             let Ok(contenders) = Contenders::read(client, *path).await else {
                 continue;
             };
@@ -99,7 +100,8 @@ async fn report_holder(client: &Client, paths: &[&str], output: &Output) -> Infa
     }
 }
 
-/// Returns a holder that `session` is waiting for and the number of other participants ahead of it.
+/// Returns a holder that `session` is waiting for, and how many other participants are ahead of
+/// `session` in the queue.
 ///
 /// Returns `None` if `session` is not waiting in `queue`.
 fn find_blocker(queue: &[Participant], session: SessionId) -> Option<(&Participant, usize)> {

@@ -1,13 +1,13 @@
 //! A helper process that kills the command and its children if `zk` itself is killed.
 //!
 //! The watchdog is this executable, run under a different [name](WATCHDOG_ARG0). It waits for EOF
-//! on a pipe that only `zk` keeps open, which the kernel closes no matter how `zk` exits. After the
-//! command has exited, `zk` kills the watchdog before closing the pipe, so the watchdog does not
-//! fire.
+//! on a pipe whose write end only `zk` keeps open. The kernel closes that end no matter how `zk`
+//! exits. If the command exits first, `zk` kills the watchdog before closing the pipe, so the
+//! watchdog kills nothing.
 //!
-//! The command also starts as this executable, in [launcher](LAUNCHER_ARG0) mode. The launcher
-//! writes its pid to the pipe before it execs the command, so a command never runs without the
-//! watchdog knowing about it.
+//! The command is also started through this executable, in [launcher](LAUNCHER_ARG0) mode. The
+//! launcher writes its pid to the pipe before it execs the command, so the watchdog always knows
+//! which process group to kill.
 //!
 //! A parent-death signal is not used, because it is specific to Linux and does not reach the
 //! command's children.
@@ -41,8 +41,9 @@ impl Watchdog {
     pub(super) fn start() -> io::Result<Self> {
         let mut process = Command::new(self_exe()?)
             .arg0(WATCHDOG_ARG0)
-            // Keep the watchdog out of reach of signals to `zk`'s group, such as those from the
-            // terminal, and do not let it hold a directory or pipe open.
+            // Use a separate process group, so that signals sent to `zk`'s group (for example by
+            // the terminal) miss the watchdog. It also must not keep `zk`'s working directory or
+            // output pipes open.
             .process_group(0)
             .current_dir("/")
             .stdin(Stdio::piped())
@@ -85,8 +86,8 @@ impl Drop for Watchdog {
     }
 }
 
-/// Returns the path of this executable. On Linux, it works even if the file has since been
-/// replaced.
+/// Returns the path of this executable. On Linux, the path stays valid even if the file has since
+/// been replaced.
 fn self_exe() -> io::Result<PathBuf> {
     if cfg!(target_os = "linux") {
         return Ok("/proc/self/exe".into());
@@ -106,8 +107,8 @@ pub(crate) fn run_if_helper() -> Option<u8> {
 }
 
 fn run_watchdog() {
-    // Block all signals. A service manager that signals every process also signals the command, and
-    // the watchdog must keep running while the command shuts down.
+    // Block all signals. A service manager may signal every process at once, and the watchdog must
+    // keep running while the command shuts down.
     let _unblocked = SigSet::all().thread_block();
     let mut lifeline = io::stdin().lock();
     let mut pgid = [0; size_of::<u32>()];

@@ -23,7 +23,7 @@ pub(crate) enum Format {
     Json,
 }
 
-/// How long a status line may block on a slow reader of stderr.
+/// Timeout for writing a status line to stderr, in case its reader is slow.
 const STDERR_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A piece of command output that can be rendered in any format.
@@ -50,7 +50,7 @@ pub(crate) struct Output {
     frame_line_widths: Option<Vec<usize>>,
     /// Whether status lines are suppressed.
     pub(crate) quiet: bool,
-    /// Whether to end even raw node data with a newline, because more output follows.
+    /// Whether to add a trailing newline even to raw node data, because more output will follow.
     pub(crate) ensure_newline: bool,
 }
 
@@ -90,8 +90,8 @@ impl Output {
         self.format == Format::Text && Term::stdout().is_term() && !console::is_dumb()
     }
 
-    /// Draws `view` over the previous frame, or prints it as a separate block if that is not
-    /// possible.
+    /// Draws `view` over the previous frame. If the output cannot be redrawn, prints `view` as a
+    /// separate block.
     pub(crate) fn refresh(&mut self, view: &dyn View) -> io::Result<()> {
         let rendered = self.render_with_color(view, self.use_color);
         if !self.can_refresh_in_place() {
@@ -113,8 +113,8 @@ impl Output {
             screen.move_cursor_up(rows.sum())?;
             screen.clear_to_end_of_screen()?;
         }
-        // Leave one row for the cursor. Truncate the rest to fit, because the cursor cannot return
-        // to lines that have scrolled off the screen.
+        // Truncate the frame to fit the screen, leaving one row for the cursor. Lines that scroll
+        // off the screen could not be redrawn.
         let text = String::from_utf8_lossy(&rendered);
         let lines = text.lines().take(usize::from(rows).saturating_sub(1));
         let lines: Vec<_> = lines.map(|line| truncate_str(line, columns, "")).collect();

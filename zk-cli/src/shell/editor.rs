@@ -157,13 +157,13 @@ fn add_to_history(editor: &mut LineEditor, text: &str, file: Option<&PathBuf>) {
     }
     let added = editor.add_history_entry(text);
     if let (Ok(true), Some(file)) = (added, file) {
-        // rustyline makes the file itself private.
+        // Restrict access to the directory. rustyline already restricts access to the file.
         let create = |dir| DirBuilder::new().recursive(true).mode(0o700).create(dir);
         let created_dir = file.parent().map_or(Ok(()), create);
         let saved = created_dir
             .map_err(ReadlineError::from)
             .and_then(|()| editor.append_history(file));
-        // Ignore errors: an unwritable home directory only loses this history entry.
+        // Ignore errors. If the home directory is not writable, the entry is simply not saved.
         drop(saved);
     }
 }
@@ -191,7 +191,8 @@ impl Completer for ShellCompleter {
             .iter()
             .map(|candidate| tokenizer::quote(candidate))
             .collect();
-        // rustyline inserts the candidates' common prefix, so quote them only if they all need it.
+        // rustyline inserts the common prefix of the candidates. Quoting only some of them would
+        // remove that prefix, so quote them only if they all need it.
         let are_quoted = candidates
             .iter()
             .zip(&quoted)

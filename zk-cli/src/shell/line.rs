@@ -23,7 +23,7 @@ struct Arguments {
     /// Output format
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
     output: Option<Format>,
-    /// Suppress status messages about acquiring and waiting
+    /// Suppress status messages, such as "acquired" and "waiting for"
     #[arg(short, long, global = true)]
     quiet: bool,
     #[command(subcommand)]
@@ -45,7 +45,7 @@ pub(super) enum Line {
     /// The next command starts a new session.
     #[command(after_help = "Example: close")]
     Close,
-    /// List recent commands, with their numbers for redo
+    /// List recent commands with their history numbers
     #[command(after_help = "Example: history")]
     History,
     /// Run a command from the history again
@@ -113,7 +113,7 @@ pub(super) fn is_safe_for_history(text: &str) -> bool {
     !text.trim().is_empty() && lines.all(is_safe)
 }
 
-/// Returns a line as `history` lists it: without its arguments if they may hold a password.
+/// Formats a line for `history`, hiding its arguments if they may contain a password.
 pub(super) fn redact(text: &str) -> String {
     if is_safe_for_history(text) {
         return text.to_owned();

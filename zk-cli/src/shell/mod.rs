@@ -5,8 +5,8 @@
 //! with its ephemeral nodes and its [`Watches`], whose events are printed as they arrive.
 //!
 //! Commands that need exclusive use of signals or stdin run in a `zk` subprocess with a separate
-//! session. Whatever they hold is released when they exit, and Ctrl-C stops the command rather than
-//! the shell.
+//! session. Their locks and nodes are released when the subprocess exits, and Ctrl-C stops the
+//! command rather than the shell.
 
 mod editor;
 pub(crate) mod line;
@@ -54,10 +54,10 @@ const EXIT_BROKEN_PIPE: u8 = EXIT_SIGNAL_BASE + 13;
 
 /// Run commands interactively or from a script, like zkCli.sh
 ///
-/// Accepts any zk command, without the leading "zk". The session persists between lines, so
-/// ephemeral nodes stay and watch events are printed as they arrive. On a terminal, Tab completes
-/// commands and paths. Otherwise, each line of standard input is run, and the first line that fails
-/// determines the exit status.
+/// Accepts any zk command, without the leading "zk". All lines share one session, so ephemeral
+/// nodes last until the shell exits and watch events are printed as they arrive. On a terminal, Tab
+/// completes commands and paths. If standard input is not a terminal, it is run as a script, and
+/// the first line that fails determines the exit status.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk shell < script")]
 pub(crate) struct Shell {
@@ -102,7 +102,7 @@ struct Repl {
 /// What the shell does after running a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LineOutcome {
-    /// Continue with the next line. Holds the exit status of the finished one.
+    /// Continue with the next line. Contains the exit status of the line that just ran.
     Continue(u8),
     Quit,
 }
@@ -215,7 +215,7 @@ impl Repl {
                         first_failure
                     };
                     // Always stop if no server is reachable. Later lines would either fail too, or
-                    // run without the effects of this one.
+                    // run without the changes that this line should have made.
                     if stop_on_error && status != 0
                         || [EXIT_UNREACHABLE, EXIT_BROKEN_PIPE].contains(&status)
                     {
@@ -332,7 +332,8 @@ impl Repl {
             (parsed, output) = line::parse(&earlier_line, &self.output)?;
         }
         let status = match parsed {
-            // A `redo` stays in the history only if it failed; otherwise its target replaces it.
+            // A successful `redo` is replaced in the history by the line it reran, so this arm is
+            // only reached when redoing a `redo` that failed.
             Line::Redo { .. } => {
                 return Err(Failure::usage("cannot redo a line that is itself a redo"));
             }
@@ -370,8 +371,8 @@ impl Repl {
         Ok(LineOutcome::Continue(status))
     }
 
-    /// Switches to `servers`, discarding the credentials, which were meant for the previous
-    /// servers.
+    /// Connects to `servers` in a new session. The credentials are discarded, because they were
+    /// meant for the previous servers.
     async fn connect(&mut self, servers: String) -> Result<(), Failure> {
         let settings = Settings {
             servers: Some(servers),
@@ -394,8 +395,8 @@ impl Repl {
         match command.terminal_use() {
             TerminalUse::OutputOnly => {}
             TerminalUse::Stdin if self.interrupts.is_none() => {
-                let message = "this command reads standard input, which the shell is using for the \
-                    script; specify a file, or a command after --";
+                let message = "this command reads standard input, but the shell is reading its \
+                    script from there; specify an input file, or a command to run after --";
                 return Err(Failure::usage(message));
             }
             TerminalUse::Stdin | TerminalUse::Signals => {
@@ -422,7 +423,8 @@ impl Repl {
 
     /// Runs history line `number` in a `zk` subprocess and returns its exit status.
     async fn run_in_subprocess(&mut self, number: usize, output: &Output) -> Result<u8, Failure> {
-        // Destructured so that a new setting cannot be left out of the child's configuration.
+        // Destructure the settings, so that a new field causes a compile error until it is passed
+        // to the subprocess.
         let Settings {
             servers,
             session_timeout,

@@ -31,7 +31,8 @@ fn cache_prints_initial_nodes_then_changes() {
     );
 }
 
-/// The cache retries indefinitely, so without an error the node would just appear to be empty.
+/// The cache retries a failed read indefinitely. If the error were not reported, the node would
+/// appear to be empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_node_is_reported_as_error() {
     let fixture = Fixture::start();

@@ -1,4 +1,4 @@
-//! Tests for the man pages and for the completion scripts, which run in real shells.
+//! Tests for the man pages and the completion scripts. The scripts are tested in real shells.
 
 use std::process::Command;
 

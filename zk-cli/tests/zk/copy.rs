@@ -102,8 +102,8 @@ fn cp_rejects_destination_inside_source() {
     assert_eq!(fixture.zk_ok(&["ls", "/"]), "app\napp2\nzookeeper\n");
 }
 
-/// Nodes created in one transaction share a czxid and ctime, but must not be mistaken for the same
-/// node.
+/// Nodes created in one transaction share a czxid and ctime. The overlap check must not treat them
+/// as the same node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cp_distinguishes_nodes_created_in_same_transaction() {
     let fixture = Fixture::start();

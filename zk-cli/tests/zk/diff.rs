@@ -9,7 +9,7 @@ async fn diff_reports_differences_in_nodes_data_and_acls() {
     let fixture = Fixture::start();
     let client = Client::connect(fixture.addr.to_string()).await.unwrap();
     client.create("/one", "").await.unwrap();
-    // These paths sort differently as strings than in tree order.
+    // Sorting these paths as strings gives a different order than a pre-order traversal.
     for path in ["a", "a-b", "a/x", "a/x/y", "b", "c", "c/z", "d"] {
         let create = client.create(format!("/one/{path}"), "1\n2\n");
         create.await.unwrap();

@@ -117,7 +117,7 @@ fn edit_keeps_temp_file_after_conflict_or_editor_failure() {
     let (status, output) = failing.run_edit(&fixture, "/config");
     assert_eq!((status, failing.leftover_files().len()), (1, 1));
     assert!(output.contains(" failed: exit status: 3; "), "{output}");
-    // An unmodified draft is not kept.
+    // The temporary file is not kept if it was not modified.
     let aborting = FakeEditor::new("exit 3");
     assert_eq!(aborting.run_edit(&fixture, "/config").0, 1);
     assert_eq!(aborting.leftover_files(), Vec::<PathBuf>::new());

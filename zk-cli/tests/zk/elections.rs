@@ -6,7 +6,7 @@ use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use crate::support::{Fixture, Process};
 
 const COMMANDS: [&str; 2] = ["latch", "elect"];
-/// Each command with its Curator recipe and a command that is incompatible with that recipe.
+/// Test cases of the form `(command, matching Curator recipe, incompatible command)`.
 const CURATOR_CASES: [(&str, Recipe, &str); 2] = [
     ("latch", Recipe::LeaderLatch, "elect"),
     ("elect", Recipe::LeaderSelector, "latch"),
@@ -58,7 +58,7 @@ fn leadership_without_command_is_held_until_eof_or_signal() {
         for release_by in ["input", "TERM"] {
             let mut leader = fixture.spawn_zk(&[command, "/a", "--id", "one"]);
             expect_leader(&leader.read_line(), "one");
-            // The timeout elapses in real time, so a quick run tests it only once per command.
+            // `--timeout` waits in real time, so quick test runs cover it only once per command.
             let wait_options = [&["--try"][..], &["--timeout", "2s"]];
             for wait in wait_options.into_iter().take(if release_by == "input" {
                 2

@@ -85,7 +85,8 @@ fn killing_zk_kills_command_and_its_children() {
     });
 }
 
-/// The watchdog that kills the command along with `zk` must not affect a normal exit.
+/// The watchdog kills the command's process group if `zk` is killed. It must not do so after a
+/// normal exit.
 #[test]
 fn background_children_survive_normal_command_exit() {
     let fixture = Fixture::start();

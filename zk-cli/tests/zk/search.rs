@@ -186,8 +186,8 @@ async fn du_reports_subtree_sizes() {
     );
 }
 
-/// The tree spans several levels and exceeds both the limit on in-flight requests and the amount of
-/// data read per batch.
+/// The tree spans several levels. It has more nodes than the limit on in-flight requests, and more
+/// data than fits in one batch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_tree_is_walked_in_order() {
     let fixture = Fixture::start();

@@ -125,7 +125,8 @@ fn history_supports_redo_and_persists_across_runs() {
     assert_eq!(terminal.wait(), 0);
 
     let mut terminal = start_shell(&fixture, &home);
-    // This recalls `quit`, `history` and `ls`, because the line with the password was not saved.
+    // Pressing Up three times recalls `quit`, `history` and `ls`. The line with the password was
+    // not saved.
     terminal.send_keys("\x1b[A\x1b[A\x1b[A");
     terminal.wait_for_screen("the third most recent line is recalled", |screen| {
         after_prompt(screen) == "ls /"
@@ -253,8 +254,8 @@ fn script_stops_at_first_error_only_if_e_flag_is_set() {
 #[ignore = "needs Apache ZooKeeper"]
 fn script_produces_same_tree_as_zkcli() {
     let distribution = Distribution::from_env().unwrap();
-    // Uses only syntax that both shells accept, and avoids commands whose versions differ between
-    // servers.
+    // The script uses only syntax that both shells accept, and avoids commands whose results depend
+    // on the server.
     let script = "create /app \"hello world\" world:anyone:cdrwa\nset /app {\"x\":1}\ncreate /app/a 'it is \"q\"'\ncreate /app/b\n\
                   set /app/b \"\"\ncreate -s /app/n- x\ncreate /app/gone\ndelete /app/gone 0\ncreate -e /app/mine\n\
                   create -c /app/container\nsetquota -n 5 /app/a\nsetquota -B 1000 /app/a\nsetquota -b 7 /app/b\nsetquota -n 7 /app/b\n\

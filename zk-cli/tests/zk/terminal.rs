@@ -69,8 +69,8 @@ impl Terminal {
         }
     }
 
-    /// Types `keys`: `\r` is Enter, `\t` is Tab, `\x03` is Ctrl-C, `\x04` is Ctrl-D and `\x1b[A` is
-    /// the up arrow.
+    /// Sends `keys` as keyboard input. `\r` is Enter, `\t` is Tab, `\x03` is Ctrl-C, `\x04` is
+    /// Ctrl-D and `\x1b[A` is the up arrow.
     pub(crate) fn send_keys(&mut self, keys: &str) {
         self.master
             .write_all(keys.as_bytes())

@@ -230,7 +230,7 @@ fn invalid_or_ineffective_properties_are_rejected() {
         trust.display()
     );
     let trust = format!("zookeeper.ssl.trustStore.location={}", trust.display());
-    // The CA file contains no private key, which looks the same as an encrypted key store.
+    // The CA file contains no private key, so it causes the same error as an encrypted key store.
     let encrypted = trust.replace("trustStore", "keyStore");
     let encrypted = format!(
         "zookeeper.client.secure=true\n{trust}\n{encrypted}\nzookeeper.ssl.keyStore.password=secret"

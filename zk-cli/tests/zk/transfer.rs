@@ -118,8 +118,8 @@ fn import_reports_line_number_of_invalid_record() {
     assert!(missing.stderr.contains("failed to read /no/such/file"));
 }
 
-/// Importing the placeholder that the server returns in place of the password hash would make the
-/// node unusable.
+/// The server replaces the password hash with a placeholder. Importing an ACL with that placeholder
+/// would make the node inaccessible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_fails_if_server_masks_acl() {
     let fixture = Fixture::start();
@@ -138,14 +138,14 @@ async fn export_fails_if_server_masks_acl() {
     assert_eq!(rejected.stdout_text(), "");
 }
 
-/// A device or FIFO cannot be replaced by renaming a file, and the export must not replace a
-/// symlink or loosen file permissions.
+/// Devices and FIFOs must be written in place, because a rename would replace them. For a symlink,
+/// the export must keep the link and must not loosen the permissions of its target.
 #[test]
 fn export_supports_devices_fifos_and_symlinks() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/app", "on"]);
     let exported = fixture.zk_ok(&["export", "/app"]);
-    // This is the target of /dev/stdout.
+    // `/proc/self/fd/1` is the target of `/dev/stdout`.
     assert_eq!(
         fixture.zk_ok(&["export", "/app", "/proc/self/fd/1"]),
         exported
@@ -211,7 +211,7 @@ fn reimport_fails_when_existing_acl_is_masked() {
     assert_eq!(import(&[]).stdout_text(), "1 created\n");
     for extra_args in [&[][..], &["--overwrite"]] {
         let rejected = import(extra_args);
-        let expected = "zk: /a: node already exists and the server masks its ACL, so it cannot be compared; specify a user with --auth who has ADMIN permission on the node; nothing was written\n";
+        let expected = "zk: /a: node already exists and the server masks its ACL, so it cannot be compared; authenticate with --auth as a user who has ADMIN permission on the node; nothing was written\n";
         assert_eq!((rejected.status, &*rejected.stderr), (1, expected));
     }
     let as_admin = import(&["--auth", "digest:bob:secret"]);

@@ -95,7 +95,7 @@ fn global_options_work_before_or_after_subcommand() {
         output.stdout_text()
     };
     assert_eq!(run(&["create", "/a", "x", "--servers", &server]), "/a\n");
-    // Subcommands that define their own `-s` keep its meaning.
+    // In subcommands that define their own `-s`, the flag does not mean `--servers`.
     let sequential = run(&["create", "-s", "/a/n-", "--servers", &server]);
     assert_eq!(sequential, "/a/n-0000000000\n");
     assert!(run(&["get", "-s", "/a", "--servers", &server]).starts_with("x\ncZxid = "));

@@ -24,7 +24,8 @@ impl ConnectAttempts {
         }
     }
 
-    /// Replaces the host list. Returns each new host's index in the old list, if it had one.
+    /// Replaces the host list. For each host in the new list, returns its index in the old list, or
+    /// `None` if it was just added.
     pub(crate) fn replace_hosts(&mut self, hosts: Vec<String>) -> Vec<Option<usize>> {
         let index_of = |host| self.hosts.iter().position(|other| other == host);
         let old_indices: Vec<_> = hosts.iter().map(index_of).collect();
@@ -36,7 +37,8 @@ impl ConnectAttempts {
         old_indices
     }
 
-    /// Records the start of an attempt. An earlier failure is kept because it is more informative.
+    /// Records the start of a connection attempt. If the host has already failed, that failure is
+    /// kept, since it is more informative than "no response yet".
     pub(crate) fn on_start(&mut self, host: usize) {
         if let Some(failure) = self.last_failure.get_mut(host) {
             failure.get_or_insert("no response yet".into());

@@ -1,7 +1,7 @@
-//! Credentials and their in-flight auth packets.
+//! The client's credentials, and the auth packets that are awaiting a reply.
 //!
 //! Credentials are kept for the lifetime of the client, resent at the start of every connection,
-//! and never logged. Auth replies are matched separately from the request queue.
+//! and never logged. Auth packets are tracked here rather than in the request queue.
 
 use std::collections::VecDeque;
 
@@ -17,15 +17,15 @@ use super::inflight::HEADER_BYTES;
 struct Credential<S> {
     scheme: String,
     auth: Secret,
-    /// Callers waiting for the first reply. They survive a connection loss, because the credentials
-    /// are resent anyway.
+    /// The callers waiting for the server to accept these credentials. They keep waiting after a
+    /// connection loss, because the credentials are resent on the next connection.
     waiters: Vec<S>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Credentials<S> {
     entries: Vec<Credential<S>>,
-    /// Indices into `entries` of the auth packets awaiting a reply on this connection.
+    /// The auth packets awaiting a reply on this connection, as indices into `entries`.
     in_flight: VecDeque<usize>,
 }
 
@@ -48,7 +48,8 @@ impl<S> Credentials<S> {
         }
     }
 
-    /// Stores the credentials, ignoring duplicates, and writes an auth packet to `out` if given.
+    /// Stores the credentials unless they are already stored. If `out` is `Some`, also writes an
+    /// auth packet to it.
     pub(crate) fn add(
         &mut self,
         scheme: String,
@@ -100,7 +101,8 @@ impl<S> Credentials<S> {
         self.in_flight.push_back(index);
     }
 
-    /// Matches a reply to the oldest in-flight auth packet and returns its scheme and waiters.
+    /// Handles an auth reply, which belongs to the oldest in-flight auth packet. Returns that
+    /// packet's scheme and the callers waiting for it.
     ///
     /// Returns `None` if no auth packet is in flight.
     pub(crate) fn on_reply(&mut self) -> Option<(&str, Vec<S>)> {

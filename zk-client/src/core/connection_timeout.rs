@@ -19,7 +19,8 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// Fails every request that is waiting for a connection.
     ///
-    /// Failing only the oldest would let a later write take effect without an earlier one (fs C18).
+    /// If only the oldest request failed, a later write could take effect even though an earlier
+    /// write did not (fs C18).
     pub(super) fn on_connection_timeout(&mut self) {
         self.waiting_since = None;
         let reason = self
@@ -35,11 +36,11 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Returns the error for a request that was submitted before earlier requests were lost, or
-    /// `None` if it can still be sent.
+    /// Decides whether a request must fail because earlier requests were lost while it was queued.
+    /// Returns the error to fail it with, or `None` if it can still be sent.
     pub(crate) fn error_after_loss(&self, op: OpCode, path: Option<&str>) -> Option<Error> {
         if self.is_terminated() {
-            // `submit` fails the request with the reason for the termination.
+            // The client has terminated, so let `submit` fail the request with the right error.
             return None;
         }
         let path = path.map(str::to_owned);

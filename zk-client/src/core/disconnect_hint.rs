@@ -1,17 +1,17 @@
-//! Hints for error messages about why a server closed the connection.
+//! Guesses at why a server closed the connection, for use in error messages.
 //!
 //! Servers reject some handshakes and requests by closing the connection without a reply. The
-//! client guesses the cause from its own state. Hints never affect behavior.
+//! client infers the likely cause from its own state. These hints never affect behavior.
 
 use super::event::ReplyTo;
 use super::{Phase, SessionCore};
 use crate::error::MethodName;
 
-/// The smallest request that may plausibly exceed a lowered `jute.maxbuffer`.
+/// The request size from which a disconnect may be blamed on a low `jute.maxbuffer` setting.
 const LARGE_REQUEST_BYTES: usize = 64 * 1024;
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Returns the likely causes if the server closes the connection in the current phase.
+    /// Returns the likely reasons why the server closed the connection, based on the current phase.
     pub(super) fn disconnect_hint(&self) -> Option<String> {
         match self.phase {
             Phase::Handshaking { .. } => {
@@ -32,7 +32,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 let (op, bytes) = self.requests.largest()?;
                 (bytes >= LARGE_REQUEST_BYTES).then(|| {
                     format!(
-                        "a {} of {bytes} bytes was in flight and may have exceeded the server's \
+                        "an in-flight {} request of {bytes} bytes may have exceeded the server's \
                          jute.maxbuffer",
                         MethodName(op)
                     )

@@ -1,7 +1,8 @@
 //! Inputs and outputs of the session core.
 //!
-//! The type parameter `S` is the driver's reply slot. The core carries it from a request to its
-//! reply and only ever checks whether it was abandoned.
+//! The type parameter `S` is the driver's reply slot, which identifies the caller of a request. The
+//! core stores the slot with the request and returns it with the reply. It only inspects the slot
+//! to check whether the caller is still waiting.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ impl Time {
 
 /// The destination of a reply.
 pub(crate) trait ReplyTo {
-    /// Returns whether the caller has stopped waiting, in which case an unsent request is skipped.
+    /// Returns whether the caller has stopped waiting. If so, the request is skipped unless it has
+    /// already been sent.
     fn is_abandoned(&self) -> bool;
 }
 
@@ -33,7 +35,7 @@ pub(crate) trait ReplyTo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WatchKind {
     Data,
-    /// Registered as `Data` if the node exists.
+    /// A watch set by `exists`. It is registered as a `Data` watch if the node exists.
     Exists,
     Child,
     Persistent,
@@ -72,7 +74,7 @@ pub(crate) struct SessionEvent {
 #[derive(Debug)]
 pub(crate) struct Submission<'a> {
     pub(crate) op: OpCode,
-    /// The path to watch. Also included in errors when present.
+    /// The path to watch, if any. It also appears in error messages.
     pub(crate) path: Option<String>,
     /// The encoded body, copied only if the request has to be queued.
     pub(crate) body: Cow<'a, [u8]>,
@@ -100,7 +102,8 @@ pub(crate) fn is_write(op: OpCode) -> bool {
     )
 }
 
-/// A successful reply. The code is OK, or `NoNode` for an `exists` that sets a watch.
+/// A successful reply. `code` is OK, except that an `exists` request that sets a watch also
+/// succeeds with `NoNode`.
 #[derive(Debug, PartialEq)]
 pub(crate) struct ServerReply {
     pub(crate) zxid: Zxid,
@@ -136,13 +139,14 @@ pub(crate) enum Input<'a, S> {
     Probed { host: usize, writable: bool },
     /// A new, non-empty host list. Invalidates any probe in flight.
     UpdateHosts(Vec<String>),
-    /// Whether anything relies on the safety deadline, and so needs quorum heartbeats.
+    /// Whether the application relies on the safety deadline, for example because it holds a lock.
+    /// If so, the core sends quorum heartbeats.
     Holding(bool),
     /// Close the session after the requests submitted so far.
     Close,
     /// The last client handle was dropped.
     HandlesDropped,
-    /// The session timed out and was reported as expired from outside the session task.
+    /// The session was reported as expired while the session task was stalled.
     DeclaredExpired,
     /// The driver is shutting down. The core stops checking deadlines.
     ShuttingDown,
@@ -152,21 +156,22 @@ pub(crate) enum Input<'a, S> {
     Tick,
 }
 
-/// An action that the driver must perform, in order.
+/// An action for the driver to perform. Actions must be performed in order.
 ///
-/// Bytes to send are in [`SessionCore::outgoing`](super::SessionCore::outgoing).
+/// Bytes to send are not an `Output`. They are in
+/// [`SessionCore::outgoing`](super::SessionCore::outgoing).
 #[derive(Debug)]
 pub(crate) enum Output<S> {
     /// Open a transport to the host at this index within `timeout_ms`.
     Connect { host: usize, timeout_ms: u64 },
     /// Drop the transport or connection attempt, and discard buffered input and output.
     ///
-    /// `writes_lost` means that in-flight writes were lost or that the client has terminated.
-    /// Requests submitted before this point may depend on those writes and must not be sent after
-    /// them.
+    /// `writes_lost` is set if in-flight writes were lost or the client has terminated. Requests
+    /// that are already queued may depend on the lost writes, so the driver must not let them be
+    /// sent.
     Disconnect { writes_lost: bool },
-    /// The requests waiting for a connection timed out. Other requests submitted before this point
-    /// must not be sent either.
+    /// The requests waiting for a connection have timed out. Requests that are still in the
+    /// driver's queue must fail too.
     ConnectionTimedOut,
     /// Check whether this host is read-only (`isro`).
     Probe { host: usize },

@@ -1,11 +1,11 @@
 //! Size limits for request and reply frames.
 //!
-//! A server silently closes the connection on an oversized request, which looks like a network
-//! failure to every other request on it. The client therefore rejects such requests before sending
-//! them.
+//! A server that receives an oversized request closes the connection without a reply, so all other
+//! in-flight requests fail as if the network were down. The client therefore rejects oversized
+//! requests before sending them.
 //!
-//! An oversized reply fails only its own request. The client reads the header, discards the body as
-//! it arrives, and keeps the connection.
+//! An oversized reply fails only the request that it belongs to. The client reads the header,
+//! discards the body as it arrives, and keeps the connection.
 
 use bytes::{Buf, BytesMut};
 use zk_proto::frame::FrameError;
@@ -22,7 +22,7 @@ use crate::error::{ErrorKind, Outcome};
 const LENGTH_PREFIX_BYTES: usize = 4;
 const REPLY_HEADER_BYTES: usize = 16;
 
-/// Rejects a request frame that is large enough for the server to close the connection.
+/// Returns an error if a request frame is so large that the server would close the connection.
 fn check_size(bytes: usize, limit: usize) -> Result<(), ErrorKind> {
     if bytes <= limit {
         return Ok(());
@@ -30,7 +30,8 @@ fn check_size(bytes: usize, limit: usize) -> Result<(), ErrorKind> {
     Err(ErrorKind::RequestTooLarge { bytes, limit })
 }
 
-/// Rejects oversized credentials, which would be resent on every connection and break each one.
+/// Returns an error if the credentials are too large to send. Credentials are resent on every
+/// reconnect, so oversized ones would break every connection.
 pub(crate) fn check_credentials(
     scheme: &str,
     auth: &Secret,
@@ -54,8 +55,8 @@ pub(super) fn oversized_reply_outcome(op: OpCode) -> Outcome {
 impl<S: ReplyTo> SessionCore<S> {
     /// Returns an error if the request is too large to send.
     ///
-    /// If the request sets a watch, the `setWatches` request that would restore the watch must fit
-    /// too.
+    /// A request that sets a watch is also rejected if its path is too long for the `setWatches`
+    /// request that would restore the watch after a reconnect.
     pub(super) fn request_size_error(&self, submission: &Submission<'_>) -> Option<ErrorKind> {
         let request = HEADER_BYTES + submission.body.len();
         let bytes = match (submission.watch, &submission.path) {
@@ -86,11 +87,13 @@ impl<S: ReplyTo> SessionCore<S> {
         bytes.advance(LENGTH_PREFIX_BYTES + REPLY_HEADER_BYTES);
         self.bytes_to_skip = length.saturating_sub(REPLY_HEADER_BYTES);
         if header.xid == Xid::NOTIFICATION {
-            // Directly watched paths always fit, so this is a descendant of a recursive watch.
+            // An event for a directly watched path is never too large, so this event must be for a
+            // descendant of a recursively watched node.
             tracing::warn!(
                 session_id = %self.session_id(),
                 length,
-                "watch event exceeds max_reply_bytes; reporting a gap to persistent watches"
+                "dropping a watch event that exceeds max_reply_bytes; persistent watches will \
+                 receive a Gap event"
             );
             let gaps = self.watches.gaps();
             self.deliver(gaps);
@@ -100,7 +103,7 @@ impl<S: ReplyTo> SessionCore<S> {
         Ok(true)
     }
 
-    /// Discards the buffered part of an oversized frame's body.
+    /// Discards as much of an oversized frame's body as has arrived.
     pub(super) fn skip_oversized_body(&mut self, bytes: &mut BytesMut) {
         let skipped = self.bytes_to_skip.min(bytes.len());
         bytes.advance(skipped);

@@ -1,7 +1,7 @@
 //! Handling of incoming frames: connect responses, replies, watch events and auth replies.
 //!
-//! Server input is untrusted. A protocol violation drops the connection and never panics, and a
-//! length prefix never causes an allocation (fs C14).
+//! Server input is untrusted. On a protocol violation, the client drops the connection instead of
+//! panicking. It never allocates memory based on a length prefix (fs C14).
 
 use bytes::{Buf, Bytes, BytesMut};
 use zk_proto::jute::{Decode, Reader};
@@ -16,17 +16,19 @@ use super::{EndReason, Phase, SessionCore, frame_limits};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::session::SessionState;
 
-/// The reason why a frame forces the client to drop the connection.
+/// A description of a protocol violation that forces the client to drop the connection.
 pub(super) type ProtocolViolation = &'static str;
 
-/// Errors that Apache ZooKeeper sends ahead of the replies to earlier requests. Reported as a
-/// connection loss, the rejected request would be retried forever on a busy client.
+/// Errors that Apache ZooKeeper may send out of order, ahead of the replies to earlier requests.
+///
+/// The client must accept these. If it treated them as a connection loss, a busy client would retry
+/// the rejected request forever.
 const EARLY_REJECTIONS: [ErrorCode; 4] = [
-    // `UnimplementedRequestProcessor`
+    // Sent by `UnimplementedRequestProcessor`.
     ErrorCode::UNIMPLEMENTED,
-    // `ReadOnlyRequestProcessor`
+    // Sent by `ReadOnlyRequestProcessor`.
     ErrorCode::NOT_READ_ONLY,
-    // `ZooKeeperServer.authWriteRequest`, with `enableEagerACLCheck`
+    // Sent by `ZooKeeperServer.authWriteRequest` if `enableEagerACLCheck` is set.
     ErrorCode::NO_AUTH,
     ErrorCode::INVALID_ACL,
 ];
@@ -34,7 +36,8 @@ const EARLY_REJECTIONS: [ErrorCode; 4] = [
 /// The body of a reply.
 pub(super) enum Body {
     Complete(Bytes),
-    /// The frame, of this many bytes, exceeds the reply size limit. Its body is skipped.
+    /// The body was skipped because the frame exceeds the reply size limit. Holds the frame size in
+    /// bytes.
     TooLarge(usize),
 }
 
@@ -112,8 +115,9 @@ impl<S: ReplyTo> SessionCore<S> {
         Ok(())
     }
 
-    /// Returns whether the session belongs to a quorum that this read-only server is partitioned
-    /// from. Such a server is not authoritative for the session.
+    /// Returns whether the client is connected to a read-only server with a session that the quorum
+    /// owns. Such a server is partitioned from the quorum, so it is not authoritative for the
+    /// session.
     fn is_server_partitioned(&self) -> bool {
         let read_only = matches!(
             self.phase,
@@ -156,7 +160,8 @@ impl<S: ReplyTo> SessionCore<S> {
                 }
                 Ok(())
             }
-            // An auth reply does not renew the session, because the server does not check it.
+            // An auth reply does not renew the session, because the server handles auth packets
+            // without checking the session.
             Xid::AUTH => self.on_auth_reply(header.err),
             xid => {
                 if let Some(sent) = self.requests.take_in_order(xid) {
@@ -167,8 +172,8 @@ impl<S: ReplyTo> SessionCore<S> {
                     .then(|| self.requests.take_out_of_order(xid))
                     .flatten()
                     .ok_or("received a reply with an unknown or out-of-order xid")?;
-                // Ignore the zxid. Watch events up to it may still be queued after the replies that
-                // this one overtook.
+                // Ignore the zxid of an out-of-order reply. The server may not yet have sent all
+                // watch events up to that zxid.
                 let zxid = Zxid(0);
                 self.on_reply(now, ReplyHeader { zxid, ..header }, body, sent)
             }
@@ -217,7 +222,8 @@ impl<S: ReplyTo> SessionCore<S> {
             );
             self.loss_reason = Some(format!("the rejected auth scheme is {scheme:?}").into());
             // This is fatal, because any other server would reject the credentials too (fs C15).
-            // Publish the state first, since callers may check it when their request fails.
+            // Publish `AuthFailed` first, since callers may check the state when their request
+            // fails.
             self.set_state(SessionState::AuthFailed);
             for slot in waiters {
                 let kind = ErrorKind::AuthFailed;
@@ -253,7 +259,8 @@ impl<S: ReplyTo> SessionCore<S> {
         body: Body,
         sent: SentRequest<S>,
     ) -> Result<(), ProtocolViolation> {
-        // A server that rejects the credentials does so before replying to any request.
+        // Any reply implies that the credentials were accepted, since a rejection would have
+        // arrived first.
         self.publish_pending_state();
         // Application requests never have these opcodes.
         let is_set_watches = matches!(sent.op, OpCode::SET_WATCHES | OpCode::SET_WATCHES2);
@@ -271,7 +278,8 @@ impl<S: ReplyTo> SessionCore<S> {
             ErrorCode::SESSION_EXPIRED | ErrorCode::SESSION_MOVED
         ) {
             self.keepalive.record_renewal(sent.sent_at);
-            // The eager ACL check rejects a request before it renews the session.
+            // Skip early rejections, since the eager ACL check runs before the server renews the
+            // session.
             if self.is_writable() && !EARLY_REJECTIONS.contains(&header.err) {
                 self.evidence.on_reply(now, sent.sent_at);
             }
@@ -293,7 +301,8 @@ impl<S: ReplyTo> SessionCore<S> {
             Purpose::WatchMaintenance => {
                 let rejected = header.err != ErrorCode::OK;
                 if rejected && is_set_watches {
-                    // No watch would fire on this connection. Another one may accept them.
+                    // The watches would never fire on this connection, so reconnect and try to
+                    // restore them again.
                     tracing::warn!(
                         op = %sent.op,
                         error = %header.err,
@@ -320,7 +329,8 @@ impl<S: ReplyTo> SessionCore<S> {
             Purpose::Close if self.is_server_partitioned() => {
                 self.drop_connection(
                     now,
-                    "the server is read-only and cannot close the session on the quorum".into(),
+                    "cannot close the session because the server is read-only and partitioned from \
+                     the quorum".into(),
                 );
                 return Ok(());
             }
@@ -341,7 +351,8 @@ impl<S: ReplyTo> SessionCore<S> {
                 let watcher = self.watches.on_reply(path, is_success.then_some(kind));
                 stranded =
                     !is_success && !kind.is_oneshot() && self.watches.has_dependent_requests(path);
-                // Removals at this path may have been deferred until this reply.
+                // Watches on this path could not be removed while the request was in flight, so
+                // remove any unused ones now.
                 self.remove_stale_watches(now, path);
                 watcher
             }
@@ -359,7 +370,8 @@ impl<S: ReplyTo> SessionCore<S> {
             }),
             Body::TooLarge(bytes) => {
                 if let Some(watcher) = watcher {
-                    // The server set the watch, but a failed request must not leave one.
+                    // The server has set the watch, but the caller gets an error, so remove the
+                    // watch again.
                     self.watches.drop_watcher(&watcher);
                     self.remove_stale_watches(now, &watcher.path);
                 }
@@ -371,8 +383,9 @@ impl<S: ReplyTo> SessionCore<S> {
         };
         self.outputs.push_back(Output::Reply(slot, result));
         if stranded {
-            // In-flight requests omitted their own watch because this one was expected to cover
-            // them. Dropping the connection fails them with a retryable error.
+            // Other in-flight requests were sent without a watch because they relied on the
+            // rejected persistent watch. Drop the connection so that they fail with a retryable
+            // error.
             return Err(
                 "the server rejected a persistent watch that other in-flight requests depend on",
             );

@@ -29,11 +29,12 @@ pub(crate) enum HandshakeResult {
     Expired { read_only: bool },
 }
 
-/// The decoder for connect responses. They are about 40 bytes long, so a peer that announces a much
-/// larger frame is not a ZooKeeper server.
+/// The frame decoder for connect responses. A connect response is about 40 bytes long, so a peer
+/// that announces a much larger frame is not a ZooKeeper server.
 pub(crate) const FRAME_DECODER: FrameDecoder = FrameDecoder::new(1024);
 
-/// Guesses the peer's protocol from bytes that are not a ZooKeeper frame.
+/// Returns an error message for a response that is not a ZooKeeper frame, naming the peer's
+/// protocol if it is recognized.
 pub(crate) fn describe_foreign_protocol(bytes: &[u8]) -> &'static str {
     match bytes {
         // A TLS alert, sent in response to the plaintext connect request.

@@ -1,8 +1,8 @@
 //! Queues of unsent and in-flight requests.
 //!
-//! Replies arrive in request order, except for a few rejections, so a reply must match the oldest
-//! xid. A request is sent once, on one connection. If that connection is lost, the request fails
-//! with an unknown outcome (fs C1).
+//! Apart from a few kinds of rejection, replies arrive in request order, so each reply must match
+//! the xid of the oldest in-flight request. A request is never resent. If its connection is lost,
+//! it fails with an unknown outcome (fs C1).
 
 use std::collections::VecDeque;
 
@@ -21,8 +21,8 @@ pub(crate) enum Purpose<S> {
     User(S),
     /// An internal request that restores or removes watches.
     WatchMaintenance,
-    /// An internal request that removes one kind of persistent watch at this path and keeps the
-    /// other. Servers before 3.9 reject it.
+    /// An internal request for a path that has both a persistent and a recursive watch. It removes
+    /// only one of the two, which servers before 3.9 do not support.
     RemovePersistentWatch(String),
     /// A quorum heartbeat.
     Heartbeat,
@@ -42,7 +42,8 @@ pub(crate) struct SentRequest<S> {
     pub(crate) purpose: Purpose<S>,
     /// The frame size, excluding the length prefix.
     pub(crate) bytes: usize,
-    /// The send time. A reply proves that the session was renewed no earlier than this (fs K3).
+    /// When the request was sent. A reply proves that the server renewed the session at or after
+    /// this time (fs K3).
     pub(crate) sent_at: Time,
     pub(crate) stamp: Stamp,
 }
@@ -77,7 +78,8 @@ impl<S> InFlight<S> {
         self.paused
     }
 
-    /// Sets what the request that was just sent proves if it commits.
+    /// Attaches `stamp` to the most recently sent request, so that the safety deadline can advance
+    /// if the request commits.
     pub(crate) fn stamp_last(&mut self, stamp: Stamp) {
         if let Some(sent) = self.sent.back_mut() {
             sent.stamp = stamp;
@@ -122,7 +124,7 @@ impl<S> InFlight<S> {
 
     /// Writes an application request to `out` and tracks it as in flight.
     ///
-    /// If `replacement` is set, that equivalent opcode and body are sent instead.
+    /// If `replacement` is set, its opcode and body are sent in place of the request's own.
     pub(crate) fn send(
         &mut self,
         sent_at: Time,

@@ -1,7 +1,7 @@
 //! Invariants of the session core.
 //!
-//! Debug builds check them after every input, so the tests of this crate and its dependents all
-//! exercise them.
+//! Debug builds check the invariants after every input, so they are exercised by every test that
+//! uses the client, including tests in other crates.
 
 use super::{Phase, ReplyTo, SessionCore};
 use crate::session::SessionState;
@@ -27,7 +27,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 || is_terminated
                 || !self.requests.has_unsent()
                 || self.waiting_since.is_some(),
-            "requests are waiting for a connection without a timeout"
+            "requests are waiting for a connection, but the connection timeout is not running"
         );
         assert!(
             self.close_deadline.is_none() || self.state == SessionState::Closed,

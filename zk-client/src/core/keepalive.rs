@@ -1,38 +1,40 @@
 //! Ping scheduling and the session's timeouts.
 //!
-//! All deadlines are in whole milliseconds and derive from the session timeout: the negotiated one,
-//! or the requested one before the handshake.
+//! All deadlines are in whole milliseconds and derive from the negotiated session timeout. Until
+//! the handshake completes, the requested timeout is used instead.
 //!
-//! * The connection is dead 2/3 of the timeout after data was last received. This is ZooKeeper's
-//!   rule (client-protocol, 15.2).
-//! * The session is unsafe, from this server's point of view, one timeout after the newest request
-//!   with a reply was **sent**. The server restarted its timer when that request arrived, which
-//!   cannot be earlier, whereas the reply may have been delayed.
-//! * The session is in doubt once the connection is dead or the session is unsafe, whichever comes
-//!   first.
-//! * The session expires locally 4/3 of the timeout after data was last received, also ZooKeeper's
-//!   rule. This is deliberately later, because requests whose replies were lost renew the session
-//!   too.
+//! * The connection is considered dead if no data is received for 2/3 of the timeout. This is
+//!   ZooKeeper's rule (client-protocol, 15.2).
+//! * The session is *unsafe*, meaning that it may have expired on this server, one timeout after
+//!   the client **sent** the latest request that got a reply. The send time is used because the
+//!   server cannot have restarted its timer before then, whereas the reply may have been delayed.
+//! * The session stops counting as healthy as soon as the connection is dead or the session is
+//!   unsafe.
+//! * The client expires the session locally if no data is received for 4/3 of the timeout. This is
+//!   also ZooKeeper's rule. It deliberately waits longer, because a request renews the session even
+//!   if its reply is lost.
 
 use std::collections::VecDeque;
 
 use super::event::Time;
 
-/// The Java client's margin for pinging before half the read timeout, and its longest idle time.
+/// How long before half the read timeout a ping is sent, as in the Java client.
 const PING_MARGIN_MS: u64 = 1_000;
+/// The longest time that a connection stays idle before a ping is sent, as in the Java client.
 const MAX_PING_INTERVAL_MS: u64 = 10_000;
-/// The cap on one connection attempt. The Java client has none.
+/// The maximum duration of one connection attempt. The Java client has no such limit.
 ///
 /// While Apache ZooKeeper 3.8.0 is starting, it may accept a connection and never reply to it or
-/// close it, even though it serves later connections. With one host and a long session timeout, the
-/// client would keep waiting long after the server is up.
+/// close it, even though it serves later connections. Without this limit, a client with one host
+/// and a long session timeout would keep waiting long after the server is up.
 const MAX_CONNECT_TIMEOUT_MS: u64 = 10_000;
 
-/// The newest request whose reply showed that it renewed the session.
+/// The most recent request that is known to have renewed the session.
 #[derive(Clone, Copy, Debug)]
 struct Renewal {
     sent_at: Time,
-    /// Computed from the timeout that was in effect when the request was sent.
+    /// The earliest time at which the session can expire, based on the timeout in effect when the
+    /// request was sent.
     safe_until: Time,
 }
 
@@ -42,8 +44,8 @@ pub(crate) struct Keepalive {
     last_recv: Time,
     last_send: Time,
     renewal: Option<Renewal>,
-    /// Whether the server is partitioned from its ensemble. Its replies then prove nothing, because
-    /// the quorum may still expire the session.
+    /// Whether the server is partitioned from its ensemble. Replies from such a server do not renew
+    /// the session, because the quorum may still expire it.
     read_only: bool,
     /// Send times of the pings in flight, oldest first.
     pings: VecDeque<Time>,
@@ -94,8 +96,8 @@ impl Keepalive {
         self.pings.push_back(now);
     }
 
-    /// Matches a reply to the oldest ping. Returns `false`, and renews nothing, if none is in
-    /// flight.
+    /// Handles the reply to the oldest ping, which renews the session. Does nothing and returns
+    /// `false` if no ping is in flight.
     pub(crate) fn on_ping_reply(&mut self) -> bool {
         let ping = self.pings.pop_front();
         if let Some(sent_at) = ping {
@@ -146,10 +148,10 @@ impl Keepalive {
         (self.timeout_ms / 3).max(1)
     }
 
-    /// Returns how late the session task can run without endangering the session.
+    /// Returns how long the session task can be delayed without putting the session at risk.
     ///
-    /// A ping is due within 1/3 of the timeout after the last request, and the connection counts as
-    /// dead after 2/3.
+    /// This is the slack between the next ping, which is due within 1/3 of the session timeout, and
+    /// the read timeout, which is 2/3 of the session timeout.
     pub(crate) fn max_stall_ms(&self) -> u64 {
         (self.timeout_ms / 3).max(1)
     }
@@ -181,8 +183,8 @@ impl Keepalive {
         self.renewal.map(|renewal| renewal.safe_until)
     }
 
-    /// Returns when the session becomes unsafe or the connection counts as dead, whichever is
-    /// first.
+    /// Returns when the session stops counting as healthy: the earlier of `safe_until` and the read
+    /// deadline.
     pub(crate) fn health_deadline(&self) -> Time {
         let safe_until = self.safe_until().unwrap_or_default();
         safe_until.min(self.read_deadline())
@@ -229,7 +231,8 @@ mod tests {
         assert!(keepalive.on_ping_reply());
         keepalive.record_renewal(Time(2_000));
         assert_eq!(keepalive.health_deadline(), Time(14_000));
-        // Unsolicited replies and pings from a lost connection do not count.
+        // The session is not renewed by an unsolicited ping reply, or by a ping whose connection
+        // was lost.
         assert!(!keepalive.on_ping_reply());
         keepalive.on_ping_sent(Time(9_500));
         keepalive.on_connection_lost();

@@ -101,9 +101,9 @@ pub(crate) struct Config {
     pub(crate) hosts: Vec<String>,
     pub(crate) timeout_ms: i32,
     pub(crate) allow_read_only: bool,
-    /// Base the safety deadline on commits instead of replies.
+    /// Whether only commits extend the safety deadline. If false, any reply extends it.
     pub(crate) quorum_heartbeat: bool,
-    /// Open a new session after the current one is lost.
+    /// Whether to open a new session after the current one is lost.
     pub(crate) renew_session: bool,
     pub(crate) credentials: Vec<(String, Secret)>,
     pub(crate) max_request_bytes: usize,
@@ -133,10 +133,11 @@ enum Phase {
     Terminated,
 }
 
-/// The schedule of probes for a read-write server while connected to a read-only one.
+/// The schedule on which a client that is connected to a read-only server probes for a read-write
+/// server.
 #[derive(Debug)]
 struct ProbeSchedule {
-    /// `None` while a probe is in flight.
+    /// The time of the next probe, or `None` while a probe is in flight.
     next: Option<Time>,
     interval_ms: u64,
 }
@@ -147,27 +148,32 @@ pub(crate) struct SessionCore<S> {
     phase: Phase,
     /// The current session, as long as it may still be alive.
     session: Option<Session>,
-    /// Whether the session has been attached to a read-write server. A session issued by a
-    /// read-only server is not valid on any other.
+    /// Whether the session has ever been attached to a read-write server. A session that a
+    /// read-only server created is not valid on any other server.
     seen_writable: bool,
-    /// The highest zxid seen in a reply. A server that is behind it must reject the connection.
+    /// The highest zxid seen in a reply. A server that has not reached this zxid must reject the
+    /// connection.
     last_zxid: Zxid,
     keepalive: Keepalive,
     evidence: Evidence,
-    /// Whether anything relies on the safety deadline.
+    /// Whether a `QuorumHeartbeat` guard exists, meaning that a caller relies on the safety
+    /// deadline.
     holding: bool,
-    /// The host that timed out most recently, and how long to avoid it while `holding` is set.
+    /// The host that timed out most recently, and the time until which reconnects skip it. The host
+    /// is only skipped while `holding` is set.
     silent_host: Option<(usize, Time)>,
     rotation: HostRotation,
     attempts: ConnectAttempts,
     /// When the pending requests started waiting for a connection.
     waiting_since: Option<Time>,
-    /// The reason given to requests that hit the connection timeout. Cleared on reconnect.
+    /// The error message for requests that fail because of the connection timeout. Cleared on
+    /// reconnect.
     unreachable_reason: Option<Arc<str>>,
     /// The reason for the most recent loss of a connection or session.
     loss_reason: Option<Arc<str>>,
     last_input_at: Time,
-    /// The duration of the last task stall. Cleared once a connection has survived it.
+    /// The duration of the session task's last stall. Cleared if the connection is still alive
+    /// after the stall.
     stall_ms: Option<u64>,
     requests: InFlight<S>,
     watches: WatchRegistry,
@@ -179,12 +185,12 @@ pub(crate) struct SessionCore<S> {
     mid_frame: bool,
     close_deadline: Option<Time>,
     pending_move: Option<PendingMove>,
-    /// The driver is shutting down. Deadlines are no longer checked, because a long-idle connection
-    /// may still be able to deliver `closeSession`.
+    /// Whether the driver is shutting down. If so, deadlines are no longer checked, because even a
+    /// connection that has been idle for a long time may still deliver `closeSession`.
     shutting_down: bool,
     state: SessionState,
-    /// The state to publish once the server accepts the credentials, so that a rejected client
-    /// never appears connected.
+    /// The state to publish once the server accepts the credentials. Publishing is deferred so that
+    /// a client with invalid credentials never appears connected.
     pending_state: Option<SessionState>,
     out: BytesMut,
     outputs: VecDeque<Output<S>>,
@@ -315,16 +321,17 @@ impl<S: ReplyTo> SessionCore<S> {
         )
     }
 
-    /// Returns when the client will consider the session expired, regardless of any later reply.
+    /// Returns the time at which the client will consider the session expired. A reply that arrives
+    /// after this time does not revive the session.
     pub(crate) fn session_expiry(&self) -> Option<Time> {
         self.session.as_ref().map(|_| self.keepalive.expiry())
     }
 
-    /// Returns the earliest time at which the ensemble could expire the session, whether or not the
-    /// client is connected.
+    /// Returns the earliest time at which the ensemble could expire the session. This deadline also
+    /// applies while the client is disconnected.
     ///
-    /// Returns `None` if there is no session or it is closing, since it then ends as soon as a
-    /// server receives the close request.
+    /// Returns `None` if there is no session or the session is closing. A closing session can end
+    /// at any moment, as soon as a server receives the close request.
     pub(crate) fn safety_deadline(&self) -> Option<Time> {
         self.session
             .as_ref()
@@ -335,16 +342,16 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Returns when the session becomes unsafe or its connection counts as dead, whichever is
-    /// first.
+    /// Returns the time at which the connection stops being healthy, either because the read
+    /// timeout elapses or because the session may have expired.
     pub(crate) fn health_deadline(&self) -> Option<Time> {
         self.session
             .as_ref()
             .map(|_| self.keepalive.health_deadline())
     }
 
-    /// Returns whether the driver should submit more requests. This is advisory; the core accepts
-    /// them either way.
+    /// Returns true if the core has room for more requests. This is only a backpressure hint for
+    /// the driver; the core accepts requests regardless.
     pub(crate) fn has_capacity(&self) -> bool {
         self.requests.has_capacity()
             && self.credentials.in_flight() < self.config.max_in_flight
@@ -417,7 +424,8 @@ impl<S: ReplyTo> SessionCore<S> {
                     }
                 }
                 if now >= self.keepalive.ping_at() {
-                    // The ping replies may be queued after a large frame that is still arriving.
+                    // Keep the connection while a frame is still arriving, because the ping replies
+                    // may be queued after it.
                     let too_many_pings = self.keepalive.pings_in_flight() >= MAX_PINGS_IN_FLIGHT;
                     if too_many_pings && !self.mid_frame {
                         return self
@@ -438,7 +446,8 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     fn set_state(&mut self, state: SessionState) {
-        // `Closed` is final. Reconnects made only to close the session are not reported.
+        // `Closed` is final, so if the client reconnects just to close the session, the state does
+        // not change.
         if self.state != state && self.state != SessionState::Closed {
             tracing::info!(?state, "session state changed");
             self.state = state;
@@ -496,11 +505,13 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         self.keepalive.on_attached(now, timeout_ms, read_only);
         self.rotation.on_attached(now);
-        let reason = "session established, but no reply to the authentication request";
+        let reason =
+            "session established, but the server did not reply to the authentication request";
         self.attempts.on_failure(host, reason.into());
         if !self.credentials.has_waiters() {
-            // Queued requests are sent now, so their connection timeout stops. For a pending
-            // `add_auth` it keeps running across reconnects until the reply arrives.
+            // Queued requests are about to be sent, so stop the connection timeout. If an
+            // `add_auth` call is pending, the timeout instead keeps running across reconnects until
+            // the server replies to that call.
             self.waiting_since = None;
         }
         self.unreachable_reason = None;

@@ -1,24 +1,27 @@
 //! The safety deadline, before which the *ensemble* cannot expire the session.
 //!
-//! A reply only proves that a single server saw the session. Sessions expire on the leader, and a
-//! follower reports activity only in its replies to the leader's pings, every `tickTime / 2`.
-//! Forwarded requests do not count. So a request R extends the deadline to its send time plus the
-//! session timeout only after two more steps on the same connection:
+//! A reply only proves that a single server saw the session, but it is the leader that expires
+//! sessions. A follower reports session activity only in its replies to the leader's pings, which
+//! are sent every `tickTime / 2`. Forwarding a request to the leader does not count as activity.
 //!
-//! 1. A write that was sent at least one ping interval after R's reply commits. The leader queued a
-//!    ping before that commit, and the follower handles both in order, so it has reported R.
-//! 2. A write that was sent after the reply to the first write commits. It reached the leader after
-//!    the report, so the leader renewed the session and still had a quorum. Any later leader
-//!    restarts the timeout.
+//! A request R can extend the deadline to R's send time plus the session timeout, but only after
+//! two more steps on the same connection:
 //!
-//! Step 1 alone is not enough: a stalled quorum connection can deliver the ping and the commit
-//! together, and then lose the report.
+//! 1. At least one ping interval after R's reply, the client sends a write, and the write commits.
+//!    The leader must have queued a ping before that commit. The follower handles pings and commits
+//!    in order, so it has now reported R.
+//! 2. After the reply to the first write, the client sends a second write, which also commits. This
+//!    write reached the leader after the report, so the leader renewed the session while it still
+//!    had a quorum. Any later leader restarts the timeout.
 //!
-//! A handshake reaches the leader directly, so it needs only step 2. A new session needs neither,
-//! because creating it is a commit.
+//! Step 1 alone is not enough: a stalled connection between the leader and the follower can deliver
+//! the ping and the commit together, and then lose the report.
 //!
-//! The client cannot query `tickTime`. It assumes at most half the session timeout, which servers
-//! enforce unless `minSessionTimeout` is lowered.
+//! A handshake reaches the leader directly, so it needs only step 2. A new session needs neither
+//! step, because creating a session is itself a committed write.
+//!
+//! The client cannot query `tickTime`, so it assumes that `tickTime` is at most half the session
+//! timeout. Servers guarantee this unless `minSessionTimeout` is lowered.
 
 use std::collections::VecDeque;
 
@@ -31,29 +34,33 @@ use super::event::{ReplyTo, Time};
 use super::inflight::Purpose;
 use super::{Phase, SessionCore};
 
-/// The deadlines that a write advances if it commits. Taken when the write is sent.
+/// The candidate deadlines at the time a write is sent. If the write commits, each candidate
+/// completes its next step (see the module docs).
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stamp {
     reports: Time,
     confirms: Time,
 }
 
-/// A reply that is younger than the leader's ping interval.
+/// A reply that cannot be used for step 1 yet, because it arrived less than one leader ping
+/// interval ago.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     matures: Time,
     deadline: Time,
 }
 
-/// Candidate deadlines at each step described in the module docs. `Time(0)` means none.
+/// The safety deadline, and the candidate deadlines at each step described in the module docs.
+/// `Time(0)` means that there is no candidate.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
-    /// The shortest timeout negotiated for this session. A new leader uses the original one.
+    /// The shortest timeout negotiated for this session. A reconnect may negotiate a longer
+    /// timeout, but a new leader would still use the original value.
     timeout_ms: u64,
     samples: VecDeque<Sample>,
-    /// Ready for step 1.
+    /// The latest candidate deadline that is ready for step 1.
     mature: Time,
-    /// Ready for step 2.
+    /// The latest candidate deadline that has completed step 1 and is ready for step 2.
     reported: Time,
     confirmed: Time,
     /// When the heartbeat in flight was sent.
@@ -63,7 +70,7 @@ pub(super) struct Evidence {
 }
 
 impl Evidence {
-    /// Starts a session whose connect request was sent at `sent`.
+    /// Returns the initial state for a new session whose connect request was sent at `sent`.
     pub(super) fn on_session_created(sent: Time, timeout_ms: u64) -> Self {
         Self {
             timeout_ms,
@@ -80,7 +87,8 @@ impl Evidence {
         self.confirmed = self.confirmed.min(self.reported);
     }
 
-    /// Discards the candidates that commits on a new connection cannot confirm.
+    /// Discards all unconfirmed deadlines, since they can only be confirmed on the connection that
+    /// was lost.
     pub(super) fn on_connection_lost(&mut self) {
         *self = Self {
             timeout_ms: self.timeout_ms,
@@ -94,9 +102,11 @@ impl Evidence {
         self.confirmed
     }
 
-    /// Records a reply to a request that was sent at `sent` and renewed the session on its server.
+    /// Records a reply showing that the connected server renewed the session. `sent` is when the
+    /// request was sent.
     pub(super) fn on_reply(&mut self, now: Time, sent: Time) {
-        // The longest ping interval, plus a margin for the leader's scheduling.
+        // Wait for the leader's longest possible ping interval, plus a margin for scheduling
+        // delays.
         let margin = self.timeout_ms.div_ceil(32);
         let matures = now.plus(self.timeout_ms / 4 + margin);
         let last = self.samples.back();
@@ -129,8 +139,10 @@ impl Evidence {
         self.confirmed = self.confirmed.max(stamp.confirms);
     }
 
-    /// Returns when the next heartbeat is due: once at most half the timeout remains and a commit
-    /// would make progress.
+    /// Returns when the next heartbeat is due.
+    ///
+    /// A heartbeat is due once the safety deadline is at most half the session timeout away, and a
+    /// commit would help to extend it.
     pub(super) fn heartbeat_at(&self) -> Option<Time> {
         if self.heartbeat_sent.is_some() {
             return None;
@@ -144,8 +156,9 @@ impl Evidence {
         Some(half_left.max(useful_from).max(self.retry_at))
     }
 
-    /// Returns when to give up on a server that is silent after a heartbeat. The usual read timeout
-    /// would leave no time to reach another server before the deadline.
+    /// Returns when to give up on a server that has gone silent while a heartbeat is in flight.
+    /// Waiting for the usual read timeout would leave no time to reach another server before the
+    /// safety deadline.
     pub(super) fn failover_at(&self, last_recv: Time) -> Option<Time> {
         let silent_since = self.heartbeat_sent?.max(last_recv);
         Some(silent_since.plus(self.timeout_ms.div_ceil(6))).filter(|at| *at < self.confirmed)
@@ -157,7 +170,8 @@ impl Evidence {
 pub(super) fn proves_commit(op: OpCode, err: ErrorCode, body: &Bytes) -> bool {
     match op {
         _ if err != ErrorCode::OK => false,
-        // A failed multi is logged too. These errors come after the session check.
+        // A multi is logged even if it fails. `NoNode` and `NoAuth` are only returned after the
+        // leader has checked the session.
         OpCode::MULTI => {
             MultiHeader::decode(&mut Reader::new(body, "MultiHeader")).is_ok_and(|first| {
                 let accepted = [ErrorCode::OK, ErrorCode::NO_NODE, ErrorCode::NO_AUTH];
@@ -184,7 +198,8 @@ impl Encode for Heartbeat {
 }
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Returns whether the connection is to a server that claims to have a leader.
+    /// Returns whether the client is connected to a read-write server, that is, one that claims to
+    /// have a leader.
     pub(super) fn is_writable(&self) -> bool {
         matches!(self.phase, Phase::Connected { probing: None, .. })
     }
@@ -200,7 +215,7 @@ impl<S: ReplyTo> SessionCore<S> {
             && self.close_deadline.is_none()
     }
 
-    /// Returns when the next heartbeat is due, if one is wanted.
+    /// Returns when the next heartbeat is due, or `None` if no heartbeat should be sent.
     pub(super) fn heartbeat_at(&self) -> Option<Time> {
         let wanted = self.wants_heartbeats() && !self.requests.is_paused();
         wanted.then(|| self.evidence.heartbeat_at()).flatten()
@@ -214,8 +229,9 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// Returns the next host to try and the timeout for that attempt.
     ///
-    /// A frozen server accepts connections and never replies. While the application relies on the
-    /// safety deadline, one attempt with the default timeout could use up all the remaining time.
+    /// The timeout is shortened while the application relies on the safety deadline. Otherwise, a
+    /// single attempt on a frozen server, which accepts connections but never replies, could use up
+    /// all the remaining time.
     pub(super) fn next_attempt(&mut self, now: Time) -> (usize, u64) {
         let hosts = self.rotation.host_count();
         let (host, default_timeout_ms) = (
@@ -287,18 +303,21 @@ mod tests {
 
     enum Packet {
         Ping,
-        /// The reply to a ping, if it reports the session.
+        /// The follower's reply to a ping, which reports the session as active.
         Report,
         Request(Time, Stamp),
         Commit(Time, Stamp),
     }
 
-    /// Runs a client on a follower whose quorum connection stalls at random in either direction.
-    /// Returns whether step 1 alone would ever have been unsafe.
+    /// Simulates a client on a follower whose connection to the leader stalls at random in either
+    /// direction.
+    ///
+    /// Returns whether skipping step 2 would ever have produced an unsafe deadline.
     fn run_model(seed: u64, tick: u64) -> bool {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut evidence = Evidence::on_session_created(Time(0), TIMEOUT);
-        // The leader's view, without the rounding to ticks that would hide a small error.
+        // When the leader will expire the session. This is not rounded to ticks, since rounding
+        // could hide a small error.
         let mut expiry = Time(TIMEOUT);
         let (mut to_leader, mut to_follower) = (VecDeque::new(), VecDeque::new());
         let (mut stalled_until, mut touched, mut step_1_unsafe) = ([0; 2], false, false);
@@ -341,7 +360,8 @@ mod tests {
                 }
                 _ => {}
             }
-            // A partition could start at any moment and freeze the leader's view.
+            // The deadline must always be safe, because a partition could stop further renewals at
+            // any moment.
             assert!(
                 evidence.deadline() <= expiry,
                 "seed {seed}, tick {tick}, {now:?}"

@@ -1,6 +1,6 @@
 //! Moving to another server after the host list changes, without failing requests.
 //!
-//! A client that has to move first waits for a random delay, so that a server's clients do not all
+//! Before moving, the client waits for a random delay so that a server's clients do not all
 //! reconnect at once. It then stops sending, waits for the replies to its in-flight requests, and
 //! connects to the next host with the same session.
 
@@ -10,7 +10,7 @@ use super::{Phase, SessionCore};
 /// How long to wait for outstanding replies before moving anyway.
 const DRAIN_TIMEOUT_MS: u64 = 1_000;
 
-/// The index of a host that was removed from the list.
+/// The placeholder index for a host that has been removed from the list.
 const REMOVED_HOST: usize = usize::MAX;
 
 /// A scheduled move to another server.
@@ -72,7 +72,7 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Returns when the pending move next needs to advance.
+    /// Returns when the next step of the pending move is due.
     pub(super) fn next_move_deadline(&self) -> Option<Time> {
         let PendingMove { drain_at, deadline } = self.pending_move?;
         Some(if self.last_input_at < drain_at {
@@ -106,7 +106,8 @@ impl<S: ReplyTo> SessionCore<S> {
                 "moving to another server because the host list changed".into(),
             );
             if matches!(self.phase, Phase::Backoff { .. }) {
-                // The jitter was already applied before draining.
+                // Reconnect immediately, since the client already waited for a random delay before
+                // draining.
                 self.connect(now);
             }
         }

@@ -1,8 +1,9 @@
-//! Host selection and reconnect backoff, deterministic for a given seed.
+//! Host selection and reconnect backoff. Both are deterministic for a given seed.
 //!
 //! The host list is shuffled once and then tried round-robin, with no delay within a round. After
 //! each failed round the backoff doubles, from [`MIN_BACKOFF_MS`] up to [`MAX_BACKOFF_MS`]. Half of
-//! it is jitter, so that clients that lost the same server do not reconnect together (fs C13).
+//! the backoff is random jitter, so that clients that lost the same server do not reconnect
+//! together (fs C13).
 //!
 //! A successful handshake alone does not reset the backoff. The connection must also serve a
 //! request or a ping, or stay up for [`MAX_BACKOFF_MS`].
@@ -20,7 +21,8 @@ pub(crate) struct HostRotation {
     failed_attempts: usize,
     /// Failed rounds since the last success.
     failed_rounds: u32,
-    /// When the session was attached, or `None` once the connection has served a request or a ping.
+    /// When the handshake completed. Reset to `None` once the server has replied to a request or a
+    /// ping.
     unproven_since: Option<Time>,
     /// The maximum random delay before the first attempt after a connection loss.
     max_jitter_ms: u64,
@@ -93,8 +95,9 @@ impl HostRotation {
         let should_move = current.is_some()
             && (is_removed
                 || new_count > old_count && self.rng.f64() >= share(old_count, new_count));
-        // If the current host was removed and the list did not grow, each kept host needs only the
-        // increase in its share, while each added host needs a full share.
+        // If the current host was removed and the list did not grow, choose between the remaining
+        // hosts and the new ones in proportion to how many clients they lack. A remaining host only
+        // needs topping up to its new share, while a new host needs a full share.
         let prefer_kept = is_removed
             && new_count <= old_count
             && self.rng.f64()
@@ -131,8 +134,8 @@ impl HostRotation {
     pub(crate) fn retry_at_after_loss(&mut self, now: Time) -> Time {
         let jitter_ms = self.random_jitter_ms();
         let at = match self.unproven_since {
-            // Back off, or a server that accepts the session and then drops it would cause a busy
-            // loop.
+            // The connection was short-lived, so back off. Otherwise a server that accepts the
+            // session and then drops it would cause a busy loop.
             Some(attached_at) if now < attached_at.plus(MAX_BACKOFF_MS) => {
                 self.retry_at_after_failure(now)
             }
@@ -144,8 +147,8 @@ impl HostRotation {
         at.plus(jitter_ms)
     }
 
-    /// Returns when to connect after session expiry. A new session is not a retry, so only jitter
-    /// applies.
+    /// Returns when to connect after the session has expired. Starting a new session is not a
+    /// retry, so the delay is jitter only, with no backoff.
     pub(crate) fn retry_at_after_expiry(&mut self, now: Time) -> Time {
         now.plus(self.random_jitter_ms())
     }
@@ -154,7 +157,8 @@ impl HostRotation {
         self.rng.u64(0..=self.max_jitter_ms)
     }
 
-    /// Returns the number of failed rounds over all hosts since the backoff was last reset.
+    /// Returns how many full passes over the host list have failed since the backoff was last
+    /// reset.
     pub(crate) fn failed_rounds(&self) -> u32 {
         self.failed_rounds
     }
@@ -230,12 +234,12 @@ mod tests {
     #[test]
     fn clients_stay_evenly_spread_when_host_list_changes() {
         for (old_count, old_indices, must_move) in [
-            // One added; two added; only reordered.
+            // In order: one host is added, two hosts are added, and the hosts are only reordered.
             (3, vec![Some(0), Some(1), Some(2), None], 0.25),
             (1, vec![None, Some(0), None], 2.0 / 3.0),
             (3, vec![Some(2), Some(0), Some(1)], 0.0),
-            // One removed; one replaced; one replaced and one removed; all replaced; one of three
-            // kept in a longer list.
+            // In order: one host is removed, one is replaced, one is replaced and another removed,
+            // all are replaced, and the list grows but keeps only one of the original three.
             (4, vec![Some(0), Some(3), Some(2)], 0.25),
             (3, vec![Some(0), None, Some(2)], 1.0 / 3.0),
             (4, vec![Some(0), None, Some(2)], 0.5),

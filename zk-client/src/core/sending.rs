@@ -1,4 +1,5 @@
-//! Sending and queuing of requests, credentials and watch maintenance.
+//! Sending and queuing of application requests, credentials, and internal requests that restore or
+//! remove watches.
 
 use bytes::BytesMut;
 use zk_proto::jute::Encode as _;
@@ -60,8 +61,8 @@ impl<S: ReplyTo> SessionCore<S> {
         };
         let max_bytes = self.config.max_request_bytes / 2;
         let replacement = match strategy {
-            // The path would not fit in one request twice. Send the plain request, which is enough
-            // for servers since 3.9.
+            // Setting both watches would repeat the path and make the request too large. Send the
+            // original request instead, which is sufficient on ZooKeeper 3.9 and later.
             WatchStrategy::WithRecursive
                 if submission.body.len() + set_watches_bytes("") > max_bytes =>
             {
@@ -100,7 +101,8 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     pub(super) fn send_unsent(&mut self, now: Time) {
-        // Requests submitted before a close are sent before it, regardless of the in-flight limit.
+        // When closing, ignore the in-flight limit so that all queued requests are sent before
+        // `closeSession`.
         while (self.requests.can_send() || self.close_deadline.is_some())
             && let Some((submission, slot)) = self.requests.next_unsent()
         {

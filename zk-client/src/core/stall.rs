@@ -1,7 +1,7 @@
 //! Detection of stalls in the task that drives the core.
 //!
 //! A stalled task sends no pings, so the session can expire even though the network and the server
-//! are healthy. Without this diagnosis, the user could not see why.
+//! are healthy. Detecting the stall lets logs and errors report the real cause.
 
 use super::event::{ReplyTo, Time};
 use super::{Phase, SessionCore};
@@ -17,12 +17,13 @@ pub(crate) fn stall_reason(late_ms: u64) -> String {
 }
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Records a stall if this input is late enough to endanger the session.
+    /// Records a stall if the task ran so late that the session is at risk.
     ///
     /// Must be called before deadlines are checked.
     pub(super) fn detect_stall(&mut self, now: Time) {
         let threshold_ms = self.keepalive.max_stall_ms();
-        // Fast path. No deadline precedes the last input, so a recent input rules out a stall.
+        // Fast path: all pending deadlines are later than the previous input, so there was no stall
+        // if that input was recent.
         let elapsed_ms = now.0.saturating_sub(self.last_input_at.0);
         self.last_input_at = now;
         if elapsed_ms < threshold_ms {

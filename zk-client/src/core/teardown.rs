@@ -59,8 +59,9 @@ impl EndReason {
 impl<S: ReplyTo> SessionCore<S> {
     /// Closes the session with a short timeout after the last handle is dropped.
     ///
-    /// The client reconnects for this if necessary. Otherwise its ephemeral nodes, such as the lock
-    /// node of a canceled acquire, would block other clients for a full session timeout.
+    /// If the client is disconnected, it reconnects to send the close request. Otherwise its
+    /// ephemeral nodes, such as a lock node left by a canceled `acquire`, would block other clients
+    /// for a full session timeout.
     pub(super) fn on_handles_dropped(&mut self, now: Time) {
         self.close(
             now,
@@ -73,8 +74,8 @@ impl<S: ReplyTo> SessionCore<S> {
             return;
         }
         self.close_deadline = Some(now.plus(timeout_ms));
-        // Ephemeral nodes disappear as soon as a server receives the close, so their owners must be
-        // notified first.
+        // Publish `Closed` first. Ephemeral nodes disappear as soon as a server receives the close
+        // request, and their owners must be notified before then.
         self.set_state(SessionState::Closed);
         match &mut self.phase {
             Phase::Connected { .. } => {
@@ -125,8 +126,8 @@ impl<S: ReplyTo> SessionCore<S> {
         }
         self.fail_sent(sent, || ErrorKind::ConnectionLost);
         if writes_lost {
-            // A later write must not take effect without an earlier one (fs C18). Reads wait for
-            // the next connection.
+            // Fail queued writes too, since they must not take effect if an earlier write did not
+            // (fs C18). Queued reads wait for the next connection.
             self.fail_unsent(|unsent| is_write(unsent.op), || ErrorKind::ConnectionLost);
         }
         if was_connected {
@@ -136,8 +137,8 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.requests.has_unsent().then_some(now)
             };
         }
-        // An unconfirmed close stays pending. The next handshake either reports that the session is
-        // gone or is followed by another `closeSession`.
+        // If the client was closing, it keeps trying. Either the next handshake reports that the
+        // session is gone, or the client sends `closeSession` again.
         let rounds = self.rotation.failed_rounds();
         let until = if was_connected {
             self.rotation.retry_at_after_loss(now)
@@ -152,7 +153,8 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Logs that no server is reachable after 2, 4, 8, ... failed rounds.
+    /// Logs a warning that no server is reachable. To limit noise, this only logs after 2, 4, 8,
+    /// ... failed rounds.
     fn report_failed_rounds(&self, previous_rounds: u32) {
         let rounds = self.rotation.failed_rounds();
         if rounds > previous_rounds.max(1) && rounds.is_power_of_two() {
@@ -198,8 +200,9 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// Publishes the session's final state, then notifies watchers, then fails requests.
     ///
-    /// Applications may rely on this order. If a new session follows, unsent requests wait for it,
-    /// except for pinned requests and for writes queued after a lost write.
+    /// Applications may rely on this order. If the client will start a new session, unsent requests
+    /// wait for it. The exceptions are requests pinned to the old session and writes queued after a
+    /// lost write, which fail immediately.
     fn end_session(&mut self, end: EndReason) {
         self.set_state(end.state());
         let sent = self.requests.take_sent();

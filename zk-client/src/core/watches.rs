@@ -1,20 +1,23 @@
 //! The watch registry, which routes events to watchers and tracks the server's watches.
 //!
-//! The server keeps one entry per path, table and connection, however many local watchers there
-//! are. The registry removes that entry when the last watcher is dropped, but waits for in-flight
-//! requests that may set it again. One-shot watchers are removed on their first event. All paths
-//! are full server-side paths.
+//! The server has one *table* per type of watch. For each connection, a table holds at most one
+//! entry per path, no matter how many local watchers there are. The registry removes that entry
+//! when the last watcher is dropped, after waiting for any in-flight requests that may set the
+//! watch again. One-shot watchers are removed on their first event. All paths are full server-side
+//! paths.
 //!
-//! Servers before 3.9 keep one *mode* per path, table and connection, set by the latest request
-//! (client-protocol, 8.2). There, a one-shot watch would cancel a persistent one, and a recursive
-//! watch would suppress all others. The client applies these workarounds to all servers:
+//! Servers before 3.9 store only one watch *mode* per entry, and each request overwrites it
+//! (client-protocol, 8.2). On those servers, a one-shot watch would cancel a persistent watch, and
+//! a recursive watch would suppress all others. The client uses these workarounds regardless of the
+//! server version:
 //!
 //! * It does not request a one-shot watch if a persistent watch already delivers the same events.
-//! * It adds a persistent watch to a recursively watched path by setting both together, the
-//!   recursive one last.
+//! * To add a persistent watch to a recursively watched path, it sets both watches in one request,
+//!   with the recursive watch last.
 //! * On a recursively watched path, it infers `NodeChildrenChanged` from the child's own event.
-//!   Servers that send both events are recognized by the zxid in their events.
-//! * It does not remove a one-shot watch while the path has a persistent one. After removing a
+//!   This is skipped if the event has a zxid, because servers that include a zxid also send both
+//!   events.
+//! * It does not remove a one-shot watch while the path has a persistent watch. After removing a
 //!   persistent watch, it restores the path's remaining watches.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,13 +32,14 @@ use super::inflight::HEADER_BYTES;
 
 /// The soft limit on the total size of the paths in one `setWatches` request.
 ///
-/// The last path may exceed it (client-protocol, 15.4), up to the request size limit.
+/// The last path in a batch may push the total over this limit (client-protocol, 15.4), but never
+/// over the request size limit.
 pub(crate) const MAX_BATCH_BYTES: usize = 128 * 1024;
 
 /// The size of a `setWatches2` request without paths: the header, a zxid and five list lengths.
 const SET_WATCHES_OVERHEAD_BYTES: usize = HEADER_BYTES + 8 + 5 * 4;
 
-/// Returns the size of a frame that restores only a watch on `path`.
+/// Returns the size of a `setWatches2` frame that contains only `path`.
 pub(crate) fn set_watches_bytes(path: &str) -> usize {
     SET_WATCHES_OVERHEAD_BYTES + encoded_path_bytes(path)
 }
@@ -44,7 +48,8 @@ fn encoded_path_bytes(path: &str) -> usize {
     4 + path.len()
 }
 
-/// The `removeWatches` type of each table, indexed by [`table`].
+/// The watcher type that `removeWatches` uses for each of the server's watch tables, indexed by
+/// [`table`].
 const TABLES: [WatcherType; 4] = [
     WatcherType::DATA,
     WatcherType::CHILDREN,
@@ -71,9 +76,11 @@ struct PathWatches {
     watchers: Vec<(WatcherId, WatchKind)>,
     /// The number of in-flight requests that may set a watch on this path.
     in_flight: usize,
-    /// For each one-shot table, whether the server may hold a watch that has no local watcher.
+    /// Whether the server may hold a data watch (index 0) or a child watch (index 1) that no longer
+    /// has a local watcher.
     stale: [bool; 2],
-    /// Whether a persistent and a recursive watch were requested on this connection.
+    /// Whether each kind of persistent watch was requested on this connection, indexed by
+    /// `PERSISTENT` and `RECURSIVE`.
     persistent_registered: [bool; 2],
 }
 
@@ -84,8 +91,8 @@ impl PathWatches {
             .any(|(_, kind)| table(*kind) == table_index)
     }
 
-    /// Returns whether the server may hold a persistent and a recursive watch with no local
-    /// watcher.
+    /// Returns, for each kind of persistent watch, whether the server may hold a watch that no
+    /// longer has a local watcher.
     fn stale_persistent(&self) -> [bool; 2] {
         [PERSISTENT, RECURSIVE].map(|kind| {
             self.persistent_registered[kind] && !self.has_watcher_in(ONESHOT_TABLES + kind)
@@ -99,7 +106,8 @@ impl PathWatches {
             && self.persistent_registered == [false; 2]
     }
 
-    /// Resets the server-side state to the watches that the next connection will restore.
+    /// Resets the record of server-side watches to the watches that the next connection will
+    /// restore.
     fn on_connection_lost(&mut self) {
         self.in_flight = 0;
         self.stale = [false; 2];
@@ -114,7 +122,7 @@ pub(crate) enum WatchStrategy {
     Direct,
     /// Omit the watch, because a persistent watch delivers the same events.
     CoveredByPersistent,
-    /// Set it together with the path's existing recursive watch.
+    /// Set the persistent watch together with the path's existing recursive watch.
     WithRecursive,
 }
 
@@ -126,29 +134,30 @@ pub(crate) struct Removal {
     pub(crate) restore_remaining: bool,
 }
 
-/// An event for one watcher, and whether it is that watcher's last.
+/// An event to deliver to one watcher. The flag is set if this is the watcher's final event.
 pub(crate) type Delivery = (WatcherId, SessionEvent, bool);
 
 #[derive(Debug, Default)]
 pub(crate) struct WatchRegistry {
     nodes: BTreeMap<Arc<str>, PathWatches>,
     next_id: u64,
-    /// The number of paths on which the server may hold a recursive watch. While zero, events skip
-    /// the ancestor lookup.
+    /// The number of paths on which the server may hold a recursive watch. If this is zero,
+    /// dispatching an event does not need to check the node's ancestors.
     recursive_count: usize,
-    /// The zxid up to which all watchers are current. When watches are restored, the server fires
-    /// those whose nodes changed after it.
+    /// The zxid up to which every watcher has seen all changes. When watches are restored, the
+    /// server fires a watch if its node changed after this zxid.
     relative_zxid: Zxid,
     /// The number of `setWatches` requests in flight.
     ///
-    /// While nonzero, some watchers may still be missing changes from the disconnect, so
-    /// `relative_zxid` must not advance.
+    /// While this is nonzero, `relative_zxid` must not advance, because some watchers may not yet
+    /// have seen the changes made while the client was disconnected.
     pending_restores: usize,
-    /// Whether the pending restores follow a reconnect, so that persistent watchers need a gap
-    /// event.
+    /// Whether persistent watchers need a `Gap` event once all watches are restored. Set after a
+    /// reconnect.
     gap_pending: bool,
-    /// Paths whose non-recursive persistent watchers may have missed child changes since a
-    /// recursive watch was removed. They get a gap event once their watches are restored.
+    /// Paths whose non-recursive persistent watchers may have missed child changes while a
+    /// recursive watch was being removed. These watchers get a `Gap` event once their watches are
+    /// restored.
     gap_paths: BTreeSet<String>,
 }
 
@@ -160,10 +169,10 @@ impl WatchRegistry {
         }
     }
 
-    /// Handles a `setWatches` reply and returns the gap events that are now due.
+    /// Handles a `setWatches` reply and returns any `Gap` events to deliver.
     ///
-    /// Gaps are delivered only after the last batch, so an application that then rereads the nodes,
-    /// through any client, misses no change.
+    /// `Gap` events are held back until the last batch of watches is restored. An application that
+    /// then rereads the nodes cannot miss a change, even if it reads through another client.
     pub(crate) fn on_set_watches_reply(&mut self) -> Vec<Delivery> {
         self.pending_restores = self.pending_restores.saturating_sub(1);
         if self.pending_restores > 0 {
@@ -181,7 +190,8 @@ impl WatchRegistry {
 
     /// Records that the server refused to remove one kind of persistent watch on `path`.
     ///
-    /// Servers before 3.9 do this. The path's remaining watches are already being restored.
+    /// This is expected on servers before 3.9. The request that restores the path's remaining
+    /// watches has already been sent.
     pub(crate) fn on_remove_rejected(&mut self, path: String) {
         self.gap_paths.insert(path);
     }
@@ -267,8 +277,8 @@ impl WatchRegistry {
 
     /// Returns the watches to remove from the server for `path`, and marks them as removed.
     ///
-    /// Returns nothing while an in-flight request may set a watch there, because the removal would
-    /// arrive later and cancel it.
+    /// The result is empty while an in-flight request may set a watch on `path`, because the
+    /// removal would reach the server after that request and cancel the new watch.
     pub(crate) fn take_removal(&mut self, path: &str) -> Removal {
         let mut removal = Removal::default();
         let Some(node) = self.nodes.get_mut(path) else {
@@ -309,7 +319,8 @@ impl WatchRegistry {
         removal
     }
 
-    /// Routes an event from the server to its watchers and removes the one-shot watchers it fires.
+    /// Routes an event from the server to its watchers, and removes the one-shot watchers that
+    /// receive it.
     pub(crate) fn fire(
         &mut self,
         kind: EventType,
@@ -406,10 +417,11 @@ impl WatchRegistry {
         });
     }
 
-    /// Resets all server-side state, since the server drops watches with their connection.
+    /// Resets the record of server-side watches, since the server drops a connection's watches when
+    /// the connection closes.
     pub(crate) fn on_connection_lost(&mut self) {
         self.recursive_count = 0;
-        // All persistent watchers get a gap event on the next connection anyway.
+        // All persistent watchers get a `Gap` event on the next connection anyway.
         self.gap_paths.clear();
         self.nodes.retain(|_, node| {
             node.on_connection_lost();
@@ -418,10 +430,11 @@ impl WatchRegistry {
         });
     }
 
-    /// Returns the requests, of at most `max_bytes` each, that restore all watches on a new
-    /// connection.
+    /// Returns the requests that restore all watches on a new connection. Each request is at most
+    /// `max_bytes` long.
     ///
-    /// The flag marks batches with persistent watches, which require ZooKeeper 3.6.
+    /// Each request is paired with a flag that is set if it contains persistent watches, which
+    /// require ZooKeeper 3.6.
     pub(crate) fn restore_batches(&mut self, max_bytes: usize) -> Vec<(SetWatches2<'_>, bool)> {
         // Watchers dropped while disconnected need no removal on the server.
         self.on_connection_lost();
@@ -498,7 +511,8 @@ impl WatchRegistry {
         batches
     }
 
-    /// Returns a gap event for every persistent watcher, to signal that it may have missed changes.
+    /// Returns a `Gap` event for every persistent watcher, to signal that it may have missed
+    /// changes.
     pub(crate) fn gaps(&self) -> Vec<Delivery> {
         let mut deliveries = Vec::new();
         for (path, node) in &self.nodes {
@@ -509,7 +523,7 @@ impl WatchRegistry {
         deliveries
     }
 
-    /// Returns a gap event for every non-recursive persistent watcher on `path`.
+    /// Returns a `Gap` event for every non-recursive persistent watcher on `path`.
     fn gaps_at(&self, path: &str) -> Vec<Delivery> {
         let watchers = self.nodes.get(path).map(|node| &*node.watchers);
         let persistent = watchers.unwrap_or_default().iter();

@@ -1,9 +1,9 @@
 //! A dedicated thread and runtime that keep a session running while the application's runtime is
 //! blocked.
 //!
-//! The thread exits when the session ends. As without a dedicated thread, the session ends when the
-//! runtime that started the client shuts down. A task on that runtime holds a [`ShutdownGuard`],
-//! whose `Drop` waits for the close to be sent.
+//! The thread exits when the session ends. The session still ends when the runtime that started the
+//! client shuts down, just as it would without a dedicated thread. To detect the shutdown, a task
+//! on that runtime holds a [`ShutdownGuard`], whose `Drop` waits for the close request to be sent.
 
 use std::convert::Infallible;
 use std::io;
@@ -14,9 +14,10 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
-/// How long a runtime that is shutting down waits for the thread.
+/// How long runtime shutdown waits for the dedicated thread to exit.
 ///
-/// Sending the close takes at most 100 ms, but a user-supplied stream may block for longer.
+/// Sending the close request normally takes at most 100 ms, but a user-supplied stream may block
+/// for longer.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct DedicatedThread(Runtime);
@@ -77,7 +78,7 @@ impl DedicatedThread {
     }
 }
 
-/// A guard that stops the session and waits for its thread to exit when dropped.
+/// A guard that, when dropped, stops the session and waits for the dedicated thread to exit.
 struct ShutdownGuard(Option<(oneshot::Sender<Infallible>, mpsc::Receiver<Infallible>)>);
 
 impl ShutdownGuard {

@@ -27,9 +27,10 @@ impl Driver {
                 } => self.publisher.sinks.notify(watcher, event, last),
                 Output::State(state) => {
                     self.publisher.liveness.set_timeout(self.core.timeout_ms());
-                    // Publish a live session's deadlines before its state, so that observers of the
-                    // state see them. Clear an ended session's deadlines only after its state, so
-                    // that it never appears live again in between.
+                    // For a live session, publish the deadlines before the state, so that code that
+                    // sees the new state also sees the new deadlines. For a session that has ended,
+                    // publish the state first, so that the session never briefly appears live
+                    // again.
                     if state.session_id().is_some() {
                         self.publish_deadlines();
                     }

@@ -1,8 +1,8 @@
 //! Control messages to the session task, and delivery of watch events.
 //!
 //! Control messages, such as unregistering a dropped watch or closing the client, bypass the
-//! request queue and never wait. Their channel is unbounded, but holds at most one entry per watch
-//! and per close.
+//! request queue, so sending one never waits. The control channel is unbounded, but each watch and
+//! each call to `close` adds at most one message.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -33,7 +33,8 @@ pub(crate) enum Control {
     UnreachableReason(u64, oneshot::Sender<Arc<str>>),
 }
 
-/// A successful reply. The code is OK, or `NoNode` for an `exists` that sets a watch.
+/// A successful reply. `code` is OK, except that an `exists` request that sets a watch also
+/// succeeds with `NoNode`.
 #[derive(Debug)]
 pub(crate) struct RawReply {
     pub(crate) zxid: Zxid,
@@ -41,7 +42,7 @@ pub(crate) struct RawReply {
     pub(crate) session: SessionId,
     pub(crate) body: Bytes,
     pub(crate) code: ErrorCode,
-    /// Boxed because it is large and rarely present.
+    /// The watch that the request set, if any. Boxed because it is large and rarely present.
     pub(crate) registration: Option<Box<Registration>>,
 }
 
@@ -49,15 +50,16 @@ pub(crate) struct RawReply {
 #[derive(Debug)]
 pub(crate) enum EventSink {
     Once(oneshot::Sender<SessionEvent>),
-    /// The channel is unbounded so that a slow reader never blocks the session (fs C12). The
-    /// `Backlog` enforces the application's limit, if any.
+    /// A stream of events for a persistent watch. The channel is unbounded so that a slow reader
+    /// never blocks the session (fs C12). The `Backlog` enforces the application's limit, if any.
     Stream(mpsc::UnboundedSender<SessionEvent>, Arc<Backlog>),
 }
 
-/// The count of, and limit on, a watch stream's unread events.
+/// Counts a watch stream's unread events and enforces its buffer limit.
 ///
-/// On overflow, a gap event is queued and further events are dropped until the reader receives it.
-/// The reader rereads the nodes after a gap, so it still observes the dropped changes.
+/// On overflow, a `Gap` event is queued, and further events are dropped until the reader has
+/// received the `Gap`. The reader then rereads the nodes, so it still observes the changes that
+/// were dropped.
 #[derive(Debug)]
 pub(crate) struct Backlog {
     queued: AtomicUsize,
@@ -74,10 +76,11 @@ impl Backlog {
         }
     }
 
-    /// Returns what to enqueue for `event`: the event itself, a gap, or nothing.
+    /// Returns the event to enqueue: `event` itself, a `Gap` event if the buffer has just
+    /// overflowed, or `None` if `event` must be dropped.
     ///
     /// Only the session task sends node events. The end-of-session event may come from other
-    /// threads and is always admitted.
+    /// threads and is never dropped.
     fn admit(&self, event: SessionEvent, path: &Arc<str>) -> Option<SessionEvent> {
         let is_end = event.kind == EventType::NONE && event.state != KeeperState::SYNC_CONNECTED;
         let is_full = self.queued.load(Ordering::Acquire) >= self.capacity.load(Ordering::Relaxed);
@@ -87,7 +90,7 @@ impl Backlog {
             return None;
         } else if is_full {
             self.overflowed.store(true, Ordering::Release);
-            tracing::debug!(%path, "watch stream is full; dropping events and reporting a gap");
+            tracing::debug!(%path, "watch buffer is full; dropping events and sending a Gap event");
             SessionEvent {
                 kind: EventType::NONE,
                 state: KeeperState::SYNC_CONNECTED,
@@ -125,8 +128,8 @@ impl EventSink {
 
 /// The event senders of all registered watches.
 ///
-/// The session task sends the events. Session expiry may also be reported on its behalf while it is
-/// stalled.
+/// Events are normally sent by the session task. If the task is stalled, another thread may send
+/// the session expiry event instead.
 #[derive(Debug, Default)]
 pub(crate) struct EventSinks(Mutex<HashMap<WatcherId, (Arc<str>, EventSink)>>);
 
@@ -166,7 +169,7 @@ impl EventSinks {
     /// Delivers a session expiry event to every watcher and removes them all.
     pub(crate) fn expire_all(&self) {
         let mut all = Vec::from_iter(std::mem::take(&mut *self.0.lock()));
-        // In registration order, so that simulations are reproducible.
+        // Notify watchers in registration order, so that simulations are reproducible.
         all.sort_unstable_by_key(|(id, _)| *id);
         for (_, (path, sink)) in all {
             let expired = SessionEvent {

@@ -1,12 +1,13 @@
 //! The session task, which connects the core to the request queue, the transport and a timer.
 //!
-//! All protocol logic lives in the core. Each turn of the loop feeds it whatever is ready (received
-//! bytes, a batch of requests, a deadline), dispatches its outputs, and writes its outgoing bytes
-//! in one batch. Reading continues while a write is pending, so the client and the server cannot
-//! deadlock on full buffers.
+//! All protocol logic lives in the core. Each iteration of the task's loop, called a *turn*, passes
+//! the core whatever is ready: received bytes, a batch of requests or an elapsed deadline. The task
+//! then dispatches the core's outputs and writes the outgoing bytes in one batch. Reading continues
+//! while a write is pending, so the client and the server cannot deadlock on full buffers.
 //!
-//! Runtime shutdown drops the task at any await point. `Drop` then makes a best-effort attempt to
-//! close the session on the server, and fails all requests with a closed error.
+//! When the runtime shuts down, it may drop the task at any await point. `Drop` then makes a
+//! best-effort attempt to close the session on the server, and fails all requests with
+//! `ErrorKind::Closed`.
 
 pub(crate) mod dedicated_thread;
 mod dispatch;
@@ -40,10 +41,12 @@ use request_queue::{Command, ReplySlot, Request, RequestReceiver};
 use shutdown::{FinalWrite, GuardRegistry};
 use transport::{Connector, Stream};
 
-/// The buffer space to reserve for reads, and the read limit per turn.
+/// The buffer space to reserve for reads.
 const READ_CHUNK_BYTES: usize = 32 * 1024;
+/// The limit on the bytes read in one turn of the task's loop.
 const MAX_READ_BYTES_PER_TURN: usize = 512 * 1024;
-/// How many turns a busy session may defer its write in order to batch more requests.
+/// The number of loop turns for which a busy session may delay writing to the socket in order to
+/// batch more requests.
 const MAX_UNWRITTEN_TURNS: u32 = 4;
 /// The number of in-flight requests at which a session counts as busy and starts batching writes.
 const BUSY_IN_FLIGHT_THRESHOLD: usize = 16;
@@ -76,7 +79,8 @@ pub(crate) struct Driver {
     received: BytesMut,
     /// Whether bytes were written since the last flush.
     unflushed: bool,
-    /// Dropped on termination, which wakes the callers waiting for the close.
+    /// One sender per caller that is waiting for the client to close. Dropping the senders on
+    /// termination wakes the callers.
     close_waiters: Vec<oneshot::Sender<Infallible>>,
     publisher: Arc<Publisher>,
     guards: Arc<GuardRegistry>,
@@ -138,7 +142,7 @@ impl Driver {
                 tokio::task::yield_now().await;
             }
         }
-        // Complete late requests with an error instead of dropping them.
+        // Fail any requests that are still queued instead of silently dropping them.
         self.close_and_drain_requests();
     }
 
@@ -164,7 +168,7 @@ impl Driver {
         self.handle(Input::HandlesDropped);
         if let Connection::Open(stream) = std::mem::replace(&mut self.connection, Connection::None)
         {
-            // One outstanding request is the `closeSession` itself.
+            // The `closeSession` request is always outstanding, so check whether there are others.
             let replies_outstanding = self.core.has_multiple_outstanding();
             let bytes = std::mem::take(self.core.outgoing());
             match FinalWrite::new(stream, bytes, replies_outstanding) {
@@ -208,7 +212,8 @@ impl Driver {
         let read = self.poll_read(cx);
         progressed |= read > 0;
         progressed |= self.poll_probe(cx);
-        // Publish before writing, since the outgoing bytes may close the session.
+        // Publish the deadlines before writing, since the outgoing bytes may include
+        // `closeSession`.
         self.publish_deadlines();
         // A busy session defers the write to batch more requests. A lone request is sent
         // immediately.
@@ -238,7 +243,8 @@ impl Driver {
         }
     }
 
-    /// Returns whether another turn would find no work, given that this turn polled every source.
+    /// Returns whether the task can sleep without running another turn. Assumes that the current
+    /// turn has polled every source of work.
     ///
     /// This saves a redundant turn after most requests and replies.
     fn is_idle(&self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> bool {
@@ -274,7 +280,8 @@ impl Driver {
                 Control::Holding => drop(self.update_holding()),
                 Control::UpdateHosts(hosts) => {
                     let now = self.now();
-                    // Dispatch due outputs first, since their indices refer to the old host list.
+                    // Dispatch pending outputs first, since their host indices refer to the old
+                    // host list.
                     self.core.handle(now, Input::Tick);
                     self.dispatch();
                     self.probe = None;
@@ -285,7 +292,8 @@ impl Driver {
                 }
                 Control::Close(waiter) => {
                     self.close_waiters.push(waiter);
-                    // Requests submitted before the close are sent before it.
+                    // Drain the queue first, so that requests submitted earlier are sent before
+                    // `closeSession`.
                     self.close_and_drain_requests();
                     self.handle(Input::Close);
                 }
@@ -306,8 +314,8 @@ impl Driver {
             };
             progressed = true;
             let now = self.now();
-            // Check deadlines first, so that any loss is recorded before these requests are checked
-            // against the loss count.
+            // Check deadlines first. If a timeout causes earlier requests to be lost, `submit` must
+            // see the updated loss count.
             self.core.handle(now, Input::Tick);
             self.dispatch();
             if more {
@@ -361,8 +369,8 @@ impl Driver {
         true
     }
 
-    /// Reads from the connection and returns the number of bytes read, counting a disconnect as
-    /// one.
+    /// Reads from the connection and returns the number of bytes read. A disconnect counts as one
+    /// byte, so that the caller sees it as progress.
     ///
     /// More data may be ready if the result is at least [`MAX_READ_BYTES_PER_TURN`].
     fn poll_read(&mut self, cx: &mut Context<'_>) -> usize {
@@ -383,8 +391,8 @@ impl Driver {
                     let now = self.now();
                     self.core.handle(now, Input::Received(&mut self.received));
                     if self.core.session_expiry().is_some() {
-                        // Publish first, so that a caller sees the deadlines that its reply
-                        // extended.
+                        // Publish the extended deadlines before delivering replies, so that a
+                        // caller sees them as soon as its request completes.
                         self.publish_deadlines();
                     }
                     self.dispatch();
@@ -475,8 +483,8 @@ impl Drop for Driver {
     }
 }
 
-/// Submits a command to the core, or fails it if it must not be sent after earlier requests were
-/// lost.
+/// Submits a command to the core. If earlier requests were lost while the command was queued and it
+/// is no longer safe to send, fails it instead.
 fn submit(
     core: &mut SessionCore<ReplySlot>,
     liveness: &Liveness,
@@ -519,7 +527,8 @@ fn submit(
 fn disconnect_input(result: std::io::Result<usize>) -> Input<'static, ReplySlot> {
     match result {
         Ok(_) => Input::Disconnected("the server closed the connection".to_owned()),
-        // TLS reports an explicit rejection, whereas plain TCP cannot.
+        // The TLS layer uses this error kind when the server explicitly rejects the connection.
+        // Plain TCP has no equivalent.
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
             Input::Refused(error.to_string())
         }
@@ -527,7 +536,7 @@ fn disconnect_input(result: std::io::Result<usize>) -> Input<'static, ReplySlot>
     }
 }
 
-/// Converts a deadline to the milliseconds stored in `Liveness`, using `u64::MAX` for none.
+/// Converts a deadline to milliseconds for `Liveness`. `None` becomes `u64::MAX`.
 fn deadline_ms(at: Option<Time>) -> u64 {
     at.map_or(u64::MAX, |at| at.0)
 }

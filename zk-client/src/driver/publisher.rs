@@ -1,7 +1,7 @@
 //! Session state shared with the client handles.
 //!
-//! The session task normally publishes it. The [watchdog](super::watchdog) publishes session expiry
-//! while that task is stalled.
+//! The session task normally publishes the state. If the task is stalled, the
+//! [watchdog](super::watchdog) publishes session expiry instead.
 
 use std::sync::Arc;
 
@@ -39,10 +39,11 @@ impl Publisher {
         });
     }
 
-    /// Publishes session expiry if the deadline has passed and the session task has not done so.
+    /// Publishes session expiry if the expiry deadline has passed and the session task has not
+    /// reported it yet.
     ///
-    /// This is final. When the task resumes, it ends the session even if it has since received a
-    /// reply.
+    /// Expiry is final. When the task resumes, it ends the session even if a reply has arrived in
+    /// the meantime.
     pub(crate) fn publish_expiry_if_due(&self) {
         let state = self.states.borrow().latest();
         if let Some(session) = state.session_id()

@@ -1,16 +1,16 @@
-//! The queue that carries requests to the session task and replies back to callers.
+//! The queue that carries requests to the session task and returns replies to the callers.
 //!
-//! Callers append their encoded requests to one shared buffer. The task takes all of them at once
-//! and returns each turn's replies in one batch. This avoids allocating a message, a body and a
-//! reply slot per request. The single lock is held only for a few copies, never while waking a task
-//! or dropping a reply.
+//! Callers append their encoded requests to one shared buffer. The task takes all queued requests
+//! at once and also delivers replies in batches. This avoids allocating a message, a body and a
+//! reply slot per request. The queue has a single lock, which is held only to copy data and never
+//! while waking a task or dropping a reply.
 //!
-//! A semaphore bounds the queue and provides backpressure: when it is full, callers wait in FIFO
-//! order.
+//! A semaphore bounds the queue and provides backpressure: when the queue is full, callers wait in
+//! FIFO order.
 //!
-//! Dropping a request's future marks its slot as abandoned. An unsent request is then skipped. A
-//! sent request keeps its slot until the reply arrives and is discarded, which also unregisters any
-//! watch that the request set.
+//! Dropping a request's future marks its slot as abandoned. If the request has not been sent yet,
+//! it is skipped. Otherwise it keeps its slot until the reply arrives. The reply is then discarded,
+//! which also unregisters any watch that the request set.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -32,7 +32,8 @@ use super::mailbox::RawReply;
 
 type ReplyResult = Result<RawReply, Error>;
 
-/// The largest buffer that is reused. Larger ones are freed after each batch.
+/// The maximum capacity of a buffer that is kept for reuse. Larger buffers are freed after each
+/// batch.
 const MAX_RETAINED_BUFFER_BYTES: usize = 256 * 1024;
 
 /// The metadata of a request, excluding its body.
@@ -66,8 +67,8 @@ enum SlotState {
     Replied(ReplyResult),
     /// The task shut down without replying.
     Dropped,
-    /// The task stalled after dequeuing the request. The caller fails with this reason, but the
-    /// task still owns the slot.
+    /// The session task stalled after dequeuing the request. The caller gets an error with this
+    /// reason, but the task still owns the slot.
     TimedOut(Arc<str>),
     /// The caller stopped waiting.
     Abandoned,
@@ -77,7 +78,7 @@ enum SlotState {
 struct Inner {
     commands: VecDeque<(u32, Command)>,
     bytes: BytesMut,
-    /// Grows to the peak number of concurrent requests, whether queued or in flight.
+    /// The reply slots. The vector grows to the peak number of queued and in-flight requests.
     slots: Vec<SlotState>,
     free: Vec<u32>,
     /// The session task's waker, while it is waiting for requests.
@@ -118,7 +119,7 @@ struct RequestQueue {
     abandoned: AtomicUsize,
     /// The number of loop turns that the task has run.
     turns: AtomicU64,
-    /// The value that `turns` must reach after the task was last woken.
+    /// The value that `turns` will reach once the task runs after its latest wakeup.
     expected_turn: AtomicU64,
 }
 
@@ -178,8 +179,8 @@ impl RequestSender {
         })
     }
 
-    /// Waits for capacity for one command, in order of first poll. Returns `None` if the queue is
-    /// closed.
+    /// Waits until there is room for one command. Callers are served in the order in which their
+    /// futures were first polled. Returns `None` if the queue is closed.
     pub(crate) async fn reserve(&self) -> Option<Permit<'_>> {
         self.0.permits.acquire().await.ok()
     }
@@ -506,7 +507,8 @@ impl RequestReceiver {
             {
                 self.wakers.push(waker);
             }
-            // A `TimedOut` slot still gets the reply if its caller has not polled since.
+            // If the slot was `TimedOut`, the caller has not seen the timeout yet and gets the
+            // reply instead.
         }
         drop(inner);
         self.discarded.clear();

@@ -1,15 +1,15 @@
-//! Best-effort session close after the client's runtime has shut down.
+//! A best-effort attempt to close the session after the client's runtime has shut down.
 //!
-//! The final bytes are opaque to this module and are written without blocking. They close the
-//! session, which releases its ephemeral nodes and locks. A task that has not reached an await
-//! point since the shutdown began may still rely on those, so the write is deferred until the last
-//! [`SessionGuard`] is dropped.
+//! The driver passes this module the final outgoing bytes, which end with the close request. They
+//! are treated as opaque and written without blocking. Closing the session releases its ephemeral
+//! nodes and locks, but a task that has not reached an await point since the shutdown began may
+//! still rely on them. The write is therefore deferred until the last [`SessionGuard`] is dropped.
 //!
 //! The server may never read the close request if the connection closes too early. Apache ZooKeeper
-//! reads requests one at a time and drops a connection at the first reply it cannot deliver: with
-//! twenty requests in flight at process exit, it read only a handful and never reached the close
-//! request. If replies are outstanding, the connection is therefore kept open until the server
-//! closes it or a short process-wide grace period ends.
+//! reads requests one at a time and drops a connection as soon as it fails to deliver a reply. In a
+//! test with twenty requests in flight at process exit, it read only a handful and never reached
+//! the close request. If replies are outstanding, the connection is therefore kept open until the
+//! server closes it or a short process-wide grace period ends.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -26,7 +26,8 @@ use tokio::io::AsyncWrite;
 use super::transport::{Stream, Transport};
 use crate::sync::Mutex;
 
-/// Total time that connections are kept open at runtime shutdown, shared across the process.
+/// How long connections are kept open at runtime shutdown. All clients in the process share this
+/// time budget.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// Runtimes that shut down at least this far apart each get a new grace period.
 const GRACE_PERIOD_REUSE_WINDOW: Duration = Duration::from_secs(1);
@@ -69,7 +70,8 @@ impl FinalWrite {
 
     /// Writes the bytes and closes the connection.
     fn send(mut self) {
-        // Lazy, so that a failed write does not use up the grace period that all connections share.
+        // Start the grace period lazily, so that a failed write does not use up time that all
+        // connections share.
         let grace_deadline = || {
             self.replies_outstanding
                 .then(|| shared_grace_deadline(Instant::now()))
@@ -192,7 +194,8 @@ fn write_tcp(
     Ok(())
 }
 
-/// Returns the end of the current grace period, starting a new one if the last is too old.
+/// Returns the end of the current grace period. Starts a new grace period if the previous one began
+/// at least `GRACE_PERIOD_REUSE_WINDOW` ago.
 fn shared_grace_deadline(now: Instant) -> Instant {
     static STARTED_AT: Mutex<Option<Instant>> = Mutex::new(None);
     let mut started_at = STARTED_AT.lock();
@@ -202,7 +205,8 @@ fn shared_grace_deadline(now: Instant) -> Instant {
     *started_at.insert(shared.unwrap_or(now)) + GRACE_PERIOD
 }
 
-/// Writes to a custom stream. No task is left to wake, so a pending write or flush is an error.
+/// Writes to a custom stream. There is no task to wake, so it is an error if a write or flush
+/// returns `Pending`.
 fn write_custom(
     mut stream: Box<dyn Transport>,
     bytes: &mut BytesMut,
@@ -254,7 +258,8 @@ mod tests {
             std::thread::spawn(move || write_tcp(client, &mut "close".into(), grace_deadline));
 
         assert_eq!(io::read_to_string(&mut server).unwrap(), "close");
-        // This exceeds the socket buffers, so it fails unless the client keeps reading.
+        // This write is larger than the socket buffers, so it fails unless the client keeps
+        // reading.
         server.write_all(&vec![0; 32 << 20]).unwrap();
         assert!(!closing.is_finished());
         drop(server);

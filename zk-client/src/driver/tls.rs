@@ -122,7 +122,8 @@ fn explain_tls_error(error: io::Error) -> io::Error {
              connect string must be listed in the certificate's subjectAltName"
         )),
         Some(reason) => denied(format!("TLS error: {reason}")),
-        // A plaintext server reads the ClientHello as an oversized frame length and disconnects.
+        // A server without TLS misreads the start of the ClientHello as an oversized frame length
+        // and disconnects.
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
             denied(format!("{no_tls}, {other_causes}"))
         }

@@ -1,11 +1,13 @@
-//! Watchdog thread that enforces timeouts when a session task has stalled.
+//! A watchdog thread that enforces timeouts when a session task has stalled.
 //!
-//! A task stalls when its thread is blocked or its runtime is no longer driven. It can then neither
-//! complete requests nor report session expiry, and callers on other threads, which may have no
-//! timer available, would wait forever. One thread per process therefore checks every client
-//! several times per [connection timeout](crate::ClientBuilder::connection_timeout). It fails
-//! waiting requests and publishes session expiry based on the clock alone, without touching the
-//! session core or its socket.
+//! A task stalls when its thread is blocked or its runtime is no longer driven. A stalled task
+//! cannot complete requests or report session expiry, so callers on other threads, which may not
+//! have a timer, would wait forever.
+//!
+//! To prevent this, one thread per process checks every client several times per [connection
+//! timeout](crate::ClientBuilder::connection_timeout). The watchdog fails waiting requests and
+//! publishes session expiry based on the clock alone, without touching the session core or its
+//! socket.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, OnceLock, Weak};
@@ -25,7 +27,7 @@ struct WatchedClient {
     queue: QueueMonitor,
     publisher: Weak<Publisher>,
     timeout: Duration,
-    /// How long the task has been observed to be overdue; `None` if it is on schedule.
+    /// How long the session task has been stalled, or `None` if it is running on time.
     stalled_for: Option<Duration>,
     last_check: Instant,
     next_check: Instant,
@@ -98,14 +100,15 @@ impl WatchedClient {
                 self.timeout
             );
             tracing::warn!(reason, "client runtime stalled; failing pending requests");
-            // Requests submitted before this point must not be sent once the task resumes.
+            // Record a loss, so that requests submitted before now are not sent when the task
+            // resumes.
             liveness.record_loss();
             self.queue.fail_waiters(&reason.into());
             liveness.stalled().notify_waiters();
         }
         let check_interval = self.check_interval();
-        // An expiry that has passed but was not published, because the client is closing, must not
-        // trigger another immediate check.
+        // Ignore an expiry deadline that has already passed, or the watchdog would spin. This
+        // happens when the client is closing, since expiry is then not published.
         let expires_in = liveness
             .expires_in()
             .filter(|expires_in| !expires_in.is_zero());
@@ -144,7 +147,8 @@ mod tests {
     use super::*;
     use crate::driver::request_queue::request_channel;
 
-    /// Returns the seconds until an overdue task times out, given checks at these intervals.
+    /// Returns the number of seconds until the watchdog reports a stalled task, if it runs its
+    /// checks at the given intervals.
     fn times_out_after(timeout: u64, intervals: impl Iterator<Item = u64>) -> Option<u64> {
         let start = Instant::now();
         let mut client = WatchedClient {

@@ -1,4 +1,4 @@
-//! Error messages: the operation, its path, the cause and a suggested fix.
+//! Formatting of error messages, which give the operation, its path, the cause and a suggested fix.
 
 use std::fmt;
 
@@ -6,7 +6,8 @@ use zk_proto::{ErrorCode, OpCode};
 
 use super::{Error, ErrorInner, ErrorKind, Outcome};
 
-/// Displays an opcode as the client method that sends it, falling back to the opcode's name.
+/// Displays an opcode as the name of the `Client` method that sends it, or as the opcode's own name
+/// if there is no such method.
 pub(crate) struct MethodName(pub(crate) OpCode);
 
 impl fmt::Display for MethodName {
@@ -35,7 +36,8 @@ impl fmt::Display for MethodName {
             OpCode::GET_ALL_CHILDREN_NUMBER => "get_all_children_number",
             OpCode::ADD_WATCH => "watch",
             OpCode::WHO_AM_I => "who_am_i",
-            // Placeholder for the unknown operation that a `Retry::run` deadline canceled.
+            // This opcode is a placeholder, used when `Retry::run` hits its deadline and the
+            // canceled operation is unknown.
             OpCode::ERROR => "run",
             op => return write!(f, "{op}"),
         })

@@ -98,7 +98,8 @@ impl<'a> SetAcl<'a> {
         }
     }
 
-    /// Replaces the ACL only if the node's `aversion` matches. -1 matches any version.
+    /// Replaces the ACL only if its current version is `aversion`. A value of -1 matches any
+    /// version.
     #[doc(alias = "withVersion")]
     pub fn version(mut self, aversion: i32) -> Self {
         self.version = aversion;

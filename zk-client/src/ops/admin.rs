@@ -1,4 +1,4 @@
-//! Session and ensemble operations: sync, identities, ephemerals, descendant counts and reconfig.
+//! Miscellaneous operations, such as `sync`, `who_am_i`, `get_ephemerals` and `reconfig`.
 //!
 //! Each operation is a single request. The ensemble configuration is treated as opaque text.
 
@@ -84,8 +84,9 @@ impl Client {
     /// Returns the paths of this session's ephemeral nodes at or below `path`, in no particular
     /// order.
     ///
-    /// The server matches by string prefix, so that `/foo` also finds `/foobar`, but this method
-    /// matches whole path components only. Nodes outside this view are omitted.
+    /// Unlike the server, which matches by string prefix, this method matches whole path
+    /// components: `/foo` does not match `/foobar`. Nodes outside the client's chroot or namespace
+    /// are omitted.
     ///
     /// # Errors
     ///
@@ -177,7 +178,7 @@ impl Client {
         let path = ViewPath::absolute(CONFIG_PATH);
         let call = Call::read(self, OpCode::GET_DATA, Some(&path));
         let result = call.send(&path.unwatched_request()).await;
-        // The path is absolute, so the missing-chroot hint does not apply.
+        // This path ignores the chroot, so do not add the hint about a missing chroot to the error.
         NodeData::from_reply(
             &result.map_err(|error| self.add_identity_hint(error).with_method("get_config"))?,
         )
@@ -195,12 +196,13 @@ impl Client {
         }
     }
 
-    /// Returns whether the server has a watch of this kind for this connection at exactly `path`.
+    /// Returns whether this connection has a watch of the given kind on the server at exactly
+    /// `path`.
     ///
     /// # Errors
     ///
-    /// Servers older than 3.9 return `MARSHALLING_ERROR` for the two persistent kinds. Also fails
-    /// on an invalid path or a connection error.
+    /// Servers older than 3.9 return `MARSHALLING_ERROR` for `Persistent` and
+    /// `PersistentRecursive`. Also fails on an invalid path or a connection error.
     ///
     /// # Cancellation
     ///
@@ -231,7 +233,7 @@ impl Client {
 ///
 /// A change either adds and removes individual servers or replaces the whole membership. Servers
 /// are given as a comma-separated list in ZooKeeper's syntax, such as
-/// `server.4=host:2888:3888;2181`. Leaving servers are given by id only.
+/// `server.4=host:2888:3888;2181`. Servers to remove are given by id only.
 #[derive(Debug)]
 #[must_use = "a reconfig does nothing until it is awaited"]
 #[doc(alias = "ReconfigBuilder")]

@@ -2,8 +2,8 @@
 //!
 //! A [`Call`] holds an opcode, a path and whether the request is safe to retry. Sending it encodes
 //! the body, submits it to the session task, and retries according to the view's policy and the
-//! rules in [`retry`](crate::retry). This keeps xids and connections out of the operations, and
-//! operation-specific logic out of this module.
+//! rules in [`retry`](crate::retry). As a result, operations never deal with xids or connections,
+//! and this module needs no operation-specific logic.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -26,11 +26,12 @@ use crate::retry::{RetryBudget, RetryDecision, RetryMode, RetryWhen};
 use crate::schema::SchemaAction;
 use crate::view::validate_path;
 
-/// A validated path, available both relative to its view and as the full server path.
+/// A validated path that can be read as either a client path (without the chroot and namespace) or
+/// a full server path.
 #[derive(Clone, Debug)]
 pub(crate) struct ViewPath<'p> {
     server_path: Cow<'p, str>,
-    /// Length in bytes of the view's root at the start of `server_path`.
+    /// Length in bytes of the chroot and namespace prefix of `server_path`.
     root_len: usize,
 }
 
@@ -39,7 +40,8 @@ impl<'p> ViewPath<'p> {
         Self::validate(client, op, path, false)
     }
 
-    /// Validates the path of a create. A sequential path is checked as if a digit were appended.
+    /// Validates the path of a node to create. For a sequential node, the path is checked as if a
+    /// digit were appended.
     pub(crate) fn for_create(
         client: &Client,
         op: OpCode,
@@ -122,14 +124,15 @@ pub(crate) struct Call<'a> {
     op: OpCode,
     path: Option<&'a ViewPath<'a>>,
     retry_when: RetryWhen,
-    /// Whether the request has side effects, so that errors must report the outcome of earlier
-    /// attempts.
+    /// Whether the request has side effects. If so, the final error must report whether an earlier
+    /// attempt may have been applied.
     is_write: bool,
     watch: Option<WatchKind>,
 }
 
 impl<'a> Call<'a> {
-    /// Creates a write, which is retried only if it is known not to have been applied.
+    /// Creates a call for a write request, which is retried only if it is known not to have been
+    /// applied.
     pub(crate) fn new(client: &'a Client, op: OpCode, path: Option<&'a ViewPath<'a>>) -> Self {
         Self {
             client,
@@ -141,7 +144,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Creates a read, which is always safe to retry.
+    /// Creates a call for a read request, which is always safe to retry.
     pub(crate) fn read(client: &'a Client, op: OpCode, path: Option<&'a ViewPath<'a>>) -> Self {
         Self {
             retry_when: RetryWhen::Always,
@@ -150,7 +153,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Registers a watch when the reply arrives.
+    /// Makes the call register a watch of the given kind when its reply arrives.
     pub(crate) fn watch(self, kind: WatchKind) -> Self {
         Self {
             watch: Some(kind),
@@ -285,7 +288,8 @@ fn owned_client_path(path: Option<&ViewPath<'_>>) -> Option<String> {
 #[must_use = "a request is not sent until it is polled"]
 pub(crate) struct CallFuture<'a, 's, R> {
     inner: CallFutureInner<'a, 's, R>,
-    /// The call, its body and its start time (if tracked), kept in case the first attempt fails.
+    /// What is needed to retry if the first attempt fails: the call, the request body and the start
+    /// time (if tracked).
     retry_state: Option<(Call<'a>, &'s R, Option<Instant>)>,
 }
 
@@ -335,7 +339,8 @@ struct Attempt<'a, 's, R> {
 enum AttemptState<'a> {
     /// Not yet polled.
     New,
-    /// The request queue is full. Holds the client's loss count as of the first poll.
+    /// Waiting for space in the request queue. The `u64` is the value of `Client::loss_count` when
+    /// this attempt was first polled.
     AwaitingPermit(BoxFuture<'a, Option<Permit<'a>>>, u64),
     Sent(PendingReply<'a>),
 }
@@ -355,8 +360,8 @@ impl<'a, 's, R: Encode> Attempt<'a, 's, R> {
         loss_count: u64,
         waker: &Waker,
     ) -> Result<AttemptState<'a>, Error> {
-        // The session task only needs the path to register a watch, so other requests skip the
-        // copy.
+        // Copy the path only for requests that set a watch. The session task does not need it
+        // otherwise.
         let watch = match (self.call.watch, self.call.path) {
             (Some(kind), Some(path)) => Some((kind, path.server_path().to_owned())),
             _ => None,
@@ -457,12 +462,13 @@ impl Reply<'_> {
         self.raw.session
     }
 
-    /// Returns `OK`, or `NO_NODE` if an exists watch was set on a missing node.
+    /// Returns the reply's result code: `OK`, or `NO_NODE` if the request set an exists watch on a
+    /// missing node.
     pub(crate) fn code(&self) -> ErrorCode {
         self.raw.code
     }
 
-    /// Takes the watch registered by this reply, along with its view-relative path.
+    /// Takes the watch registration out of this reply and returns it with the watched client path.
     pub(crate) fn take_registration(
         &mut self,
         path: &ViewPath<'_>,

@@ -29,7 +29,8 @@ use crate::schema::SchemaAction;
 #[non_exhaustive]
 #[doc(alias = "storingStatIn")]
 pub struct Created {
-    /// The node's path relative to the view, including any protection prefix and sequence number.
+    /// The node's path, including any [protection](Create::protected) prefix and sequence number,
+    /// but not the chroot or namespace.
     pub path: ZPathBuf,
     /// The node's metadata. `czxid` increases with every create, so it can serve as a fencing
     /// token.
@@ -164,8 +165,9 @@ impl<'a> Create<'a> {
 
     /// Like [`protected`](Self::protected), but uses the given UUID.
     ///
-    /// The UUID must be used for only one logical create. If the session expires during the create,
-    /// the node created in the next session may get a new UUID with the same UUID version.
+    /// Do not reuse the UUID for another create. If the session expires during the create, the
+    /// client may replace the UUID with a new one when it retries in the next session. The
+    /// replacement has the same UUID version.
     pub fn protected_with(mut self, id: Uuid) -> Self {
         self.protection = Some(id);
         self
@@ -181,13 +183,14 @@ impl<'a> Create<'a> {
         self
     }
 
-    /// Sets the node's data if it already exists, regardless of its version.
+    /// Sets the node's data if the node already exists, regardless of its version.
     ///
     /// An existing node keeps its mode and ACL. Cannot be combined with a sequential mode or with
-    /// protection, since both always create a new node.
+    /// [`protected`](Self::protected), since these always create a new node.
     ///
-    /// If a reply is lost, the client reads the node and retries if the write was not applied. The
-    /// outcome remains unknown only if writes by other clients make that impossible to determine.
+    /// If a reply is lost, the client reads the node to find out whether the write was applied, and
+    /// retries if it was not. The outcome remains unknown only if other clients have modified the
+    /// node so that the client cannot tell.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -246,8 +249,8 @@ impl<'a> Create<'a> {
                 Err(error) => return Err(error),
             };
             if let Some(existing) = existing {
-                // Fall back to an unconditional write so that concurrent writers cannot starve this
-                // one.
+                // After too many version conflicts, write unconditionally so that concurrent
+                // writers cannot starve this operation.
                 let version = match conflicts < MAX_ROUNDS {
                     true => existing.version,
                     false => ANY_VERSION,
@@ -267,8 +270,8 @@ impl<'a> Create<'a> {
                         });
                     }
                     Err(error) if error.is_bad_version() => {
-                        // If another client wrote the very next version, our write was not applied
-                        // and no longer can be.
+                        // If the version has advanced by exactly one, another client made that
+                        // write. Ours was not applied, and would now fail its version check.
                         let is_next = |current: Stat| {
                             (current.czxid, current.version)
                                 == (existing.czxid, existing.version.wrapping_add(1))
@@ -339,13 +342,13 @@ enum OptionConflict {
     OrSetDataWithUniqueName,
 }
 
-/// Limit on recovery rounds after races with other clients, such as recreating deleted parents or
-/// rechecking a node that disappeared.
+/// How many times a create recovers from a race with another client before it gives up, for example
+/// by recreating a deleted parent.
 const MAX_ROUNDS: u32 = 8;
 
 enum Step {
     Created(Created),
-    /// The cause of the failure is gone, so try again without spending a retry.
+    /// The cause of the failure has been resolved. Try again without using the retry budget.
     Continue,
 }
 
@@ -355,10 +358,11 @@ struct CreateOperation<'b> {
     options: CheckedOptions<'b>,
     /// The data as stored on the server, after any compression.
     data: Bytes,
-    /// The protection UUID for the next attempt. Replaced if a node from an earlier session has it.
+    /// The UUID in the protected node's name, if any. Replaced if a node from an expired session
+    /// already uses it.
     id: Option<Uuid>,
-    /// Whether an earlier attempt may have created the node. A protected create resolves this
-    /// before trying again.
+    /// Whether an earlier attempt may have created the node. If so, a protected create searches for
+    /// the node before trying again.
     maybe_applied: bool,
     /// Deletes the protected node if the operation is dropped while that node may exist.
     cleanup: Option<CleanupGuard>,
@@ -418,7 +422,8 @@ impl<'b> CreateOperation<'b> {
         }
     }
 
-    /// Returns whether `NODE_EXISTS` on a retry should be checked against our own earlier attempt.
+    /// Returns whether to check, when a retry fails with `NODE_EXISTS`, if our own earlier attempt
+    /// created the node.
     fn is_idempotent(&self) -> bool {
         self.builder.idempotent || self.builder.or_set_data
     }
@@ -443,7 +448,8 @@ impl<'b> CreateOperation<'b> {
             if let Some(created) = self.find_protected(budget, id).await? {
                 return Ok(Step::Created(created));
             }
-            // No earlier attempt left a usable node, and none can still be applied.
+            // Earlier attempts left no usable node, and the sync ensures that none of them is still
+            // in flight.
             self.maybe_applied = false;
         }
         let was_maybe_applied = self.maybe_applied;
@@ -455,8 +461,8 @@ impl<'b> CreateOperation<'b> {
             target_path.into(),
             self.builder.options.mode(),
         )?;
-        // Use one guard for all attempts with the same UUID. Replacing it would drop the old guard,
-        // and the worker would then delete the node that a later attempt creates.
+        // Use one cleanup guard for all attempts with the same UUID. Dropping a guard enqueues a
+        // background delete, which could remove the node that a later attempt creates.
         if let (Some(id), None) = (self.id, &self.cleanup) {
             let parent = client
                 .view()
@@ -468,7 +474,8 @@ impl<'b> CreateOperation<'b> {
                     .cleanup_guard(Job::delete_protected(parent, id)),
             );
         }
-        // The guard must be armed by now, because dropping the future from here on can leak a node.
+        // The cleanup guard must exist before the request is sent. Otherwise, dropping this future
+        // could leak a protected node.
         let result = Call::new(client, self.options.opcode(), Some(&path))
             .send_once(
                 budget,
@@ -523,7 +530,8 @@ impl<'b> CreateOperation<'b> {
     ) -> Result<Option<Created>, Error> {
         let client = self.builder.client;
         let parent = ViewPath::new(client, OpCode::GET_CHILDREN2, self.parent().into())?;
-        // Sync first, so that any create forwarded by the previous server is committed and visible.
+        // Sync first, so that a create sent through the previous server is visible if it was
+        // committed.
         Call::read(client, OpCode::SYNC, Some(&parent))
             .send_once(budget, &parent.request())
             .await?;
@@ -610,10 +618,11 @@ impl<'b> CreateOperation<'b> {
         }
     }
 
-    /// Returns the error to report, leaving any protected node to the cleanup guard.
+    /// Returns the error to report to the caller. The cleanup guard deletes any protected node that
+    /// was created.
     ///
-    /// The outcome is unknown if any attempt may have created the node, even if the request that
-    /// failed last was only the search for it.
+    /// The outcome is unknown if any attempt may have created the node, even if the last request to
+    /// fail was only a read that searched for the node.
     fn into_final_error(self, error: Error) -> Error {
         if self.maybe_applied {
             error.with_outcome(Outcome::Unknown)

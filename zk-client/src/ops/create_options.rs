@@ -16,7 +16,7 @@ use zk_proto::{Acl, CreateMode, OpCode};
 pub(crate) struct CreateOptions {
     mode: CreateMode,
     ttl: Option<Duration>,
-    /// `None` uses the view's ACL.
+    /// The node's ACL, or `None` to use the client's default ACL.
     acl: Option<Vec<Acl>>,
 }
 
@@ -111,12 +111,14 @@ pub(crate) struct CheckedOptions<'a> {
 }
 
 impl CheckedOptions<'_> {
-    /// Returns the opcode for the mode. Plain modes use `create2`, whose reply includes the `Stat`.
+    /// Returns the opcode for the create mode. Modes other than container and TTL use `create2`,
+    /// whose reply includes the `Stat`.
     pub(crate) fn opcode(&self) -> OpCode {
         self.request(Ustring::null(), Bytes::new()).op()
     }
 
-    /// Builds the request body for [`opcode`](Self::opcode), which can also be part of a multi.
+    /// Builds the request body for [`opcode`](Self::opcode). The body can be sent alone or as part
+    /// of a multi.
     pub(crate) fn request<'p>(&self, path: Ustring<'p>, data: Bytes) -> MultiOp<'p> {
         let (data, acl, flags) = (
             Some(data),

@@ -218,11 +218,11 @@ impl<'a> SetData<'a> {
     /// Allows a retry after an attempt with an unknown outcome.
     ///
     /// If the retry fails with `BAD_VERSION`, the client reads the node. The write succeeds if the
-    /// node holds the same data at the expected version plus one.
+    /// node holds the same data and its version is one higher than the expected version.
     ///
     /// Use this only for data that no other client writes, because an identical write by another
-    /// client is mistaken for this one. Without a [`version`](Self::version), a retry can overwrite
-    /// a later write.
+    /// client would be mistaken for your own. Without a [`version`](Self::version), a retry can
+    /// overwrite a later write.
     pub fn idempotent(mut self) -> Self {
         self.idempotent = true;
         self

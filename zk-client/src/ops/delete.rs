@@ -24,8 +24,8 @@ use crate::schema::SchemaAction;
 /// How many times a recursive delete restarts because of newly created children before it fails
 /// with `NOT_EMPTY`.
 const MAX_RECURSIVE_PASSES: u32 = 16;
-/// Limits on the nodes and path bytes in one transaction of a recursive delete. They keep the
-/// request well below the default `jute.maxbuffer`.
+/// Limits on the number of nodes and the total path length in one transaction of a recursive
+/// delete. They keep the request well below the default `jute.maxbuffer`.
 const DEFAULT_BATCH_NODES: usize = 256;
 const MAX_BATCH_BYTES: usize = 128 * 1024;
 
@@ -105,11 +105,11 @@ impl<'a> Delete<'a> {
 
     /// Deletes the node only if it has this [`czxid`](zk_proto::Stat::czxid).
     ///
-    /// If the path holds a different node, the delete fails with `NO_NODE`.
+    /// If the node at the path has a different `czxid`, the delete fails with `NO_NODE`.
     ///
-    /// ZooKeeper cannot check this atomically, so every attempt syncs and reads the node first. A
-    /// node that replaces it between that read and the delete is still deleted, and so is a node
-    /// whose ACL forbids the read.
+    /// ZooKeeper cannot check this atomically, so every attempt syncs and reads the node first. If
+    /// the node is replaced between that read and the delete, the replacement is deleted. If the
+    /// node's ACL forbids the read, the node is deleted without the check.
     pub fn czxid(self, czxid: Zxid) -> Self {
         self.with_identity(Arc::new(czxid.into()))
     }
@@ -119,11 +119,12 @@ impl<'a> Delete<'a> {
         self
     }
 
-    /// Declares that no other node will ever have this path, for example because it contains a
-    /// UUID.
+    /// Declares that no other node will ever have this path, for example because the name contains
+    /// a UUID.
     ///
-    /// [Idempotent](Self::idempotent) and [guaranteed](Self::guaranteed) deletes then skip the sync
-    /// and the read before each attempt.
+    /// [Idempotent](Self::idempotent) and [guaranteed](Self::guaranteed) deletes normally sync and
+    /// read the node before each attempt to check that it has not been recreated. This option skips
+    /// the check.
     pub fn unique_name(mut self) -> Self {
         self.unique_name = true;
         self
@@ -235,7 +236,8 @@ impl<'a> Delete<'a> {
             )
             .await
         };
-        // Success or a definitive failure leaves nothing for the worker to do.
+        // If the delete succeeded or failed permanently, the background worker does not need to
+        // retry it.
         let is_resolved = result
             .as_ref()
             .err()
@@ -253,7 +255,7 @@ impl<'a> Delete<'a> {
         }
     }
 
-    /// Builds the equivalent job for the background worker.
+    /// Builds the job with which the background worker can finish this delete.
     fn job(&self, path: &ViewPath<'_>) -> Job {
         let view = self.client.view();
         let identity = self.checks_identity().then(|| Arc::clone(&self.identity));
@@ -287,14 +289,15 @@ impl<'a> Delete<'a> {
         self.identity.get().is_some() || (is_retried && !self.unique_name)
     }
 
-    /// Configures one attempt of a background job. `identity` is `None` if the name is unique.
+    /// Configures this delete for use by the background worker. `identity` is `None` if the node's
+    /// name is unique, so that its czxid does not need to be checked.
     pub(crate) fn for_job(mut self, identity: Option<&NodeIdentity>) -> Self {
         self.unique_name = identity.is_none();
         self.with_identity(identity.cloned().unwrap_or_default())
             .idempotent()
     }
 
-    /// Deletes the node, checking its identity before every attempt.
+    /// Deletes the node, checking its czxid before every attempt.
     ///
     /// Sets `maybe_applied` once an attempt may have taken effect.
     async fn delete_checked(
@@ -326,13 +329,15 @@ impl<'a> Delete<'a> {
         }
     }
 
-    /// Fails with `NO_NODE` unless the node at the path is the one to delete.
+    /// Fails with `NO_NODE` if the node at `path` is missing or does not have the expected czxid.
+    ///
+    /// If no czxid is known yet, records the czxid of the current node.
     async fn check_identity(
         &self,
         path: &ViewPath<'_>,
         budget: &mut RetryBudget,
     ) -> Result<(), Error> {
-        // A lagging server could still show a node that has been replaced.
+        // Sync first, because a lagging server could return a node that has since been replaced.
         let sync = Call::read(self.client, OpCode::SYNC, Some(path));
         sync.send_with_budget(budget, &path.request()).await?;
         let exists = Call::read(self.client, OpCode::EXISTS, Some(path));
@@ -352,7 +357,7 @@ impl<'a> Delete<'a> {
         }
     }
 
-    /// Lists and deletes the subtree until the root is gone.
+    /// Repeatedly lists and deletes the descendants of `root` until `root` itself can be deleted.
     ///
     /// Sets `maybe_applied` once a descendant has been deleted.
     async fn delete_recursive(
@@ -443,7 +448,7 @@ async fn descendants(
     }
 }
 
-/// Splits the paths into transaction-sized batches, in reverse order.
+/// Reverses `paths` and splits them into batches that each fit in one transaction.
 fn batches(mut paths: Vec<String>, max_nodes: usize) -> Vec<Vec<String>> {
     let mut batches = Vec::new();
     let mut batch: Vec<String> = Vec::new();
@@ -496,7 +501,7 @@ async fn delete_batch(
                 return Ok(());
             }
         }
-        // The request size limit is configured lower than the default.
+        // The batch exceeds a lowered request size limit, so delete the nodes one by one.
         Err(error) if matches!(error.kind(), ErrorKind::RequestTooLarge { .. }) => {}
         // Batching is an implementation detail, so report the error as a failed delete.
         Err(error) => {

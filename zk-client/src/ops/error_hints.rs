@@ -1,4 +1,5 @@
-//! Hints for server errors: whether the chroot is missing, and which identities the client used.
+//! Adds troubleshooting hints to server errors, such as a missing chroot or the identities that the
+//! client authenticated with.
 //!
 //! Hints are only looked up after an operation has failed.
 
@@ -8,12 +9,12 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::retry::RetryMode;
 
-/// Awaits a reply, or returns from the enclosing function with the error and its hints.
+/// Awaits a reply. On failure, adds hints to the error and returns it from the enclosing function.
 macro_rules! await_reply {
     ($client:expr, $sent:expr) => {
         'reply: {
-            // Drop the request future before fetching hints, so that the two can share space in the
-            // enclosing future.
+            // Drop the request future before awaiting the hints, so that the enclosing future does
+            // not need space for both.
             let error = match $sent.await {
                 Ok(reply) => break 'reply reply,
                 Err(error) => error,
@@ -55,13 +56,14 @@ impl Client {
     }
 
     fn may_be_missing_chroot(&self, error: &Error) -> bool {
-        // This create can only fail with `NO_NODE` if the root is missing, so recheck the chroot
-        // even if it existed earlier.
+        // Creating a top-level node fails with `NO_NODE` only if the root itself is missing. In
+        // that case, recheck the chroot even if it existed earlier.
         let certain = error.is_create_below_root();
         self.view().chroot_len > 0 && (certain || !self.error_context().chroot_exists())
     }
 
-    /// Returns the chroot from the connect string if it does not exist.
+    /// Checks whether the chroot from the connect string exists, and returns its path if it is
+    /// missing.
     ///
     /// The request is not retried, since it only improves an error message.
     async fn missing_chroot(&self) -> Option<String> {

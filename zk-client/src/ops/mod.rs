@@ -58,7 +58,8 @@ use crate::client::Client;
 /// The boxed future that an operation builder turns into when awaited.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Implements `IntoFuture` for a builder, so that `.await` is `.send().await` plus one allocation.
+/// Implements `IntoFuture` for a builder. Awaiting the builder is equivalent to `.send().await`,
+/// but boxes the future.
 macro_rules! into_future {
     ($builder:ident => $output:ty) => {
         impl<'a> IntoFuture for $builder<'a> {
@@ -73,7 +74,8 @@ macro_rules! into_future {
 }
 use into_future;
 
-/// Joins `parent` and `name` without validation. Both must be validated or come from the server.
+/// Joins `parent` and `name` into a path without validating them. Each argument must already be
+/// validated or come from the server.
 pub(crate) fn join(parent: &str, name: &str) -> String {
     if parent == "/" {
         format!("/{name}")
@@ -94,7 +96,8 @@ impl Client {
 
     /// Deletes a node.
     ///
-    /// By default, any version is deleted, and the delete fails if the node has children.
+    /// By default, the node is deleted regardless of its version, and the operation fails if the
+    /// node has children.
     pub fn delete<'a>(&'a self, path: impl IntoPath<'a>) -> Delete<'a> {
         Delete::new(self, path.into_path())
     }
@@ -113,7 +116,9 @@ impl Client {
         GetData::new(self, path.into_path())
     }
 
-    /// Replaces a node's data, by default regardless of its version.
+    /// Replaces a node's data.
+    ///
+    /// By default, the data is replaced regardless of the node's version.
     #[doc(alias = "setData")]
     #[doc(alias = "set")]
     pub fn set_data<'a>(&'a self, path: impl IntoPath<'a>, data: impl IntoData) -> SetData<'a> {
@@ -134,7 +139,9 @@ impl Client {
         GetAcl::new(self, path.into_path())
     }
 
-    /// Replaces a node's ACL, by default regardless of its `aversion`.
+    /// Replaces a node's ACL.
+    ///
+    /// By default, the ACL is replaced regardless of its version (`aversion`).
     #[doc(alias("setACL", "set_acls"))]
     pub fn set_acl<'a>(
         &'a self,

@@ -1,8 +1,9 @@
 //! The `multi` operation: an atomic transaction of several writes and checks.
 //!
-//! Each method adds its operation immediately and returns a builder that borrows it, so there is no
-//! finishing call to forget. `commit` detects invalid operations, such as a bad path or a TTL
-//! without a TTL mode, before anything is sent. The result types are in `multi_results`.
+//! Each method adds its operation immediately and returns a builder for that operation's options,
+//! so the caller does not need a final call to add it. `commit` detects invalid operations, such as
+//! a bad path or a TTL without a TTL mode, before anything is sent. The result types are in
+//! `multi_results`.
 
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ pub(crate) const ANY_VERSION: i32 = -1;
 /// Builder for an atomic transaction, created by [`Client::multi`].
 ///
 /// Each method adds an operation immediately and returns a builder for its options. To access an
-/// operation's result after the commit, end its chain with `handle`:
+/// operation's result after the commit, call `handle` on that builder:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -188,7 +189,8 @@ impl MultiCreate<'_> {
         self
     }
 
-    /// Sets the TTL of a node with a TTL mode. See [`Create::ttl`](super::Create::ttl).
+    /// Sets the node's TTL, which requires a TTL create mode. See
+    /// [`Create::ttl`](super::Create::ttl).
     pub fn ttl(self, ttl: Duration) -> Self {
         self.op.options.set_ttl(ttl);
         self

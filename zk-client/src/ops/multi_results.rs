@@ -230,5 +230,6 @@ impl fmt::Display for MultiError {
     }
 }
 
-/// There is no `source`, because [`error`](MultiError::error) already supplies the message.
+/// `source` returns `None`, because the message already includes the [underlying
+/// error](MultiError::error).
 impl std::error::Error for MultiError {}

@@ -13,8 +13,8 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::retry::{RetryBudget, RetryWhen};
 
-/// How many `NO_NODE` errors to tolerate beyond one per ancestor. Each extra one means that an
-/// ancestor was deleted concurrently.
+/// How many extra `NO_NODE` errors to tolerate when ancestors are deleted concurrently. One
+/// `NO_NODE` per missing ancestor is expected and does not count.
 const MAX_EXTRA_NO_NODE_RETRIES: usize = 8;
 
 /// Creates the view-relative `path` and its missing ancestors, excluding the chroot.
@@ -32,7 +32,8 @@ pub(crate) async fn make_path(
     if let Some(acl) = acl {
         options.set_acl(acl.to_vec());
     }
-    // Switch to the base view so that the namespace is created like any other ancestor.
+    // Remove the namespace from the client, so that the namespace's nodes are created like any
+    // other ancestor.
     let server_path = client.view().server_path(path.into(), false).into_owned();
     let client = &client.base_view();
     let mut missing = vec![client.view().strip_root(&server_path).to_owned()];
@@ -69,7 +70,8 @@ pub(crate) async fn make_path(
                 let parent = path[..path.rfind('/').unwrap_or(0)].to_owned();
                 missing.push(parent);
             }
-            // The server checks the CREATE permission before it checks whether the node exists.
+            // The server checks the CREATE permission first, so it can return `NO_AUTH` for a node
+            // that already exists.
             Some(ErrorCode::NO_AUTH) if exists(client, &target, budget).await? => {
                 missing.pop();
             }

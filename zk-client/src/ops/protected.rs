@@ -24,11 +24,12 @@ pub fn random_id() -> Uuid {
     })
 }
 
-/// Makes [`random_id`] reproducible on this thread.
+/// Seeds [`random_id`] on this thread, so that it returns a reproducible sequence.
 ///
-/// Only the first call has an effect, so ids do not repeat. This is for simulations, where it
-/// matters because some recipes order nodes by name. Two processes that generate the same ids would
-/// break those recipes.
+/// Simulations need this because some recipes order nodes by name. Do not use it elsewhere: those
+/// recipes break if two processes generate the same ids.
+///
+/// Later calls on the same thread are ignored, so the sequence never restarts.
 #[doc(hidden)]
 pub fn seed_ids_for_simulation(seed: u64) {
     SEEDED_IDS.with_borrow_mut(|rng| {
@@ -90,10 +91,11 @@ pub fn normalize(name: &str) -> &str {
     }
 }
 
-/// Returns the child that was created with the protection UUID `id`, if any.
+/// Returns the name of the child that was created with the protection UUID `id`, if any.
 ///
-/// A sequential create that is retried after it has succeeded leaves two nodes. Recipes go by the
-/// first in sequence order, so the smallest name is returned regardless of the order of `children`.
+/// Several children can match if a sequential create was retried after it had succeeded. In that
+/// case, this returns the name with the lowest sequence number, which is the node that recipes use.
+/// The order of `children` does not matter.
 pub fn find<'a>(id: Uuid, children: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let prefix = prefix(id);
     children

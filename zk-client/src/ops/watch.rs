@@ -1,8 +1,8 @@
 //! Reads that set a one-shot watch, and persistent watches.
 //!
 //! The request and its watch registration go to the session task together, and the reply determines
-//! whether the watch is set: a missing node gets an exists watch, but no data or child watch. The
-//! types that deliver events are in [`watch`](crate::watch).
+//! whether the watch is set. If the node is missing, only `exists` sets a watch. The types that
+//! deliver events are in [`watch`](crate::watch).
 
 use std::borrow::Cow;
 

@@ -12,7 +12,7 @@ use crate::ops::ANY_VERSION;
 use crate::ops::delete::NodeIdentity;
 use crate::view::View;
 
-/// A background delete. Paths are full server paths unless the job carries a view.
+/// A background delete. Paths are full server paths, except in `DeleteRecursive`.
 #[derive(Clone, Debug)]
 pub(crate) enum Job {
     /// Deletes a single node.
@@ -22,7 +22,7 @@ pub(crate) enum Job {
         version: i32,
         /// If set, the node may only be deleted in this session.
         pinned_session: Option<SessionId>,
-        /// Which node at the path to delete; `None` if the name is unique.
+        /// The czxid of the node to delete, or `None` if the name is unique and needs no check.
         identity: Option<NodeIdentity>,
     },
     /// Deletes a node and all of its descendants.
@@ -35,7 +35,7 @@ pub(crate) enum Job {
         version: i32,
         /// The maximum number of nodes deleted per transaction.
         batch: usize,
-        /// Which node at the path to delete; `None` if the name is unique.
+        /// The czxid of the top node, or `None` if the name is unique and needs no check.
         identity: Option<NodeIdentity>,
     },
     /// Finds and deletes any node left behind by a protected create.
@@ -47,7 +47,8 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    /// Creates a job that deletes a uniquely named node, at any version and in any session.
+    /// Creates a job that deletes a uniquely named node, regardless of its version and of the
+    /// current session.
     pub(crate) fn delete_unique(path: String) -> Self {
         Self::Delete {
             path,

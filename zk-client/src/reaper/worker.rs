@@ -15,8 +15,8 @@ use crate::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 use crate::view::View;
 
 const MAX_CONCURRENT_JOBS: usize = 32;
-/// Base of the exponential backoff for errors that can clear without a change in connection state,
-/// such as a moved session or throttling.
+/// Initial delay of the exponential backoff between attempts. The backoff is for errors that occur
+/// while the client stays connected, such as throttling or a moved session.
 const BASE_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Timeout after which an attempt is dropped and restarted.
@@ -63,8 +63,8 @@ impl Client {
     /// Like [`delete_in_background`](Self::delete_in_background), but for a node with a [unique
     /// name](crate::Delete::unique_name).
     ///
-    /// The node is deleted without being read first, and in any session, even if this view is
-    /// pinned to one.
+    /// The worker does not read the node before deleting it. The delete also continues after the
+    /// session ends, even if this view is pinned to that session.
     pub fn delete_unique_in_background(&self, path: ZPath<'_>) {
         let path = self
             .view()
@@ -104,8 +104,8 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
             Some(client) => client.state_changes(),
             None => return,
         };
-        // Wait without a strong reference, so that a client dropped while disconnected can shut
-        // down.
+        // Do not hold a strong reference while waiting. It would keep the client from shutting down
+        // if its last handle is dropped while disconnected.
         if states
             .wait_for(|state| state.is_connected())
             .await
@@ -153,7 +153,7 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
     }
 }
 
-/// Makes one attempt at a job. Succeeds if the node is gone or must no longer be deleted.
+/// Makes one attempt to run `job`. Returns `Ok` if the node is gone or should no longer be deleted.
 async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
     match job {
         Job::Delete {
@@ -188,8 +188,8 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             ignore_pinned_expiry(deleted, view.pinned_session().is_some())
         }
         Job::DeleteProtected { parent, id } => {
-            // Sync first, so that any create forwarded by the previous server is committed and
-            // visible.
+            // Sync first, so that a create sent through the previous server is visible if it was
+            // committed.
             client.sync(parent).await?;
             let children = match client.get_children(parent).send().await {
                 Ok(children) => children.names,
@@ -205,7 +205,7 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
     }
 }
 
-/// Treats session expiry as success for a job that is pinned to that session.
+/// Turns a `SessionExpired` error into success if the job was restricted to the expired session.
 fn ignore_pinned_expiry(deleted: Result<(), Error>, is_pinned: bool) -> Result<(), Error> {
     match deleted {
         Err(error) if is_pinned && matches!(error.kind(), ErrorKind::SessionExpired) => Ok(()),

@@ -126,7 +126,7 @@ pub struct RetryUntilElapsed {
 }
 
 impl RetryUntilElapsed {
-    /// Creates a policy that retries after a delay of `sleep` as long as `elapsed < total`.
+    /// Creates a policy that retries until `total` has elapsed, waiting `sleep` before each retry.
     pub const fn new(total: Duration, sleep: Duration) -> Self {
         Self { total, sleep }
     }
@@ -158,8 +158,8 @@ pub struct ExponentialBackoff {
 impl ExponentialBackoff {
     /// The upper limit on a single delay: 2^31 - 1 ms (24.8 days), as in Curator.
     pub const DEFAULT_CAP: Duration = Duration::from_millis(i32::MAX as u64);
-    /// The exponent at which the jitter range stops growing. Curator caps the retry count here, but
-    /// this policy keeps retrying with the widest range.
+    /// The exponent at which the range of random delays stops growing. Curator stops retrying at
+    /// this point, but this policy continues with the widest range.
     const MAX_EXPONENT: u32 = 30;
 
     /// Creates a policy whose delay grows from `base`, for up to `max_retries` retries.
@@ -181,8 +181,8 @@ impl ExponentialBackoff {
 
     fn uncapped(&self, attempt: u32) -> Duration {
         let range = 1u32 << attempt.saturating_add(1).min(Self::MAX_EXPONENT);
-        // A fresh RNG per call keeps the policy pure. The multiplier decorrelates adjacent
-        // attempts.
+        // Seed a new RNG on every call so that the policy stays a pure function. The large
+        // multiplier gives consecutive attempts unrelated seeds.
         let mut rng = fastrand::Rng::with_seed(
             self.seed.wrapping_add(
                 u64::from(attempt)
@@ -237,8 +237,9 @@ impl RetryPolicy for BoundedExponentialBackoff {
 ///
 /// Retries stop when the sequence ends.
 ///
-/// Each lookup rebuilds the sequence and advances to its nth element, so iteration should be cheap.
-/// A hundred retries take about 5,000 steps in total, which is negligible compared to the delays.
+/// The sequence is rebuilt and iterated from the start for every retry, so iteration should be
+/// cheap. A hundred retries take about 5,000 iterator steps in total, which is negligible compared
+/// to the delays.
 ///
 /// ```
 /// use std::time::Duration;
@@ -258,7 +259,7 @@ pub struct Delays<B> {
 }
 
 impl<B: BackoffBuilder + Clone> Delays<B> {
-    /// Creates a policy from a builder or iterator, which is cloned for each lookup.
+    /// Creates a policy from a builder or iterator, which is cloned for every retry.
     pub const fn new(sequence: B) -> Self {
         Self { sequence }
     }
@@ -330,7 +331,7 @@ mod tests {
                 .with_factor(2.0)
                 .with_max_times(3),
         );
-        // backon multiplies in floating point.
+        // Round the delays, because backon computes them in floating point.
         let rounded = |delay: Duration| (delay.as_secs_f64() * 1000.0).round() as u64;
         assert_eq!(
             (0..4)

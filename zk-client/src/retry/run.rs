@@ -27,8 +27,8 @@ pub enum RetryWhen {
 impl RetryWhen {
     /// Returns whether `error` may be retried. The policy can still decide to give up.
     ///
-    /// This implements the rules in the [module documentation](super), except for those that read a
-    /// node back.
+    /// This implements the rules in the [module documentation](super), except for those that
+    /// require reading the node to see whether the write was applied.
     pub fn allows(self, error: &Error) -> bool {
         error.is_transient() && (self == Self::Always || error.outcome() == Outcome::NotDone)
     }
@@ -73,13 +73,14 @@ impl Retry {
         self
     }
 
-    /// Runs `attempt` until it succeeds, fails permanently, or the policy or deadline stops it.
+    /// Runs `attempt` until it succeeds or fails permanently, the policy gives up, or the deadline
+    /// passes.
     ///
     /// An attempt is retried only if it is known not to have been applied. Use
     /// [`run_idempotent`](Self::run_idempotent) for work that is safe to repeat.
     ///
-    /// Operations inside `attempt` should use a client that has no retry policy set, or the retries
-    /// multiply.
+    /// Operations inside `attempt` should use a client that has no retry policy set. Otherwise,
+    /// each attempt makes its own retries.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -163,7 +164,7 @@ impl<P: RetryPolicy + 'static> From<P> for Retry {
     }
 }
 
-/// A timer task on the client's runtime that is aborted on drop.
+/// Aborts a timer task on the client's runtime when dropped.
 struct AbortOnDrop(JoinHandle<()>);
 
 impl Drop for AbortOnDrop {
@@ -213,7 +214,8 @@ impl RetryMode {
         .delay(attempt, Duration::ZERO)
     }
 
-    /// Returns the current time if a custom policy or deadline needs the start time of the call.
+    /// Returns the start time of a call that begins now, or `None` if this mode does not track
+    /// elapsed time. Only custom policies do.
     pub(crate) fn start_time(&self) -> Option<Instant> {
         matches!(self, Self::Policy(_)).then(Instant::now)
     }
@@ -229,10 +231,13 @@ impl RetryMode {
 
     /// Returns whether the standard policy retries `error`.
     ///
-    /// If a write fails with connection or session loss and outcome `NotDone`, it was queued after
-    /// another write that was lost. Retrying could apply it without the earlier one (fs C18).
-    /// `Unreachable` is final because the request has already waited for the full connection
-    /// timeout.
+    /// Two kinds of transient error are not retried:
+    ///
+    /// * A non-idempotent write failed with connection or session loss. Even if its outcome is
+    ///   `NotDone`, it was queued after another write that was lost, so a retry could apply it
+    ///   without the earlier write (fs C18).
+    /// * The error is `Unreachable`, so the request has already waited for the full connection
+    ///   timeout.
     fn standard_allows(retry_when: RetryWhen, error: &Error) -> bool {
         retry_when.allows(error)
             && match error.kind() {
@@ -245,20 +250,20 @@ impl RetryMode {
     }
 }
 
-/// The retries and time remaining for one call, shared by all requests of that operation.
+/// The retries and time that an operation has left. All requests of the operation share one budget.
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     retries: RetryMode,
-    /// The value returned by [`RetryMode::start_time`].
+    /// When the operation started, if tracked. See [`RetryMode::start_time`].
     started_at: Option<Instant>,
     attempt: u32,
-    /// The client's runtime, and the liveness state that signals when it stalls. Backoff timers run
-    /// there because the caller's executor may not provide timers.
+    /// The client's runtime, which runs the backoff timers because the caller's executor may not
+    /// provide any. The `Liveness` reports when that runtime stalls.
     runtime: Option<(Handle, Arc<Liveness>)>,
 }
 
 impl RetryBudget {
-    /// Creates a budget that sleeps on `runtime`. `started_at` comes from
+    /// Creates a budget whose backoff timers run on `runtime`. `started_at` comes from
     /// [`RetryMode::start_time`].
     pub(crate) fn new(
         retries: &RetryMode,
@@ -274,7 +279,8 @@ impl RetryBudget {
         }
     }
 
-    /// Creates a budget that starts now and sleeps on the caller's runtime.
+    /// Creates a budget for an operation that starts now. Its backoff timers run on the caller's
+    /// runtime.
     fn on_current_runtime(retries: RetryMode) -> Self {
         Self {
             started_at: retries.start_time(),
@@ -301,7 +307,8 @@ impl RetryBudget {
         }
     }
 
-    /// Spends one retry and sleeps for the policy's delay, or gives up and returns `error`.
+    /// Decides whether to retry after `error`. If so, counts the retry and sleeps for the policy's
+    /// delay before returning.
     pub(crate) async fn backoff(&mut self, error: Error, retry_when: RetryWhen) -> RetryDecision {
         let delay = match &self.retries {
             RetryMode::Standard if RetryMode::standard_allows(retry_when, &error) => {

@@ -252,8 +252,8 @@ async fn fs_c3_protected_create_does_not_reuse_node_from_expired_session() {
         .protected_with(id)
         .await
         .unwrap();
-    // The replacement UUID keeps the original's version, which callers use to recognize their
-    // nodes.
+    // The replacement UUID must have the same UUID version as the original, because callers use the
+    // version to recognize their nodes.
     let name = created.path.name().unwrap();
     let new_id = protected::id(name).unwrap();
     assert!(new_id != id && new_id.get_version_num() == 8, "{name}");
@@ -384,7 +384,11 @@ async fn requests_pinned_to_session_fail_after_it_expires() {
         (error.outcome(), error.is_transient()),
         (Outcome::NotDone, false)
     );
-    assert_eq!(fake.requests().len(), before, "no request must be sent");
+    assert_eq!(
+        fake.requests().len(),
+        before,
+        "the request must not be sent"
+    );
     client.create("/b", "").await.unwrap();
 }
 

@@ -173,7 +173,8 @@ async fn fs_r18_idempotent_set_data_is_applied_once() {
     );
 }
 
-/// The first attempt may have been applied even though the last one was rejected or never sent.
+/// The outcome must stay unknown, because the first attempt may have been applied even if the last
+/// attempt was rejected or never sent.
 #[tokio::test(start_paused = true)]
 async fn fs_r18_outcome_stays_unknown_when_retry_fails() {
     let fake = FakeServer::start().await;
@@ -305,13 +306,15 @@ async fn guaranteed_delete_does_not_retry_server_errors() {
             .code(),
         Some(ErrorCode::BAD_VERSION)
     );
-    // Any delete queued above would be sent before this one completes.
+    // If a failed delete above had queued a background retry, that retry would be sent before this
+    // delete completes.
     client.delete_in_background(zpath!("/a/b"));
     fake.wait_until("the background delete completes", |fake| {
         fake.children("/a").is_empty()
     })
     .await;
-    // The client detected the missing node without sending a delete for it.
+    // No delete was sent for `/x`, because the client's initial read found that the node was
+    // missing.
     assert_eq!(fake.request_count(OpCode::DELETE), 3);
 }
 
@@ -332,7 +335,8 @@ async fn pipelined_write_is_retried_after_connection_loss_only_if_idempotent() {
     assert_eq!(fake.children("/"), ["third"]);
 }
 
-/// Another client may have created a node at the same path by then.
+/// The delete must not be retried in the next session, because another client may have created a
+/// node at the same path by then.
 #[tokio::test(start_paused = true)]
 async fn guaranteed_delete_is_abandoned_when_its_pinned_session_expires() {
     let fake = FakeServer::start().await;
@@ -346,7 +350,7 @@ async fn guaranteed_delete_is_abandoned_when_its_pinned_session_expires() {
     let error = this_session.delete("/a").guaranteed().await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
     fake.expire_all();
-    // This delete is queued after the session-bound one.
+    // This delete is queued after the delete of `/a`, which is pinned to the expired session.
     client.delete_in_background(zpath!("/b"));
     fake.set_accepting(true);
     fake.wait_until("the background delete completes", |fake| {
@@ -357,8 +361,8 @@ async fn guaranteed_delete_is_abandoned_when_its_pinned_session_expires() {
     assert_eq!(fake.request_count(OpCode::DELETE), 2);
 }
 
-/// `NotReadOnly` is transient: the client looks for a read-write server and may already have found
-/// one.
+/// Background deletes must retry after `NotReadOnly`, because the client is looking for a
+/// read-write server and may already have found one.
 #[tokio::test(start_paused = true)]
 async fn background_delete_is_retried_while_server_is_read_only() {
     let fake = FakeServer::start().await;

@@ -123,7 +123,7 @@ async fn untriggered_watch_survives_reconnect() {
     client.create("/a", "").await.unwrap();
     let (_, changed) = client.get_data("/a").watch().await.unwrap();
     fake.disconnect_all();
-    // The reply arrives on the new connection, so the watches have been restored by then.
+    // Once this sync succeeds, the client has reconnected and restored its watches.
     client.sync("/").await.unwrap();
     fake.update_tree(|tree| tree.set("/a", "x", -1)).unwrap();
     assert_eq!(
@@ -146,8 +146,8 @@ async fn fs_c9_watch_is_set_when_read_is_retried_after_lost_reply() {
     );
 }
 
-/// While the consumer stalls for two session timeouts, pings must continue and no event may be
-/// lost.
+/// The consumer reads no events for two session timeouts. Pings must continue during that time, and
+/// no event may be lost.
 #[tokio::test(start_paused = true)]
 async fn fs_c12_unread_watch_events_do_not_block_session() {
     let fake = FakeServer::start().await;
@@ -164,8 +164,8 @@ async fn fs_c12_unread_watch_events_do_not_block_session() {
     for _ in 0..changes {
         fake.update_tree(|tree| tree.set("/a", "x", -1)).unwrap();
     }
-    // Only pings are exchanged from here on. If their replies were blocked, the client would drop
-    // the connection and the watch would report a gap.
+    // Only pings are exchanged from here on. If the unread events blocked the ping replies, the
+    // client would drop the connection and the watch would report a `Gap` event.
     let start = tokio::time::Instant::now();
     fake.wait_until("two session timeouts have elapsed", |_| {
         start.elapsed() >= timeout * 2

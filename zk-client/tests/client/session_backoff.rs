@@ -11,10 +11,12 @@ use zk_client::{Client, ErrorCode, EventKind, OpCode};
 use crate::support::connect;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// The delay doubles from 200 ms to 5 s, half of it random, which gives about 20 handshakes per
-/// minute. A constant delay would give 1200.
+/// An upper bound on reconnect attempts per minute while the client is backing off.
+///
+/// The delay doubles from 200 ms to 5 s, and half of each delay is random jitter. This gives about
+/// 20 handshakes per minute, compared to 1200 without backoff.
 const MAX_HANDSHAKES_PER_MINUTE: usize = 30;
-/// The maximum backoff plus the reconnect jitter.
+/// The longest expected wait before a reconnect: the maximum backoff plus the reconnect jitter.
 const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(5_200);
 
 /// Asserts that the client backs off for a minute and reconnects once `recover` fixes the server.

@@ -51,7 +51,8 @@ async fn fs_c16_closing_client_ends_its_session_and_its_watches_and_tasks() {
     wait_for_task_count(before).await;
 }
 
-/// Otherwise a listener would wait forever while any client handle exists.
+/// If the stream did not end on close, a listener would wait for as long as any client handle
+/// exists.
 #[tokio::test(start_paused = true)]
 async fn background_error_stream_ends_on_close() {
     let fake = FakeServer::start().await;
@@ -149,7 +150,7 @@ async fn fs_c16_close_terminates_despite_pending_requests_or_connection_faults()
         (error.op(), error.outcome()),
         (OpCode::CLOSE_SESSION, Outcome::Unknown)
     );
-    // A close during a reconnect is sent on the next connection.
+    // If `close` is called during a reconnect, the close request is sent on the next connection.
     let client = connect(&fake).await;
     let closes = fake.request_count(OpCode::CLOSE_SESSION);
     fake.disconnect_all();

@@ -17,7 +17,8 @@ fn start_server() -> (Runtime, FakeServer) {
     (server_runtime, fake)
 }
 
-/// Connects a client with a dedicated thread from a current-thread runtime.
+/// Creates a current-thread runtime and uses it to connect a client that has a dedicated session
+/// thread.
 fn connect(fake: &FakeServer) -> (Runtime, Client) {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let builder = Client::builder(fake.addr.to_string()).unwrap();

@@ -16,7 +16,8 @@ use zk_client::{
 /// An upper bound on the size of the create requests in this file.
 const MAX_FRAME_BYTES: usize = 100;
 
-/// TLS and other buffered streams may accept bytes without sending them.
+/// The client must flush its writes, because TLS and other buffered streams may accept bytes
+/// without sending them.
 #[tokio::test]
 async fn buffered_custom_stream_is_flushed() {
     let fake = FakeServer::start().await;
@@ -89,7 +90,8 @@ async fn fs_c1_session_survives_disconnect_at_every_request_byte() {
         proxy.disconnect_after_bytes(Direction::ToServer, bytes);
         replied.push(create_and_check(&fake, &client, &proxy, &format!("/n{bytes:03}")).await);
     }
-    // The create fails until the whole request gets through, and always succeeds from then on.
+    // The create fails while the proxy disconnects in mid-request, and always succeeds once the
+    // byte limit covers the whole request.
     let first_success = replied.iter().position(|ok| *ok).unwrap();
     assert!(
         first_success > 40 && replied[first_success..].iter().all(|ok| *ok),
@@ -173,7 +175,8 @@ async fn locally_expired_session_is_replaced() {
         *state == SessionState::Suspended { session }
     })
     .await;
-    // The first request is bound to this session. The second one waits for the next session.
+    // The first request is pinned to this session, so it fails on expiry. The second request is not
+    // pinned and waits for the next session.
     let bound = client.with_session(session);
     let (bound_result, _) = tokio::join!(
         bound.exists("/").send(),
@@ -296,7 +299,7 @@ async fn fs_c17_client_moves_from_read_only_to_read_write_server() {
     assert_ne!(
         read_write_state.session_id(),
         Some(session),
-        "the read-write server does not know the read-only session"
+        "the read-write server should have started a new session"
     );
     assert!(!client.healthy_for().is_zero() && !client.safe_for().is_zero());
     // The watch carries over to the new session.
@@ -329,7 +332,8 @@ async fn fs_k3_safe_for_stays_positive_while_disconnected() {
         "{disconnected:?}"
     );
     assert_eq!(client.healthy_for(), Duration::ZERO);
-    // `safe_for` drops to zero on close, even though no server is reachable to confirm it.
+    // `safe_for` drops to zero as soon as the client is closed, even though no server is reachable
+    // to confirm the close.
     let closing = client.clone();
     let closing = tokio::spawn(async move { closing.close().await });
     wait_for_state(&client, |state| *state == SessionState::Closed).await;

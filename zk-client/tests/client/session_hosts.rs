@@ -1,4 +1,5 @@
-//! Races between host list updates and timers, which the scripted core tests cannot reproduce.
+//! Races between host list updates and timers. The scripted tests of the session state machine
+//! cannot reproduce these races.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -6,8 +7,9 @@ use std::time::Duration;
 use tokio::io::DuplexStream;
 use zk_client::{Client, Host};
 
-/// The runtime's timer may fire up to a millisecond late. The overdue connection attempt is then
-/// processed together with the update, and must not refer to the old list.
+/// The runtime's timer may fire up to a millisecond late. If the host list is updated in that
+/// window, the client handles the update and the overdue connection timeout together. It must not
+/// use the old list afterwards.
 #[tokio::test(start_paused = true)]
 async fn client_uses_new_hosts_if_update_races_with_connect_timeout() {
     let old: Vec<_> = (1..=10).map(|number| format!("old{number}")).collect();

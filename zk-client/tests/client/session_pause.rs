@@ -35,22 +35,23 @@ async fn fs_k3_session_loss_is_reported_before_any_reply_after_long_pause() {
         tokio::task::yield_now().await;
     }
     stall(SESSION_TIMEOUT * 2).await;
-    // The loss is visible before the session task has had a chance to run.
+    // The session is reported as lost even before the session task runs again.
     assert_eq!(client.state(), SessionState::Lost { session });
-    // A reply received before the pause may be delivered, but one that arrived during the pause may
-    // not.
+    // The read can succeed only if its reply was received before the pause. A reply that arrived
+    // during the pause must be discarded.
     if let Err(error) = read.await.unwrap() {
         assert!(matches!(error.kind(), ErrorKind::SessionExpired), "{error}");
     }
-    // A request that succeeds after the pause runs in a new session, and the loss is reported
-    // first.
+    // The next request succeeds in a new session. The state stream reports the loss of the old
+    // session before the new connection.
     client.exists("/").await.unwrap();
     assert_ne!(client.session_id(), session);
     assert_eq!(states.next().await, Some(SessionState::Lost { session }));
     assert!(states.next().await.unwrap().is_connected());
 }
 
-/// The session has not expired by the client's clock, but the client cannot rely on it either.
+/// The pause is shorter than the session timeout, so the session has not expired. However, the
+/// client must not report it as healthy until a server replies again.
 #[tokio::test(start_paused = true)]
 async fn fs_k3_session_is_unhealthy_after_short_pause_until_next_reply() {
     let fake = FakeServer::start().await;

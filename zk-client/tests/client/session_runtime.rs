@@ -1,6 +1,6 @@
-//! Clients whose runtime shuts down or stalls while handles still exist.
+//! Tests of clients whose runtime shuts down or stalls while client handles still exist.
 //!
-//! On shutdown, the client closes the session after all submitted requests and notifies every
+//! On shutdown, the client sends all submitted requests, closes the session, and notifies every
 //! waiter. If the runtime stalls, calls fail instead of waiting forever.
 
 use std::io;
@@ -88,7 +88,8 @@ fn fs_c16_pending_requests_are_sent_before_runtime_shutdown_closes_session() {
     }
 }
 
-/// This typically happens when tests, each with a separate runtime, share a client in a `static`.
+/// A client typically outlives its runtime when several tests share it through a `static`, because
+/// each test has a separate runtime.
 #[test]
 fn call_after_runtime_shutdown_fails_with_explanation() {
     let (server_runtime, fake) = start_server();
@@ -168,7 +169,8 @@ fn fs_c16_runtime_shutdown_notifies_all_waiters() {
             assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
             let error = client.add_auth("digest", "a:b").await.unwrap_err();
             assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
-            // No server confirmed the close, so both the pending call and a later one fail.
+            // No server confirmed the close, so the pending `close` call fails. A second call fails
+            // as well.
             for error in [
                 closing.await.unwrap_err(),
                 client.close().await.unwrap_err(),
@@ -267,7 +269,8 @@ fn connect_on_idle_runtime(
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let builder = Client::builder(addr.to_string()).unwrap();
     let client = runtime.block_on(async {
-        // Unlike `connect`, this does not race the short timeouts that the tests set.
+        // Use `start`, because `connect` could fail on the short connection timeouts that some
+        // tests set.
         let client = options(builder).start().unwrap();
         let mut states = client.state_changes();
         with_timeout(states.wait_for(|state| state.is_connected()))
@@ -323,8 +326,8 @@ fn calls_time_out_when_runtime_is_not_driven() {
     let error = block_on(client.create("/b", "").send()).unwrap_err();
     assert_eq!(assert_stalled(&error), Outcome::NotDone);
     assert_eq!((error.op(), error.path()), (OpCode::CREATE2, Some("/b")));
-    // Once the runtime is driven again, the client works and never sends the requests that it
-    // reported as not done.
+    // Once the runtime is driven again, new requests succeed. The requests that failed with
+    // `NotDone` are never sent.
     runtime.block_on(client.create("/c", "").send()).unwrap();
     assert_eq!(fake.children("/"), ["c"]);
     assert_eq!(fake.requests().len(), before.len() + 1);
@@ -374,7 +377,7 @@ fn fs_k3_session_expiry_is_reported_while_runtime_is_stalled() {
         let stream = client.watch("/").await.unwrap();
         (one_shot, stream)
     });
-    // Shorten the session only now, so that it cannot expire during the setup.
+    // Shorten the session timeout only now, so that the session cannot expire during the setup.
     proxy.override_session_timeout(Duration::from_millis(600));
     proxy.disconnect_all();
     let resumed = runtime.block_on(with_timeout(events.wait_for(|state| state.is_connected())));

@@ -15,7 +15,8 @@ use zk_client::{
     Client, ClientBuilder, CreateMode, Error, ErrorKind, EventKind, ExpiryPolicy, WatcherType,
 };
 
-/// How long to wait for a call or stream to terminate. Some do so only after the session timeout.
+/// How long to wait for a call or stream to terminate. In some cases, termination takes a full
+/// session timeout.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -116,7 +117,7 @@ fn retry_run_call(client: &Client) -> (&'static str, Call) {
     ("Retry::run", Box::pin(run))
 }
 
-/// Tasks that consume watches and streams until these terminate.
+/// Tasks that each read from a watch or stream until it ends.
 struct Subscribers {
     tasks: JoinSet<()>,
 }
@@ -140,7 +141,8 @@ impl Subscribers {
         Self { tasks }
     }
 
-    /// Subscribes to the state stream, which outlives sessions and ends only with the client.
+    /// Subscribes to the client's state changes. This stream survives session expiry and ends only
+    /// when the client closes.
     fn watch_client_state(&mut self, client: &Client) {
         let mut states = client.state_changes();
         self.tasks
@@ -320,8 +322,8 @@ async fn calls_and_streams_terminate_when_their_session_expires() {
             let context = format!("{outage}, expiry detected by {detected_by}");
             let fake = FakeServer::start().await;
             let client = builder_without_connection_timeout(&fake);
-            // A client that starts a new session would keep retrying, so the retrying calls use a
-            // client that closes on expiry.
+            // Calls that retry forever would continue in a new session, so run them on a client
+            // that closes when its session expires.
             let closing_client = client
                 .on_expiry(ExpiryPolicy::Close)
                 .connect()
@@ -347,7 +349,8 @@ async fn calls_and_streams_terminate_when_their_session_expires() {
                 fake.expire_all();
                 fake.set_accepting(true);
             }
-            // In-flight requests fail with the connection, before the client detects the expiry.
+            // In-flight requests fail with `ConnectionLost`, because the connection drops before
+            // the client detects the expiry.
             let is_expired_or_lost = |kind: &ErrorKind| {
                 matches!(kind, ErrorKind::SessionExpired | ErrorKind::ConnectionLost)
             };
@@ -390,8 +393,8 @@ async fn calls_blocked_on_full_queue_fail_on_close_or_expiry() {
         if closed {
             client.close().await.unwrap_err();
         }
-        // Without a close, the calls fail when the session expires locally or the connection is
-        // lost.
+        // If the client was not closed, the calls fail when the session expires locally or the
+        // connection is lost.
         let is_expected = |kind: &ErrorKind| match kind {
             ErrorKind::Closed => closed,
             ErrorKind::SessionExpired | ErrorKind::ConnectionLost => !closed,

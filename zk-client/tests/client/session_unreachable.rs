@@ -108,8 +108,10 @@ async fn fs_c5_silent_server_is_reported_as_unreachable() {
     );
 }
 
-/// Returns a builder for a client whose connector passes the server end of each in-memory stream to
-/// `accept`. The handshake completes only if `accept` serves that stream.
+/// Returns a builder for a client that connects over in-memory streams.
+///
+/// The server end of each new stream is passed to `accept`. The handshake completes only if
+/// `accept` runs a server on that stream.
 fn in_memory(
     accept: impl Fn(DuplexStream) -> std::io::Result<()> + Send + Sync + 'static,
 ) -> zk_client::ClientBuilder {
@@ -143,8 +145,8 @@ async fn connection_timeout_defaults_to_15_seconds() {
         unreachable_reason(&error).contains("connected, but the handshake timed out")
             || unreachable_reason(&error).contains("no response yet")
     );
-    // With a retry policy, each attempt waits for the full timeout, and a deadline bounds the
-    // total.
+    // With a retry policy, each attempt waits for the full connection timeout. Adding a deadline
+    // limits the total time.
     let start = Instant::now();
     let second = Duration::from_secs(1);
     let retrying = client.with_retry(Retry::new(RetryNTimes::new(2, second)));
@@ -197,7 +199,7 @@ async fn queued_requests_all_fail_after_one_connection_timeout() {
         );
     }
     assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);
-    // The failed requests are never sent, but a new request is.
+    // After the network recovers, a new request succeeds and the failed requests are never sent.
     up.store(true, std::sync::atomic::Ordering::SeqCst);
     client.create("/now", "").await.unwrap();
     assert_eq!(client.session_id(), session);

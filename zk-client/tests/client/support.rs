@@ -7,7 +7,8 @@ use testkit::proxy::Proxy;
 use zk_client::retry::{BoundedExponentialBackoff, Retry};
 use zk_client::{Client, ClientBuilder};
 
-/// Returns a builder for a client behind an in-memory proxy, which works on the paused clock.
+/// Returns a builder for a client that connects through an in-memory proxy. Unlike real sockets,
+/// the proxy works with paused time.
 pub(crate) fn builder_via(proxy: Proxy) -> ClientBuilder {
     let builder = Client::builder("in-memory").unwrap().seed(testkit::seed());
     builder.connector(move |_| {

@@ -33,10 +33,11 @@ newtype_field!(ServerId, i64);
 /// The format version of an [`InitialMessage`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ProtocolVersion {
-    /// A single address. Supported by every release since 3.5.
+    /// The message carries a single address. Supported by every release since 3.5.
     #[default]
     V1,
-    /// Multiple addresses separated by `|`. Requires `multiAddress.enabled` on all members.
+    /// The message carries multiple addresses separated by `|`. Requires `multiAddress.enabled` on
+    /// all members.
     V2,
 }
 

@@ -18,7 +18,8 @@ use crate::jute::{Encode, Field, Reader, record};
 /// The placeholder for packets that do not use the zxid field.
 const NO_ZXID: Zxid = Zxid(-1);
 
-/// A message between a leader (or a member relaying for it) and a learner.
+/// A message exchanged between a learner and the leader, or a member that relays the leader's
+/// messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum QuorumMessage {
     /// REQUEST: a learner forwards a client request. The resulting transaction serves as the reply.
@@ -29,8 +30,8 @@ pub enum QuorumMessage {
     Proposal(Zxid, Bytes),
     /// ACK: a follower has persisted the transaction.
     ///
-    /// A zxid with counter 0 instead acknowledges NEWLEADER, covering the history before that
-    /// epoch.
+    /// If the zxid's counter is 0, the message acknowledges NEWLEADER instead. The follower has
+    /// then persisted all transactions from earlier epochs.
     Ack(Zxid),
     /// COMMIT: the leader has committed the transaction.
     Commit(Zxid),
@@ -52,7 +53,8 @@ pub enum QuorumMessage {
     /// INFORMANDACTIVATE: the observer's equivalent of COMMITANDACTIVATE, which also carries the
     /// transaction.
     InformAndActivate(Zxid, ServerId, Bytes),
-    /// NEWLEADER: the leader has sent the initial history of the new epoch.
+    /// NEWLEADER: the leader has sent all the transactions that the learner needs to join the new
+    /// epoch.
     ///
     /// The payload is the leader's ensemble configuration.
     NewLeader(Zxid, Bytes),
@@ -60,20 +62,24 @@ pub enum QuorumMessage {
     FollowerInfo(Zxid, LearnerInfo),
     /// OBSERVERINFO: an observer identifies itself and reports its last accepted epoch.
     ObserverInfo(Zxid, LearnerInfo),
-    /// UPTODATE: a quorum has the epoch's initial history, so the learner may serve clients.
+    /// UPTODATE: a quorum has synchronized with the new leader, so the learner may start serving
+    /// clients.
     UpToDate,
-    /// DIFF: the learner's log is a prefix of the leader's history, and the missing transactions up
-    /// to this zxid follow.
+    /// DIFF: the learner's log is a prefix of the leader's history. The leader next sends the
+    /// missing transactions, up to this zxid.
     Diff(Zxid),
     /// TRUNC: the learner must discard all transactions after this zxid.
     Trunc(Zxid),
-    /// SNAP: a snapshot follows, which replaces the learner's state.
+    /// SNAP: the leader next sends a snapshot, which replaces the learner's state.
     Snap(Zxid),
-    /// LEADERINFO: the proposed epoch, the leader's protocol version and any extension bytes.
-    LeaderInfo(Zxid, i32, Bytes),
-    /// ACKEPOCH: the learner's last logged zxid and current epoch.
+    /// LEADERINFO: the leader proposes a new epoch.
     ///
-    /// The epoch is `None` if the learner had already accepted the proposed epoch.
+    /// The fields are the epoch (as a zxid), the leader's protocol version and any trailing bytes.
+    LeaderInfo(Zxid, i32, Bytes),
+    /// ACKEPOCH: the learner acknowledges the proposed epoch, and reports its last logged zxid and
+    /// its current epoch.
+    ///
+    /// The current epoch is `None` if the learner had already accepted the proposed epoch.
     AckEpoch(Zxid, Option<i32>),
     /// A packet of an unknown type, such as one from a newer protocol version. Receivers should
     /// ignore it.

@@ -142,8 +142,8 @@ impl PacketDecoder {
     }
 }
 
-/// Returns the length or count at `offset`, treating null as 0, or `None` if it has not arrived
-/// yet.
+/// Reads the length or count at `offset` without consuming it. Returns 0 for null, and `None` if
+/// the bytes have not arrived yet.
 pub(super) fn peek_length(
     buffer: &[u8],
     offset: usize,

@@ -1,4 +1,5 @@
-//! Incremental decoding of the snapshot that follows a SNAP packet and has no length prefix.
+//! Incremental decoding of the snapshot that follows a SNAP packet. The snapshot has no length
+//! prefix.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -119,8 +120,8 @@ impl SnapshotDecoder {
         Ok(Some(SnapshotChunk::Records(records.freeze())))
     }
 
-    /// Scans the records of a table that have arrived so far. Returns `true` if the table is
-    /// complete.
+    /// Scans as much of the session table or ACL table as has arrived. Returns `true` if the table
+    /// is complete.
     fn scan_table(
         &mut self,
         buffer: &[u8],
@@ -174,7 +175,7 @@ fn acl_end(buffer: &[u8], offset: usize) -> Result<Option<usize>, DecodeError> {
 
 /// Returns the end offset of the node at `offset`, or `None` if it is incomplete.
 ///
-/// The terminator after the last node consists of only the path `/`.
+/// The last node is followed by an end marker, which has the path `/` and no other fields.
 fn node_end(buffer: &[u8], offset: usize) -> Result<Option<usize>, DecodeError> {
     let Some(path_len) = peek_length(buffer, offset, "Snapshot", "path", MAX_FIELD_BYTES)? else {
         return Ok(None);

@@ -69,7 +69,7 @@ impl Password {
 
 impl std::fmt::Debug for Password {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The session id and password are enough to hijack the session.
+        // Hide the password, because anyone who knows it and the session id can hijack the session.
         f.write_str(if self.0.is_some() { "<hidden>" } else { "null" })
     }
 }

@@ -14,7 +14,8 @@ use crate::jute::{Decode, Encode, Reader, Ustring, put_vector, record};
 use crate::stat::Stat;
 
 record! {
-    /// The header that precedes each operation or result in a multi and terminates the list.
+    /// The header that precedes each operation or result in a multi. A final header marks the end
+    /// of the list.
     #[derive(Copy, Hash)]
     pub struct MultiHeader {
         /// The operation type; -1 for an error result and for the end marker.
@@ -35,9 +36,11 @@ impl MultiHeader {
     };
 }
 
-/// The body of the multi that `zk-client` commits to confirm its session with a quorum.
+/// The encoded body of the multi request that `zk-client` sends to confirm that a quorum still
+/// recognizes its session.
 ///
-/// It checks `/zookeeper/config`, which is world-readable by default, against any version.
+/// The multi contains a single `check` of `/zookeeper/config` that accepts any version. That node
+/// is world-readable by default.
 pub const QUORUM_HEARTBEAT: &[u8] =
     b"\0\0\0\x0d\0\xff\xff\xff\xff\0\0\0\x11/zookeeper/config\xff\xff\xff\xff\xff\xff\xff\xff\x01\xff\xff\xff\xff";
 

@@ -114,8 +114,8 @@ impl<'a> Decode<'a> for CreateTxn<'a> {
             data: reader.buffer("data")?,
             acl: Acl::read_vector(reader, "acl")?,
             ephemeral: reader.boolean("ephemeral")?,
-            // The legacy record ends here. Like Apache ZooKeeper, detect it by reaching the end of
-            // the input.
+            // Records written by old releases end here. Like Apache ZooKeeper, treat the remaining
+            // field as absent if there is no more input.
             parent_cversion: match reader.remaining() {
                 0 => None,
                 _ => Some(reader.int("parentCVersion")?),
@@ -151,7 +151,8 @@ pub enum Txn<'a> {
     CloseSession {
         /// The full paths of the ephemeral nodes to delete.
         ///
-        /// Old releases omit the list. `None` means every node that the session owns.
+        /// Old releases omit the list. If it is `None`, all of the session's ephemeral nodes are
+        /// deleted.
         paths: Option<Vec<Ustring<'a>>>,
     },
     /// Creates a node; logged as type 1 (`create`).
@@ -230,7 +231,8 @@ impl<'a> Txn<'a> {
                 timeout: reader.int("timeOut")?,
             },
             OpCode::CLOSE_SESSION => Self::CloseSession {
-                // The body may be absent, in which case either nothing or only a digest remains.
+                // Old releases omit the path list. In that case the remaining input is either empty
+                // or just a digest.
                 paths: match reader.remaining() {
                     0 | super::TxnDigest::LENGTH => decode_optional_paths_to_delete(reader)?,
                     _ => decode_paths_to_delete(reader)?.or_else(|| Some(Vec::new())),
@@ -282,8 +284,9 @@ impl<'a> Txn<'a> {
 
 /// Decodes a `closeSession` body when the remaining input is empty or exactly the size of a digest.
 ///
-/// Twelve bytes could be either a digest or a path list. A digest starts with its version (2),
-/// whereas a 12-byte list with a count of 2 would hold two empty paths, which are invalid.
+/// Twelve bytes could be either a digest or a path list, so the first integer decides. A digest
+/// starts with its version, 2. A valid 12-byte list never starts with a count of 2, because both of
+/// its paths would have to be empty.
 fn decode_optional_paths_to_delete<'a>(
     reader: &mut Reader<'a>,
 ) -> Result<Option<Vec<Ustring<'a>>>, DecodeError> {
@@ -300,8 +303,8 @@ fn decode_optional_paths_to_delete<'a>(
 
 /// Decodes the paths of a closing session's ephemeral nodes.
 ///
-/// Empty and null paths are rejected: no node has such a path, and a list of two would re-encode to
-/// bytes that decode as a digest.
+/// Empty and null paths are rejected. No node has such a path, and a list of two such paths would
+/// be mistaken for a digest after re-encoding.
 fn decode_paths_to_delete<'a>(
     reader: &mut Reader<'a>,
 ) -> Result<Option<Vec<Ustring<'a>>>, DecodeError> {
@@ -333,8 +336,8 @@ impl Encode for Txn<'_> {
             Self::Check(txn) => txn.encode(out),
             Self::Multi(txns) => put_vector(out, Some(txns), |out, txn| {
                 put_int(out, txn.op().0);
-                // The body is a length-prefixed buffer whose length is known only after encoding
-                // it.
+                // The body's length is not known until it has been encoded, so fill in the length
+                // prefix afterward, as for a frame.
                 let mark = crate::frame::begin_frame(out);
                 txn.encode(out);
                 crate::frame::end_frame(out, mark);

@@ -5,7 +5,8 @@ use crate::ids::{SessionId, Xid, Zxid};
 use crate::jute::record;
 
 record! {
-    /// The header of a transaction, which identifies its originating request and zxid (32 bytes).
+    /// The 32-byte header of a transaction, which holds its zxid and identifies the request that
+    /// caused it.
     #[derive(Copy, Hash)]
     pub struct TxnHeader {
         /// The session that sent the request.

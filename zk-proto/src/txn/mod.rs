@@ -57,8 +57,8 @@ pub fn decode_txn(payload: &Bytes) -> Result<(TxnHeader, Txn<'_>, Option<TxnDige
     let mut reader = Reader::new(payload, "Txn");
     let header = TxnHeader::decode(&mut reader)?;
     let txn = Txn::decode(header.op, &mut reader)?;
-    // Error transactions and those written by releases before 3.6 have no digest. Like Apache
-    // ZooKeeper, read one only if at least 12 bytes remain.
+    // Error transactions, and transactions written by releases before 3.6, have no digest. Like
+    // Apache ZooKeeper, read a digest only if at least 12 bytes remain.
     let digest = if reader.remaining() >= TxnDigest::LENGTH {
         Some(TxnDigest::decode(&mut reader)?)
     } else {

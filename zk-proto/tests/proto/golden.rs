@@ -13,8 +13,8 @@ const FRAMES: &str = include_str!("../data/golden-frames.jsonl");
 /// Requests that the decoder must reject because they are truncated or contain an invalid
 /// operation.
 ///
-/// The other captured MARSHALLINGERROR requests are well formed; the server rejected them for their
-/// content, such as a null path or an invalid mode.
+/// The other captured requests that failed with MARSHALLINGERROR are well formed. The server
+/// rejected them for their content, such as a null path or an invalid mode.
 const MALFORMED: &[&str] = &[
     "create/MARSHALLINGERROR-truncated-body/request",
     "multiRead/MARSHALLINGERROR-bad-op/request",
@@ -229,8 +229,8 @@ fn response_body_json(response: &Response<'_>) -> Value {
     }
 }
 
-/// Looks up an opcode by its Java name. Replies do not carry their opcode, so the golden file names
-/// it.
+/// Looks up an opcode by its Java name. Replies do not carry an opcode, so the golden file records
+/// the opcode's name for each reply.
 fn opcode_by_name(name: &str) -> OpCode {
     (-11..=107)
         .map(OpCode)
@@ -244,8 +244,8 @@ fn insert_non_null(map: &mut Map<String, Value>, key: &str, value: Value) {
     }
 }
 
-/// Decodes a frame as the kind named in `expected`, and returns its fields as JSON along with the
-/// re-encoded bytes.
+/// Decodes a frame as the record type that `expected` specifies. Returns the decoded fields as
+/// JSON, and the re-encoded bytes.
 fn decode(expected: &Value, frame: &Bytes) -> Result<(Value, BytesMut), zk_proto::DecodeError> {
     let mut reader = Reader::new(frame, "frame");
     let mut out = BytesMut::new();

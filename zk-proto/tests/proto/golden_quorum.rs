@@ -167,8 +167,8 @@ fn check_packet(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
     encoded
 }
 
-/// Checks the snapshot that follows a SNAP packet: snapshot file records terminated by the path
-/// `/`.
+/// Checks the snapshot that follows a SNAP packet. It contains the same records as a snapshot file,
+/// and the path `/` marks the end of the nodes.
 fn check_snapshot(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
     let mut reader = Reader::new(frame, "Snapshot");
     let sessions = reader.vector("sessions", SessionEntry::decode).unwrap();

@@ -86,8 +86,10 @@ impl DistributedBarrier {
 
     /// Removes the barrier and releases all waiters. Succeeds if it is not set.
     ///
-    /// A retry after a lost reply does not remove a barrier that another client has set again,
-    /// unless that happens between the retry's [check](zk_client::Delete::czxid) and its delete.
+    /// If the reply is lost, the request is retried. The retry first
+    /// [checks](zk_client::Delete::czxid) whether another client has set the barrier again, and if
+    /// so leaves it in place. A barrier that is set between this check and the delete is still
+    /// removed.
     ///
     /// # Errors
     ///
@@ -103,7 +105,7 @@ impl DistributedBarrier {
         removed.map_err(|error| Error::from_client(self.path(), error))
     }
 
-    /// Waits until the barrier is not set.
+    /// Waits until the barrier is removed, or returns immediately if it is not set.
     ///
     /// The wait continues across connection loss and session expiry.
     ///
@@ -119,10 +121,10 @@ impl DistributedBarrier {
         self.wait_with(&WaitTimeout::default()).await.map(drop)
     }
 
-    /// Waits until the barrier is not set, for at most `timeout`.
+    /// Waits like [`wait`](Self::wait), for at most `timeout`.
     ///
-    /// Returns `false` if the barrier is still set at the timeout, or if no server has confirmed
-    /// that it is gone.
+    /// Returns `false` if the barrier is still set when the timeout expires, or if no server has
+    /// confirmed its removal by then.
     ///
     /// # Errors
     ///

@@ -58,16 +58,18 @@ const MEMBERS_NODE: &str = "members";
 /// including the time between waits. You can choose what happens when a member is lost:
 ///
 /// * By default, the other members wait for a replacement. The next client to join takes the free
-///   slot and must arrive in the current generation. Surplus clients wait in `join` as spares.
+///   slot, and the current generation completes only after that client has arrived too. Extra
+///   clients wait in `join` as spares.
 /// * With [`break_on_loss`](CyclicBarrierBuilder::break_on_loss), the generation is *broken*.
 ///   [`wait`](CyclicMember::wait) returns [`BarrierBroken`](ErrorKind::BarrierBroken) to every
 ///   member, whether it is already waiting or arrives later, so that all members know to repeat the
 ///   step. The next `wait` is for the next generation, which still needs a replacement member.
 ///
 /// A `wait` that times out or is canceled only withdraws that member's arrival. The others keep
-/// waiting, and the member can arrive again. If the generation passed before the arrival was
-/// withdrawn, the member's next `wait` returns it immediately. Java's `CyclicBarrier` breaks on a
-/// timeout instead. To get that behavior, have the member leave.
+/// waiting, and the member can arrive again. If the generation completed before the arrival was
+/// withdrawn, the member's next `wait` returns that generation immediately. This differs from
+/// Java's `CyclicBarrier`, which breaks when a wait times out. To get Java's behavior, make the
+/// member leave after a timeout.
 ///
 /// A member that has been replaced cannot interfere with the others. Its `wait` returns
 /// [`Lost`](ErrorKind::Lost), and it can join again.
@@ -131,8 +133,10 @@ impl CyclicBarrierBuilder {
     }
 }
 
-/// A failed barrier operation: either a generic attempt failure, or a barrier-specific error to
-/// return to the caller.
+/// An error from a barrier operation.
+///
+/// This is either an `AttemptError`, as in other recipes, or a barrier-specific error that is
+/// returned to the caller.
 pub(super) enum BarrierError {
     Attempt(AttemptError),
     Rejected(ErrorKind),
@@ -240,7 +244,7 @@ impl CyclicBarrier {
         }
     }
 
-    /// Attempts to join within a single session.
+    /// Attempts to join the barrier in the current session. Fails if that session ends.
     async fn try_join(&self, deadline: &WaitTimeout) -> Result<Option<CyclicMember>, BarrierError> {
         let mut connection = ConnectionMonitor::new(&self.client);
         let Some(session) = connection.wait_connected().await.session() else {
@@ -257,8 +261,8 @@ impl CyclicBarrier {
                     _ => continue,
                 }
             };
-            // Read the progress after the member list. If no member has joined since, no further
-            // generation can have passed.
+            // Read the generation after the member list. Unless another member joins in the
+            // meantime, no further generation can complete after this read.
             let progress = match client.get_data(self.path()).send().await {
                 Ok(node) => node,
                 Err(error) if error.is_no_node() => continue,
@@ -301,7 +305,8 @@ impl CyclicBarrier {
             // A version check alone would also match a `members` node that was deleted and
             // recreated.
             if stat.num_children == 0 {
-                // Delete is the only operation that can assert that a node has no children.
+                // A delete is the only way for a multi to require that a node has no children, so
+                // delete the node and recreate it.
                 multi.delete(&self.members_path).version(stat.version);
                 let create = multi.create(&self.members_path, config.to_string());
                 create.mode(CreateMode::Container);
@@ -319,8 +324,8 @@ impl CyclicBarrier {
                     .set_data(self.path(), progress.to_string())
                     .version(progress_version);
             } else {
-                // The server may have deleted both containers since the read, and new members may
-                // have restarted at generation 0.
+                // Since the read, the server may have deleted the barrier's empty container nodes,
+                // and new members may have started again at generation 0.
                 let _ = multi.check(self.path()).version(progress_version);
             }
             let _ = multi
@@ -349,7 +354,8 @@ impl CyclicBarrier {
     /// Reads the barrier's config and member list. Returns `None` if the `members` node does not
     /// exist.
     ///
-    /// Members may leave after the read without changing the node's version.
+    /// A departing member does not change the node's version, so a version check does not prove
+    /// that the list is still current.
     pub(super) async fn read_members(
         &self,
         client: &Client,

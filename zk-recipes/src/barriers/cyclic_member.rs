@@ -1,11 +1,11 @@
-//! The member side of a [`CyclicBarrier`]: arriving and completing generations.
+//! The member side of a [`CyclicBarrier`]: arriving at the barrier and completing generations.
 //!
 //! This module performs the I/O, and [`cyclic_rules`](super::cyclic_rules) makes the decisions. A
 //! member sends all its requests in one session, and loses its slot when that session ends.
 //!
-//! In each generation, a member creates an arrival node, reads the barrier's progress with a watch,
-//! and reads it again when the watch fires. The first member to see that all members have arrived
-//! completes the generation with a multi that also deletes the arrival nodes.
+//! In each generation, a member creates an arrival node and then watches the barrier's node, which
+//! stores the current generation. The first member to see that all members have arrived completes
+//! the generation with a multi that also deletes the arrival nodes.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::kit::connection::ConnectionMonitor;
 use crate::kit::node::OwnedNode;
 use crate::kit::wait_timeout::WaitTimeout;
 
-/// A generation that all members have passed, returned by [`CyclicMember::wait`].
+/// A generation in which all members reached the barrier, returned by [`CyclicMember::wait`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PassedGeneration {
@@ -33,9 +33,11 @@ pub struct PassedGeneration {
     /// It increases by one per generation, including broken ones, for as long as the barrier has
     /// members.
     pub generation: u64,
-    /// Whether this member completed the generation.
+    /// Whether this member is the leader of the generation, that is, the member that marked it as
+    /// complete.
     ///
-    /// This is `true` for exactly one member, which can perform any once-per-generation work.
+    /// This is `true` for exactly one member, which can perform any work that must happen once per
+    /// generation.
     pub is_leader: bool,
 }
 
@@ -50,9 +52,10 @@ pub struct CyclicMember {
     client: Client,
     connection: ConnectionMonitor,
     node: OwnedNode,
-    /// The next generation for this member to pass.
+    /// The generation that this member waits for next.
     generation: u64,
-    /// The number of arrival attempts in the current generation.
+    /// The number of times this member has tried to create an arrival node in the current
+    /// generation.
     attempts: u64,
 }
 
@@ -119,9 +122,9 @@ impl CyclicMember {
 
     /// Waits until all members have arrived, for at most `timeout`.
     ///
-    /// On timeout, withdraws this member's arrival and returns `None`. It also returns `None` if
-    /// the client is disconnected, in which case the generation may still pass and the next call
-    /// returns it immediately.
+    /// On timeout, withdraws this member's arrival and returns `None`. If the client is
+    /// disconnected at that point, the generation may still complete. The next call then returns
+    /// that generation immediately.
     ///
     /// # Errors
     ///
@@ -197,7 +200,7 @@ impl CyclicMember {
                 let progress_version = barrier_node.stat.version;
                 let (is_broken, loss_watch) =
                     self.check_member_loss(&progress, progress_version).await?;
-                // The comparison is strict because one child is the `members` node.
+                // Use `>` rather than `>=`, because the child count includes the `members` node.
                 let maybe_all_arrived = barrier_node.stat.num_children.cast_unsigned() as usize
                     > self.barrier.config.members;
                 let has_ended = is_broken
@@ -221,8 +224,8 @@ impl CyclicMember {
                 }
             }
             if let Some(end) = self.read_generation_end().await? {
-                // The member that completed the generation deleted the arrivals it counted. After a
-                // single attempt, that must include this node.
+                // The member that completed the generation deleted the arrival nodes it counted. If
+                // this member created only one arrival node, that node is already gone.
                 if self.attempts == 1 && end.outcome != GenerationOutcome::Broken {
                     arrival.mark_gone();
                 }
@@ -233,7 +236,8 @@ impl CyclicMember {
 
     /// Parses the barrier node's data, rejecting a generation older than this member's.
     ///
-    /// Members never write an older generation, so waiting for it to catch up would hang.
+    /// Members never decrease the generation, so an older value is invalid. Waiting for the node to
+    /// catch up would hang.
     fn parse_progress(&self, data: &[u8]) -> Result<Progress, BarrierError> {
         let progress = Progress::parse(data);
         require_valid(progress.filter(|progress| progress.generation >= self.generation))
@@ -241,7 +245,8 @@ impl CyclicMember {
 
     /// Reads the outcome of this member's generation, or returns `None` if it is still in progress.
     ///
-    /// Fails if the member has lost its slot, because it may then not have been counted.
+    /// Fails if this member has lost its slot, because the generation may then have completed
+    /// without it.
     async fn read_generation_end(&self) -> Result<Option<GenerationEnd>, BarrierError> {
         let mut reads = self.client.multi_read();
         let barrier_node = reads.get_data(self.barrier.path());
@@ -261,7 +266,8 @@ impl CyclicMember {
         Ok(end.map(|outcome| GenerationEnd {
             outcome,
             next: match outcome {
-                // Advance by one, so that the next wait still reports a later broken generation.
+                // Advance by only one generation. If a later generation has already been broken,
+                // the next wait must still report it.
                 GenerationOutcome::Passed { .. } => self.generation + 1,
                 GenerationOutcome::Broken => progress.generation,
             },
@@ -276,8 +282,8 @@ impl CyclicMember {
 
     /// Breaks the generation if `break_on_loss` is set and a member has been lost.
     ///
-    /// Returns whether a loss was detected and, if not, a watch on the member list. Without
-    /// `break_on_loss`, no watch is set.
+    /// Returns `true` if a loss was detected. Otherwise, returns `false` and a watch on the member
+    /// list. The watch is `None` without `break_on_loss`.
     async fn check_member_loss(
         &self,
         progress: &Progress,
@@ -355,8 +361,8 @@ impl CyclicMember {
         let _ = multi
             .set_data(barrier.path(), next.to_string())
             .version(progress_version);
-        // A conflict means that another member completed the generation or withdrew. The caller
-        // rereads the state to find out which.
+        // A conflict means that another member completed the generation or withdrew its arrival.
+        // The caller rereads the barrier's state to find out what happened.
         check_committed(client, multi.commit().await).await?;
         Ok(true)
     }

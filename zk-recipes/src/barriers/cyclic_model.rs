@@ -1,7 +1,8 @@
 //! An exhaustive model check of the cyclic barrier protocol.
 //!
-//! The model explores every interleaving of requests from the members and a spare. Injected faults
-//! are session expiry, timeouts, and cancellation with delayed node deletion.
+//! The model explores every interleaving of requests from the members and from a spare client that
+//! is waiting to join. It injects three kinds of fault: session expiry, a timeout, and a canceled
+//! wait whose arrival node is deleted later.
 
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -34,6 +35,8 @@ enum Step {
     Arrive,
     ReadProgress,
     CheckMemberLoss(Progress, u32, usize),
+    /// Checks whether the stored config and the member count show that a member was lost.
+    ///
     /// The last field is the version of the `members` node when it was last read.
     CheckConfig(Progress, u32, usize, u32),
     CommitBreak(Progress, u32, u32),
@@ -44,7 +47,7 @@ enum Step {
         progress_version: u32,
         members_cversion: u32,
     },
-    /// The flag is `true` if the wait timed out.
+    /// Reads the outcome of the actor's generation. The flag is `true` if the wait timed out.
     ReadOutcome(bool),
     Done,
 }
@@ -68,8 +71,9 @@ struct World {
     progress: (Progress, u32),
     config: (Option<BarrierConfig>, u32),
     members: BTreeSet<String>,
-    /// The child version of the `members` node. Tracked only with `break_on_loss`, when members
-    /// watch it.
+    /// The child version (`cversion`) of the `members` node.
+    ///
+    /// It is tracked only with `break_on_loss`, because members do not watch the node otherwise.
     members_cversion: u32,
     arrivals: BTreeSet<String>,
     /// Arrival nodes that the background worker has yet to delete.
@@ -149,7 +153,9 @@ impl World {
                 version,
                 names,
             } => match self.local_config.decide_join(config, &names) {
-                JoinDecision::ConfigMismatch(_) => panic!("all actors use the same config"),
+                JoinDecision::ConfigMismatch(_) => {
+                    panic!("config mismatch, although all actors use the same config")
+                }
                 JoinDecision::Full => Step::AwaitVacancy,
                 JoinDecision::Join {
                     index,
@@ -219,7 +225,7 @@ impl World {
             }
             Step::CheckMemberLoss(progress, progress_version, count) => {
                 if self.members.len() < MEMBER_COUNT {
-                    // The config is read before the member list is read again.
+                    // Read the config now. The next step reads the member list again.
                     match self.config {
                         (Some(config), version) if config.was_full => {
                             Step::CheckConfig(progress, progress_version, count, version)
@@ -371,7 +377,8 @@ impl World {
         worlds
     }
 
-    /// Asserts that a state with no successors is neither a deadlock nor an unreported member loss.
+    /// Checks a terminal state, asserting that the members are not deadlocked and that no waiting
+    /// member has missed the loss of another member.
     fn check_terminal(&self) {
         let is_waiting = |actor: &Actor| matches!(actor.step, Step::AwaitWatch { .. });
         let waiting = self.actors.iter().filter(|actor| is_waiting(actor)).count();
@@ -417,12 +424,13 @@ fn explore(initial: World) -> usize {
     }
     assert!(
         passed,
-        "no execution passed the target number of generations"
+        "no execution completed the target number of generations"
     );
     seen.len()
 }
 
-/// Covers two members and a spare passing one generation, and two members passing two generations.
+/// Checks two scenarios: two members and a spare that pass one generation, and two members that
+/// pass two generations.
 #[test]
 #[ignore = "slow: explores every interleaving"]
 fn barrier_never_opens_early_or_deadlocks() {

@@ -29,7 +29,7 @@ pub(super) struct Progress {
     pub(super) generation: u64,
     /// The last generation that passed, and the member that completed it.
     ///
-    /// All later generations before the current one were broken.
+    /// Every generation between that generation and the current one was broken.
     pub(super) last_passed: Option<(u64, String)>,
 }
 
@@ -77,8 +77,8 @@ impl Progress {
 
     /// Returns the outcome of `generation` for `member`, or `None` if it is still in progress.
     ///
-    /// `generation` must be the member's next generation. No later one can have passed without that
-    /// member.
+    /// `generation` must be the generation that `member` is waiting for. This guarantees that no
+    /// later generation has passed, because `member` has not arrived in any of them.
     pub(super) fn outcome_of(&self, generation: u64, member: &str) -> Option<GenerationOutcome> {
         if generation >= self.generation {
             return None;
@@ -102,7 +102,8 @@ impl fmt::Display for Progress {
     }
 }
 
-/// The settings that all members must share, and whether the barrier has been full.
+/// The data of the `members` node: the settings that all members must share, and a flag used to
+/// detect lost members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct BarrierConfig {
     pub(super) members: usize,
@@ -153,7 +154,8 @@ impl BarrierConfig {
         fields.next().is_none().then_some(Some(config))
     }
 
-    /// Returns `true` if having only `members` members implies a loss that breaks the generation.
+    /// Returns `true` if the generation must be broken because a member was lost, given that
+    /// `members` members remain.
     pub(super) fn is_broken(&self, members: usize) -> bool {
         self.break_on_loss && self.was_full && members < self.members
     }
@@ -173,7 +175,7 @@ impl BarrierConfig {
         let taken: BTreeSet<_> = names.iter().filter_map(|name| member_index(name)).collect();
         let free = (0..).find(|index| !taken.contains(index));
         JoinDecision::Join {
-            index: free.expect("a finite member list leaves some index free"),
+            index: free.expect("a finite member list always leaves a free slot index"),
             config: Self {
                 was_full: names.len() + 1 == self.members,
                 ..self
@@ -192,7 +194,7 @@ impl fmt::Display for BarrierConfig {
     }
 }
 
-/// Returns `true` if `name` is a member node name. The `members` node may also have foreign
+/// Returns `true` if `name` is a member node name. The `members` node may also have unrelated
 /// children.
 pub(super) fn is_member(name: &str) -> bool {
     let id = name.split_once('-').map(|(_, id)| id);

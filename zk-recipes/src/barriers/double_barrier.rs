@@ -4,21 +4,23 @@
 //! opens the round by creating `<path>/ready`, which admits all members. The protocol is Curator's,
 //! with these differences, which are transparent to Curator members:
 //!
-//! * Children that are not named like members are neither counted nor waited for.
+//! * Children whose names are not UUIDs are ignored.
 //! * The multi that creates `ready` also writes to the node of every counted member, so a round
 //!   never opens with too few members. A member that missed the watch event can tell from its
-//!   node's version that it was admitted. A member that times out deletes its node only at version
-//!   0, and so learns whether it was counted.
+//!   node's version that it was admitted. A member that times out deletes its node only if the
+//!   version is still 0, so a failed delete shows that it was admitted.
 //! * A member enters as soon as it learns that `ready` was created, regardless of the current
 //!   children, because the others may already have left.
-//! * A member that joins an open round writes to `ready`, so every member older than the last write
-//!   to `ready` has entered. If there is no such member, `ready` was left behind by members that
-//!   all crashed. It then admits no members and is deleted.
-//! * The last member to leave deletes `ready` atomically with its own node, and only if no member
-//!   has entered since it listed the children.
-//! * Every round reuses the name `ready`, so each delete of it is fenced. The fence is the member's
-//!   own node or, after the member has left, the version of `<path>`, which is incremented whenever
-//!   a round opens.
+//! * A member that joins an open round writes to `ready`. A member has therefore entered if its
+//!   node is older than the last write to `ready`. If there is no such member, all members of the
+//!   previous round crashed and `ready` is stale. A stale `ready` node admits no members and is
+//!   deleted.
+//! * The last member to leave deletes `ready` and its own node in one multi. The multi fails if
+//!   another member has entered since the children were listed.
+//! * Every round reuses the name `ready`, so a delayed delete could remove the node of a later
+//!   round. To prevent this, the multi that deletes `ready` also checks the member's own node. If
+//!   the member has already left, the multi checks the version of `<path>` instead, which is
+//!   incremented whenever a round opens.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -69,11 +71,12 @@ const READY_NODE: &str = "ready";
 ///
 /// The last member to [`leave`](DoubleBarrierGuard::leave) deletes the persistent node
 /// `<path>/ready`. If that member crashes, times out or is dropped instead, the node remains, as it
-/// does in Curator. The stale node does not admit the next member, which deletes it.
+/// does in Curator. The next member to arrive detects that the node is stale and deletes it instead
+/// of entering.
 ///
 /// A slow member never deletes the `ready` node of a later round that was opened by this crate. To
-/// guarantee this, opening a round rewrites the data of `<path>` unchanged, which increments its
-/// version. If Curator opens the round, or `<path>` is not writable, a delete that is already in
+/// guarantee this, the member that opens a round increments the version of `<path>` by rewriting
+/// its data. If Curator opens the round, or `<path>` is not writable, a delete that is already in
 /// flight can still remove the new `ready` node.
 ///
 /// For work with multiple steps, prefer [`CyclicBarrier`](crate::CyclicBarrier). It needs fewer
@@ -205,7 +208,8 @@ impl DistributedDoubleBarrier {
         entered.map_err(|error| Error::from_attempt(self.path(), error))
     }
 
-    /// Attempts to enter with a single member node.
+    /// Creates one member node and attempts to enter the barrier with it. Fails if that node is
+    /// lost.
     async fn try_enter(
         &self,
         deadline: &WaitTimeout,
@@ -221,8 +225,9 @@ impl DistributedDoubleBarrier {
             watch,
             may_have_missed: false,
         };
-        // A `ready` node created before this member's node admits it only if `ready` still exists.
-        // Servers before 3.9 send no zxid in watch events, so the order may be unknown.
+        // If `ready` was created before this member's node, the member may enter only if `ready`
+        // still exists. Servers before 3.9 send no zxid in watch events, so it may be unknown which
+        // node was created first.
         let czxid = node.stat().czxid;
         let mut maybe_ready = false;
         let mut has_entered = ready_watch.poll_created(&connection, |event| {
@@ -298,7 +303,7 @@ impl DistributedDoubleBarrier {
         }
     }
 
-    /// Attempts to enter through an existing `ready` node, deleting the node if it is stale.
+    /// Attempts to enter a round whose `ready` node already exists. Deletes `ready` if it is stale.
     ///
     /// If this returns `false`, the caller must list the children again.
     async fn try_enter_open_round(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
@@ -316,8 +321,8 @@ impl DistributedDoubleBarrier {
                 "deleting stale `ready` node left behind by failed double barrier members"
             );
             let mut multi = self.client.multi();
-            // Opening a new round writes to this member's node, so this check protects a newer
-            // `ready`.
+            // Opening a new round changes the version of this member's node, so this check prevents
+            // deleting the new round's `ready` node.
             multi.check(node.path()).version(own_node.stat.version);
             let _ = multi
                 .delete(self.child_path(READY_NODE))
@@ -365,8 +370,8 @@ impl DistributedDoubleBarrier {
             }
             multi.create(self.child_path(READY_NODE), self.client.default_data());
             let committed = multi.commit().await;
-            // An ACL or schema may forbid writing to the parent, which Curator never does. In that
-            // case, retry without the write.
+            // An ACL or schema may forbid writing to the parent, because Curator never writes to
+            // it. In that case, retry without the write.
             let is_denied = committed.as_ref().is_err_and(|failed| {
                 let error = failed.error();
                 failed.failed_index() == Some(0) && !error.is_bad_version() && !error.is_no_node()
@@ -384,8 +389,9 @@ fn is_member(name: &str) -> bool {
     Uuid::try_parse(name).is_ok()
 }
 
-/// Returns a member that has entered, that is, one whose node is older than the last write to
-/// `ready`.
+/// Returns the name of any member that has entered the barrier.
+///
+/// A member has entered if its node is older than the last write to `ready`.
 fn find_entered_member(children: &ChildMap) -> Option<&str> {
     let ready_mzxid = children.get(READY_NODE)?.stat.mzxid;
     let mut members = children.iter().filter(|(name, _)| is_member(name));
@@ -402,8 +408,8 @@ struct ReadyWatch {
 }
 
 impl ReadyWatch {
-    /// Drains the buffered events, and returns `true` if any is a creation that `is_relevant`
-    /// accepts.
+    /// Drains the buffered events, and returns `true` if any of them reports the creation of
+    /// `ready` and satisfies `is_relevant`.
     fn poll_created(
         &mut self,
         connection: &ConnectionMonitor,
@@ -510,8 +516,9 @@ impl DoubleBarrierGuard {
 
     /// Leaves using Curator's protocol, which avoids the herd effect.
     ///
-    /// The member with the lowest name leaves last and watches the highest. All other members
-    /// delete their nodes immediately and watch the lowest.
+    /// Members are ordered by node name. The first member watches the last member's node, and
+    /// leaves after all the others. Every other member deletes its node immediately and watches the
+    /// first member's node.
     async fn leave_with_others(&self, deadline: &WaitTimeout) -> Result<bool, AttemptError> {
         let (client, own_name) = (&self.barrier.client, self.node.name());
         let (mut remaining, _) = self.list_members().await?;
@@ -579,9 +586,9 @@ impl DoubleBarrierGuard {
         }
     }
 
-    /// Deletes this member's node, unless it has already left.
+    /// Deletes this member's node, unless the member has already left.
     ///
-    /// The last member also deletes `ready`, which would otherwise admit every new member.
+    /// The last member to leave also deletes `ready`, which would otherwise admit every new member.
     async fn finish_leave(&self, has_left: bool) -> Result<(), AttemptError> {
         let client = &self.barrier.client;
         let ready = self.barrier.child_path(READY_NODE);

@@ -43,8 +43,8 @@ async fn check_committed<T>(
 
 /// Returns `true` if the failed attempt should be retried.
 ///
-/// A read-only server is partitioned from the quorum, so `NotReadOnly` is treated like a connection
-/// loss: this first waits for a writable server.
+/// `NotReadOnly` is treated like a connection loss, because a read-only server is partitioned from
+/// the quorum. For that error, this waits until the client is connected to a writable server.
 async fn should_retry(client: &Client, attempt_error: &AttemptError) -> bool {
     let AttemptError::Request(error) = attempt_error else {
         return false;

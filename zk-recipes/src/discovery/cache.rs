@@ -48,8 +48,9 @@ use crate::sync::Mutex;
 /// # Ok(()) }
 /// ```
 ///
-/// While disconnected, the cache keeps the last known instances; use [`state`](Self::state) to
-/// detect this. It catches up on missed changes after reconnecting.
+/// While the client is disconnected, the cache keeps the last known instances. Use
+/// [`state`](Self::state) to check whether they may be stale. The cache catches up on missed
+/// changes after the client reconnects.
 ///
 /// Clones share the same cache. Its watches are removed once all clones and change streams are
 /// dropped. The cache holds a handle to the client, which keeps the client open.
@@ -252,7 +253,7 @@ async fn next_change<T: DeserializeOwned>(
     }
 }
 
-/// The parsed instances as of the last refresh.
+/// The service's instances, as parsed from the tree cache at the last refresh.
 struct View<T> {
     watcher: TreeCacheWatcher,
     last_tree: Tree,
@@ -278,8 +279,10 @@ impl<T> View<T> {
 }
 
 impl<T: DeserializeOwned> View<T> {
-    /// Applies the latest tree snapshot and returns the resulting changes, and whether the cache is
-    /// live.
+    /// Updates the view from the tree cache's latest snapshot.
+    ///
+    /// Returns the resulting changes, and a flag that is `true` if the cache is in sync with the
+    /// server.
     fn refresh(&mut self) -> (ServiceChange<T>, bool) {
         let snapshot = self.watcher.snapshot();
         let TreeDiff {

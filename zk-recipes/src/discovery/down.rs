@@ -1,6 +1,6 @@
-//! Temporary exclusion of instances after reported errors.
+//! Temporary exclusion of service instances that callers have reported as failing.
 //!
-//! Pure logic: the caller passes in the current time.
+//! This module performs no I/O and reads no clock. The caller passes in the current time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use tokio::time::Instant;
 /// The policy by which a [`ServiceProvider`](crate::ServiceProvider) marks instances as down.
 ///
 /// The provider skips an instance after enough [reported
-/// errors](crate::ServiceProvider::note_error). By default, an instance is down after 2 errors,
-/// until 30 seconds after the first one.
+/// errors](crate::ServiceProvider::note_error). By default, an instance is marked as down after 2
+/// errors, and becomes available again 30 seconds after the first error.
 #[derive(Clone, Copy, Debug)]
 pub struct DownInstancePolicy {
     error_threshold: u32,
@@ -21,8 +21,8 @@ pub struct DownInstancePolicy {
 impl DownInstancePolicy {
     /// Creates a policy that marks an instance as down after `error_threshold` errors.
     ///
-    /// The error count resets, and the instance becomes available again, `timeout` after the first
-    /// error.
+    /// Once `timeout` has elapsed since the first error, the error count resets and the instance
+    /// becomes available again.
     pub fn new(error_threshold: u32, timeout: Duration) -> Self {
         Self {
             error_threshold,
@@ -78,7 +78,7 @@ impl DownInstances {
         window.count = window.count.saturating_add(1);
     }
 
-    /// Returns the registrations that are down at `now`.
+    /// Returns the id and registration time of each instance that is down at time `now`.
     pub(super) fn down_at(&self, now: Instant) -> Vec<(&str, i64)> {
         let DownInstancePolicy {
             error_threshold,
@@ -111,7 +111,7 @@ mod tests {
         // A restarted process counts as a new registration.
         assert!(!down.down_at(at(29)).contains(&("ada", 2)));
         assert!(down.down_at(at(30)).is_empty());
-        // Both error windows have expired by now.
+        // The earlier errors of both instances have expired by now.
         down.record_error(ben, at(31));
         down.record_error(ada, at(31));
         assert!(down.down_at(at(31)).is_empty());

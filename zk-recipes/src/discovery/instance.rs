@@ -52,7 +52,7 @@ pub struct ServiceInstance<T = Value> {
         deserialize_with = "or_default"
     )]
     registered_ms: i64,
-    /// The lifetime of the registration.
+    /// The registration type, which determines how long the instance stays registered.
     #[serde(default, deserialize_with = "or_default")]
     pub service_type: ServiceType,
     /// The template that [`uri`](Self::uri) expands.
@@ -66,7 +66,7 @@ pub struct ServiceInstance<T = Value> {
     pub enabled: bool,
 }
 
-/// The lifetime of an instance's registration.
+/// The registration type of an instance, which determines how long it stays registered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ServiceType {
@@ -83,8 +83,8 @@ pub enum ServiceType {
     Permanent,
     /// Like `Dynamic`, but with a sequence number appended to the node name.
     ///
-    /// This crate discovers such instances when Java programs register them. It cannot register
-    /// them, because re-registering after session expiry would create a duplicate.
+    /// This crate can discover such instances when Java programs register them. It cannot register
+    /// them itself, because re-registering after a session expiry would create a duplicate.
     DynamicSequential,
 }
 
@@ -161,8 +161,10 @@ impl<T> ServiceInstance<T> {
         self.uri_with(|_| None)
     }
 
-    /// Like [`uri`](Self::uri), but with custom variables, which take precedence over the built-in
-    /// ones.
+    /// Returns the instance's URI like [`uri`](Self::uri), using `value` to look up custom
+    /// variables.
+    ///
+    /// Custom variables take precedence over built-in variables.
     pub fn uri_with(&self, value: impl Fn(&str) -> Option<String>) -> Option<String> {
         let spec = self.uri_spec.as_ref()?;
         Some(spec.expand(|name| value(name).or_else(|| self.variable(name))))
@@ -227,8 +229,8 @@ pub struct ServiceInstanceBuilder<T = Value> {
 impl<T> ServiceInstanceBuilder<T> {
     /// Sets the instance id, which must be unique within the service. Defaults to a random UUID.
     ///
-    /// If a process restarts with the same id, the new instance replaces the old one and clients
-    /// see no gap.
+    /// If a process restarts with the same id, the new instance replaces the old one, and clients
+    /// never see the instance disappear.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.instance.id = id.into();
         self
@@ -294,8 +296,9 @@ impl<T> ServiceInstanceBuilder<T> {
     }
 }
 
-/// A `[class name, value]` pair, which Java writes when the JSON value alone does not determine the
-/// class.
+/// A payload in the form `[class name, value]`.
+///
+/// Java writes this form when the class cannot be inferred from the JSON value alone.
 #[derive(Deserialize)]
 struct ClassTagged<T>(String, T);
 
@@ -316,7 +319,7 @@ pub(super) fn deserialize<T: DeserializeOwned>(
     });
     Some(match parsed {
         Ok(mut instance) => {
-            // Older versions may omit the name and id.
+            // Older Curator versions may omit the name and id, so take them from the node's path.
             if instance.name.is_empty() {
                 instance.name = service.name().unwrap_or_default().to_owned();
             }
@@ -327,8 +330,8 @@ pub(super) fn deserialize<T: DeserializeOwned>(
         }
         Err(error) => {
             let reason = format!(
-                "{error}; use the payload type that the instance was registered with, or \
-                 re-register it"
+                "{error}; use the payload type that the instance was registered with, or register \
+                 the instance again"
             );
             Err(Error::new(
                 child_path(service, id),
@@ -446,7 +449,8 @@ mod tests {
         weight: u8,
     }
 
-    /// Uses the payloads that Curator wrote for an object, a boxed primitive and an `ArrayList`.
+    /// The test data is Curator's output for three payloads: an object, a boxed primitive and an
+    /// `ArrayList`.
     #[test]
     fn java_payloads_with_class_names_survive_round_trip() {
         let with = |payload: &str| FULL.replace(r#""hello""#, payload);

@@ -21,8 +21,8 @@
 //!
 //! They provide these guarantees:
 //!
-//! * A connection loss is invisible to other clients. After a session expiry, the instance is
-//!   registered again with its latest data.
+//! * An instance stays registered while its client is disconnected. After a session expiry, the
+//!   instance is registered again with its latest data.
 //! * Subscribers are notified of a re-registered instance only if its data has changed.
 //! * An invalid instance node does not hide the valid ones.
 //! * This crate reads instances written by any version of Curator, and Curator reads instances
@@ -146,9 +146,9 @@ impl<T> ServiceDiscovery<T> {
     /// ```
     ///
     /// Java needs a class name for any payload other than a string, boolean, double or 32-bit
-    /// integer. If the payload is not a JSON object, write it as a pair with the class name first,
-    /// such as `("java.lang.Long", 5_i64)`. Both forms can be read back as the plain value, without
-    /// the class name.
+    /// integer. For a JSON object, put the name in an `@class` field, as shown above. For any other
+    /// payload, use a pair with the class name first, such as `("java.lang.Long", 5_i64)`. Either
+    /// form can be deserialized into a type that omits the class name.
     #[doc(alias("payloadClass", "JsonInstanceSerializer"))]
     pub fn with_payload<P>(&self) -> ServiceDiscovery<P> {
         ServiceDiscovery {
@@ -200,8 +200,8 @@ impl<T: Serialize> ServiceDiscovery<T> {
     /// This returns immediately. Use [`wait_created`](ServiceRegistration::wait_created) to wait
     /// until other clients can see the instance.
     ///
-    /// If the instance has no address, it gets the local host's address from the client's
-    /// [`default_data`](Client::default_data).
+    /// If the instance has no address, it is registered with the local host's address, which is
+    /// taken from the client's [`default_data`](Client::default_data).
     ///
     /// # Errors
     ///
@@ -209,14 +209,14 @@ impl<T: Serialize> ServiceDiscovery<T> {
     ///
     /// * [`BadName`](crate::ErrorKind::BadName) if the service name or instance id contains a
     ///   slash.
-    /// * [`BadPath`](crate::ErrorKind::BadPath) if either is empty or otherwise not a valid node
-    ///   name.
+    /// * [`BadPath`](crate::ErrorKind::BadPath) if the service name or instance id is empty, or is
+    ///   otherwise not a valid node name.
     /// * [`Serialize`](crate::ErrorKind::Serialize) if the payload cannot be serialized to JSON, or
     ///   the service type is [`DynamicSequential`](ServiceType::DynamicSequential).
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with timers enabled.
+    /// Panics unless called within a tokio runtime that has timers enabled.
     #[doc(alias("registerService", "thisInstance"))]
     pub fn register(&self, instance: ServiceInstance<T>) -> Result<ServiceRegistration<T>, Error> {
         let service = validate_child_path(self.path(), &instance.name)?;
@@ -300,7 +300,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceDiscovery<T> {
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with timers enabled.
+    /// Panics unless called within a tokio runtime that has timers enabled.
     #[doc(alias = "serviceCacheBuilder")]
     pub fn cache(&self, name: &str) -> Result<ServiceCache<T>, Error> {
         let service = validate_child_path(self.path(), name)?;
@@ -314,5 +314,5 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceDiscovery<T> {
     }
 }
 
-/// A list of instances, as shared with callers of caches and providers.
+/// A list of shared instances, as returned by caches and providers.
 type Instances<T> = Vec<Arc<ServiceInstance<T>>>;

@@ -39,9 +39,9 @@ type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 /// # Ok(()) }
 /// ```
 ///
-/// Get a fresh instance for each call instead of storing one, since it can disappear at any time.
-/// Report unreachable instances with [`note_error`](Self::note_error), because a killed process
-/// stays registered until its session expires.
+/// Pick an instance for each call instead of storing one, because an instance can disappear at any
+/// time. Report unreachable instances with [`note_error`](Self::note_error), because a killed
+/// process stays registered until its session expires.
 ///
 /// Clones share the same provider. Instances come from a [`ServiceCache`], so picking one does not
 /// contact the server.
@@ -136,7 +136,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
         down.lock()
     }
 
-    /// Returns the underlying cache, which also contains disabled, down and filtered instances.
+    /// Returns the underlying cache.
+    ///
+    /// Unlike the provider, the cache also lists instances that are disabled, down or filtered out.
     pub fn cache(&self) -> &ServiceCache<T> {
         &self.cache
     }
@@ -206,7 +208,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with the timer enabled.
+    /// Panics unless called within a tokio runtime that has timers enabled.
     #[doc(alias = "build")]
     pub fn start(self) -> Result<ServiceProvider<T>, Error> {
         Ok(ServiceProvider {

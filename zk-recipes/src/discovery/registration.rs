@@ -15,10 +15,11 @@ use crate::nodes::NodeStateChanges;
 ///
 /// Created by [`ServiceDiscovery::register`](crate::ServiceDiscovery::register).
 ///
-/// The instance's node is maintained like a [`PersistentNode`](crate::PersistentNode). Connection
-/// loss is invisible to other clients, and after session expiry the instance is re-registered with
-/// its latest data. If two live processes use the same id, the later one wins; the earlier one
-/// re-registers once that node is gone.
+/// The instance's node is kept in place like a [`PersistentNode`](crate::PersistentNode). The
+/// instance stays registered while the client is disconnected, and after a session expiry it is
+/// registered again with its latest data. If two running processes use the same id, the later
+/// registration replaces the earlier one. The earlier process registers again once the replacement
+/// node is gone.
 ///
 /// Dropping the handle unregisters the instance in the background, unless it is
 /// [permanent](ServiceType::Permanent). The registration holds a handle to the client, which keeps
@@ -66,7 +67,7 @@ impl<T: Serialize> ServiceRegistration<T> {
 
     /// Updates the instance's data and waits until the change is visible to clients.
     ///
-    /// The node is updated in place, so clients see no gap.
+    /// The node is updated in place, so the instance stays registered throughout.
     ///
     /// # Errors
     ///
@@ -83,7 +84,7 @@ impl<T: Serialize> ServiceRegistration<T> {
         let identity = (&*instance.name, &*instance.id, instance.service_type);
         if identity != (&self.name, self.id(), self.service_type) {
             let reason = "an update cannot change the service name, id or type; register a new \
-                instance and unregister this one";
+                instance and unregister the old one";
             return Err(Error::new(
                 self.path().as_str(),
                 ErrorKind::Serialize(reason.into()),
@@ -95,7 +96,7 @@ impl<T: Serialize> ServiceRegistration<T> {
     }
 }
 
-/// Sets the instance's address to this host's if it has none.
+/// Sets the instance's address to the local host's address, unless the instance already has one.
 fn fill_default_address<T>(client: &Client, instance: &mut ServiceInstance<T>) {
     let local_address = || String::from_utf8_lossy(&client.default_data()).into_owned();
     instance.address.get_or_insert_with(local_address);

@@ -8,7 +8,8 @@ use crate::sync::Mutex;
 
 /// A strategy for picking one of a service's instances.
 ///
-/// Implement this trait for custom load balancing, for example by a weight in the payload.
+/// Implement this trait for custom load balancing, for example to weight instances by a value in
+/// their payload.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -62,9 +63,10 @@ impl<T> ProviderStrategy<T> for RandomStrategy {
     }
 }
 
-/// A strategy that keeps picking the same instance, by id, for as long as it is available.
+/// A strategy that keeps picking the same instance for as long as it is available.
 ///
-/// An inner strategy makes the choice, as in `StickyStrategy::new(RandomStrategy)`.
+/// Instances are compared by id. When a new instance is needed, an inner strategy picks it, as in
+/// `StickyStrategy::new(RandomStrategy)`.
 #[derive(Debug)]
 pub struct StickyStrategy<S> {
     inner: S,
@@ -105,8 +107,8 @@ mod tests {
         ids.iter().map(instance).collect()
     }
 
-    /// Curator's counter turns negative after 2^31 picks, and fails at `Integer.MIN_VALUE`, whose
-    /// absolute value is also negative.
+    /// Curator's round-robin counter turns negative after 2^31 picks. Picking then fails at
+    /// `Integer.MIN_VALUE`, because `Math.abs` returns a negative number for that value.
     #[test]
     fn round_robin_keeps_order_when_counter_wraps() {
         let all = instances(&["a", "b"]);

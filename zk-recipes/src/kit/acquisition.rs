@@ -1,9 +1,9 @@
 //! The acquire loop: join a queue, wait for our turn, and requeue after a recoverable error.
 //!
 //! An [`Acquisition`] has at most one node in its queue. All queue-based recipes acquire through
-//! the functions at the end of this file. This module decides which errors lead to requeueing, and
-//! [`wait_timeout`](super::wait_timeout) decides how long to wait for other clients. It is
-//! independent of what is being acquired.
+//! the functions at the end of this file, whether they need a lock, a lease or leadership. This
+//! module decides which errors lead to requeueing, and [`wait_timeout`](super::wait_timeout)
+//! decides how long to wait for other clients.
 
 use std::fmt;
 use std::pin::Pin;
@@ -34,8 +34,8 @@ pub(crate) struct Acquisition {
 
 type CreateFuture = Pin<Box<dyn Future<Output = Result<Contender, AttemptError>> + Send>>;
 
-/// An in-flight contender creation. The mutex is never locked; it only makes [`Acquisition`]
-/// `Sync`.
+/// A future that is creating a contender's node. The mutex is never locked; it exists only to make
+/// [`Acquisition`] `Sync`.
 struct PendingContender(Mutex<CreateFuture>);
 
 impl PendingContender {
@@ -164,8 +164,8 @@ impl Acquisition {
     pub(crate) async fn leave(self) -> Result<(), AttemptError> {
         let mut contender = self.contender;
         if let Some(mut pending) = self.pending {
-            // An in-flight create must complete before its node can be deleted. The node cannot
-            // outlive the session, so stop waiting if that ends.
+            // An in-flight create must complete before its node can be deleted. Stop waiting if the
+            // session ends, because the server then deletes the node.
             let connection = ConnectionMonitor::new(&self.queue.client);
             if let Some(session) = connection.state().session()
                 && let Ok(created) = connection.run_in_session(session, pending.wait()).await
@@ -201,8 +201,8 @@ impl Acquisition {
 }
 
 impl Queue {
-    /// Waits until requeueing is possible if `error` is recoverable, and returns the error
-    /// otherwise.
+    /// Waits until the client can rejoin the queue after `error`. Returns `error` if it is not
+    /// recoverable.
     ///
     /// # Cancellation
     ///
@@ -226,11 +226,12 @@ impl Queue {
     }
 }
 
-/// Acquires a hold in `queue`'s role at the position of `held`, which has a different role.
+/// Downgrades the lock `held` by creating a node with `queue`'s role, such as a reader, at the same
+/// queue position.
 ///
-/// The new node shares the position, session and fencing token of `held`, so no waiter can get in
-/// between. Returns `None` if the sequence counter has overflowed, because positions can no longer
-/// be shared then.
+/// The new node shares the position, session and fencing token of `held`, so no waiter can acquire
+/// the lock in between. Returns `None` if the sequence counter has overflowed, because two nodes
+/// can then no longer share a position.
 ///
 /// # Cancellation
 ///
@@ -299,7 +300,7 @@ pub(crate) async fn acquire_timeout(
     bounded.await.unwrap_or(Ok(None))
 }
 
-/// Acquires only if no other contender is in the way.
+/// Acquires the lock if no other contender blocks it, and returns `None` otherwise.
 pub(crate) async fn try_acquire(queue: &Arc<Queue>) -> Result<Option<Hold>, AttemptError> {
     queue.pending_releases.wait_deleted(&queue.client).await;
     // Checking first saves a create and a delete when the queue is contended.

@@ -10,7 +10,7 @@ use super::connection::ConnectionState;
 
 #[derive(Clone, Debug)]
 pub(crate) enum AttemptError {
-    /// The session ended, and its ephemeral nodes with it.
+    /// The session ended, so its ephemeral nodes are gone.
     SessionEnded,
     /// Our node was deleted externally.
     NodeGone,
@@ -23,7 +23,8 @@ pub(crate) enum AttemptError {
 }
 
 impl From<ConnectionState> for AttemptError {
-    /// Converts the state observed after the required session ended.
+    /// Returns `Closed` if the client is closed and `SessionEnded` otherwise. Use this conversion
+    /// only after the operation's session has ended.
     fn from(state: ConnectionState) -> Self {
         match state {
             ConnectionState::Closed => Self::Closed,

@@ -4,9 +4,9 @@ use zk_client::Client;
 
 use crate::error::Error;
 
-/// A result in transit to a caller.
+/// A result that a background task sends to a waiting caller.
 ///
-/// If it is dropped before the caller takes it, its error is reported as a [background
+/// If the result is dropped before the caller takes it, any error is reported as a [background
 /// error](Client::background_errors).
 #[derive(Debug)]
 pub(crate) struct BackgroundResult(Option<(Client, &'static str, Error)>);

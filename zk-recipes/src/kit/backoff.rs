@@ -7,7 +7,7 @@ use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 const BASE_DELAY: Duration = Duration::from_millis(250);
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
-/// Jittered exponential backoff over a run of consecutive failures.
+/// Exponential backoff with jitter. The delay grows with each consecutive failure.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     policy: BoundedExponentialBackoff,

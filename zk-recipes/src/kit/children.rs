@@ -160,7 +160,7 @@ impl ChildrenCache {
             watch: ManagedWatch::new(client.clone(), WatchScope::recursive(path)),
             client,
             cached: None,
-            // The watch's first event is a gap, which triggers the initial read.
+            // The watch's first event is a `Gap`, which triggers the initial read.
             all_stale: false,
             stale: BTreeSet::new(),
         }

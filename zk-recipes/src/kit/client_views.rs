@@ -1,4 +1,4 @@
-//! The two client views that recipes use.
+//! The two client views that recipes use: one with unlimited retries and one with bounded retries.
 //!
 //! The views override the retry policy, because a recipe may need to wait longer than the client's
 //! policy allows. They inherit the namespace, ACL and default data of the client passed to the
@@ -13,13 +13,15 @@ use super::wait_timeout::REPLY_TIMEOUT;
 
 /// The delay before retrying a request that failed with connection loss.
 ///
-/// While disconnected, requests wait in the session's queue (for 15 seconds per attempt). This
-/// delay therefore only paces retries on a flapping connection, not the search for a server.
+/// The delay can be short because it only limits the retry rate on a flapping connection. While the
+/// client is disconnected, each attempt already waits in the session's request queue for up to 15
+/// seconds.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Returns a view that retries until the client is closed, for a recipe's main operations.
+/// Returns a client view that retries until the client is closed. Recipes use this view for their
+/// main operations.
 ///
-/// Only idempotent requests are retried. Requests that the server rejects never are.
+/// Only idempotent requests are retried. A request that the server rejects is never retried.
 pub(crate) fn with_unlimited_retry(client: &Client) -> Client {
     client.with_retry(Retry::new(RetryForever::new(RETRY_DELAY)))
 }

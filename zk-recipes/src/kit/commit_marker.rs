@@ -1,9 +1,9 @@
 //! Transactions whose outcome can be determined even if the reply is lost.
 //!
-//! If a transaction deletes or writes a node that only its sender modifies, that node reveals the
-//! outcome; see [`commit`]. For other transactions, [`CommitMarkers`] adds a write to a dedicated
-//! ephemeral node, the *commit marker*. The outcome stays unknown only if the session ends, which
-//! the error reports.
+//! If a transaction deletes or writes a node that only its sender modifies, reading that node
+//! reveals the outcome; see [`commit`]. For other transactions, [`CommitMarkers`] adds a write to a
+//! dedicated ephemeral node, the *commit marker*. The outcome stays unknown only if the session
+//! ends, in which case the error reports an unknown outcome.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -20,7 +20,7 @@ use crate::sync::Mutex;
 /// The name prefix of commit marker nodes.
 const MARKER_PREFIX: &str = "receipt-";
 
-/// Returns whether `name` is a commit marker of any client.
+/// Returns whether `name` is the name of a commit marker, regardless of which client created it.
 pub(crate) fn is_commit_marker(name: &str) -> bool {
     let id = name.strip_prefix(MARKER_PREFIX).map(Uuid::parse_str);
     id.is_some_and(|id| id.is_ok())
@@ -29,13 +29,15 @@ pub(crate) fn is_commit_marker(name: &str) -> bool {
 /// The maximum number of markers kept for reuse.
 const MAX_IDLE_MARKERS: usize = 16;
 
-/// The prior state of a node that only this transaction changes, used to check whether it
-/// committed.
+/// A way to check whether a transaction committed.
+///
+/// It records the prior state of a node that only this transaction changes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CommitProof<'p> {
     /// The transaction deletes the node with this czxid.
     Deletes(&'p ZPathBuf, Zxid),
-    /// The transaction writes the node, which had this version, or creates it if `None`.
+    /// The transaction writes the node, which had this version beforehand. `None` means that the
+    /// transaction creates the node.
     Version(&'p ZPathBuf, Option<i32>),
 }
 
@@ -51,7 +53,7 @@ impl CommitProof<'_> {
                     .sync(client, path.as_path())
                     .await?;
                 let found = client.exists(path).send().await?.map(|stat| stat.version);
-                // If the node was deleted externally, it proves nothing.
+                // If another client deleted the node, the outcome cannot be determined.
                 Ok((found.is_some() || before.is_none()).then_some(found != before))
             }
         }
@@ -109,7 +111,8 @@ async fn node_exists(client: &Client, path: ZPath<'_>, czxid: Zxid) -> Result<bo
     Ok(found.is_some_and(|stat| stat.czxid == czxid))
 }
 
-/// A pool of commit markers, for transactions whose own writes cannot prove that they committed.
+/// A pool of ephemeral marker nodes. A transaction writes to a marker so that its outcome can be
+/// checked after a lost reply.
 #[derive(Debug)]
 pub(crate) struct CommitMarkers {
     client: Client,
@@ -138,7 +141,8 @@ impl CommitMarkers {
         }
     }
 
-    /// Takes an idle marker that belongs to `session`, or plans a new one.
+    /// Takes an idle marker that belongs to `session`. If there is none, returns a new marker whose
+    /// node does not exist yet.
     fn take_marker(&self, session: SessionId) -> CommitMarker {
         let mut idle = self.idle.lock();
         while let Some(marker) = idle.pop() {
@@ -175,11 +179,12 @@ impl CommitMarkers {
         self.commit_fenced(None, build).await.map(drop)
     }
 
-    /// Like [`commit`](Self::commit), but fenced on the czxid of the markers' parent.
+    /// Like [`commit`](Self::commit), but only commits if the markers' parent node has the czxid
+    /// `parent_czxid`.
     ///
     /// Returns `false` without committing if `parent_czxid` is given and does not match. The check
-    /// is atomic: the transaction writes a marker that was seen under that exact parent, and the
-    /// parent cannot be deleted without deleting the marker.
+    /// is atomic because the transaction writes a marker that is known to be a child of that
+    /// parent. If the parent has been deleted, the marker is gone too and the write fails.
     pub(crate) async fn commit_fenced(
         &self,
         parent_czxid: Option<Zxid>,
@@ -188,7 +193,8 @@ impl CommitMarkers {
         let mut connection = ConnectionMonitor::new(&self.client);
         loop {
             let ConnectionState::Connected(session) = connection.wait_connected().await else {
-                // The client is closed. Submit anyway to get its error, which gives the reason.
+                // The client is closed. Submit the transaction anyway, because the resulting error
+                // explains why the client closed.
                 let mut multi = self.client.multi();
                 build(&mut multi);
                 multi.commit().await?;

@@ -16,14 +16,15 @@ pub(crate) enum ConnectionState {
     Connected(SessionId),
     /// Not connected to a read-write server. The session may still be alive.
     Suspended(SessionId),
-    /// No session has been established yet, or the last one ended and the next is pending.
+    /// No session has been established yet, or the last session ended and has not been replaced
+    /// yet.
     NoSession,
     /// The client is closed or can never establish another session.
     Closed,
 }
 
 impl ConnectionState {
-    /// Returns the session that is, or may still be, alive.
+    /// Returns the session id if the session is connected or suspended.
     pub(crate) fn session(self) -> Option<SessionId> {
         match self {
             Self::Connected(session) | Self::Suspended(session) => Some(session),
@@ -70,19 +71,20 @@ impl ConnectionMonitor {
 
     /// Returns the current state.
     ///
-    /// This also checks the client's clock, because the driver may not have run yet after a process
-    /// pause.
+    /// This also checks the session's deadlines against the clock, because the client's connection
+    /// task may not have run yet after a process pause.
     pub(crate) fn state(&self) -> ConnectionState {
         ConnectionState::from(self.client.state())
     }
 
-    /// Returns whether the connection has been silent for too long, or the safety deadline has
-    /// passed.
+    /// Returns whether the session must be treated as suspended, because the server has not
+    /// responded for too long or the [safety deadline](Client::safe_for) has passed.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.time_left().0.is_zero()
     }
 
-    /// Returns the time until the session is in doubt, and the time until its safety deadline.
+    /// Returns two durations: the time until the session must be treated as suspended, and the time
+    /// until its [safety deadline](Client::safe_for).
     pub(crate) fn time_left(&self) -> (Duration, Duration) {
         let safe_for = self.client.safe_for();
         (self.client.healthy_for().min(safe_for), safe_for)
@@ -109,10 +111,11 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Runs `requests`, which depend on data read over the current connection.
+    /// Runs `requests` only as long as the current connection stays up.
     ///
-    /// Returns `None` if the connection is lost first. Other clients may have changed anything in
-    /// the meantime, so unsent requests are dropped and the caller must re-read.
+    /// Use this for requests that depend on data read over that connection. Returns `None` if the
+    /// connection is lost first. Other clients may have changed the data in the meantime, so unsent
+    /// requests are dropped and the caller must read it again.
     ///
     /// # Cancellation
     ///
@@ -207,8 +210,7 @@ impl ConnectionMonitor {
         state
     }
 
-    /// Waits until the connection is not suspended, because the session either reconnected or
-    /// ended.
+    /// Waits until the session is no longer suspended, which happens when it reconnects or ends.
     ///
     /// # Cancellation
     ///
@@ -221,11 +223,12 @@ impl ConnectionMonitor {
         state
     }
 
-    /// Returns whether a reply that just arrived can be trusted, meaning `session` cannot have
-    /// expired since.
+    /// Returns whether `session` is certain to be alive, so that a reply that just arrived can be
+    /// trusted.
     ///
-    /// On `false`, the caller must repeat the request; if the connection was suspended, this first
-    /// waits for that to resolve. If the session has ended, returns the new state as the error.
+    /// If the connection is suspended, waits until the session reconnects or ends, then returns
+    /// `false`. On `false`, the caller must retry the request. If the session has already ended,
+    /// returns the new state as the error.
     ///
     /// # Cancellation
     ///

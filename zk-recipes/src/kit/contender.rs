@@ -1,18 +1,18 @@
-//! A contender's node in a queue, from its creation until its turn.
+//! A contender: a node that waits in the queue for a lock, lease or leadership.
 //!
-//! A contender creates its node, lists the queue, and watches its predecessor and its own node
-//! until its turn comes or the attempt fails. [`order`](super::order) determines the order. What
-//! the turn grants, and whether to requeue after an error, is up to the caller.
+//! A contender creates its node and lists the queue. It then watches its predecessor and its own
+//! node until its turn comes or the attempt fails. [`order`](super::order) determines the order.
+//! The caller decides what the turn grants, and whether to requeue after an error.
 //!
 //! Invariants:
 //!
 //! * There are at most two watches, on our node and on its predecessor. No watch is left on a
 //!   nonexistent node.
-//! * The turn is granted only if a child list read in the owning session showed our node first, or
-//!   showed a single node ahead whose deletion was then reported on the same connection. (If one
-//!   transaction also deleted our node, the new hold detects that from the next event, like any
-//!   later deletion.)
-//! * Every wait ends when the owning session does, even if no server responds.
+//! * The turn is granted only on the basis of a child list read in the session that owns our node.
+//!   Either the list showed our node first, or it showed a single node ahead whose deletion was
+//!   then reported on the same connection. (If the same transaction also deleted our node, the next
+//!   watch event reports the lock as lost, as for any later deletion.)
+//! * Every wait ends when our node's session ends, even if no server responds.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -42,16 +42,16 @@ pub(crate) struct Contender {
     last_read: LastRead,
     /// The czxids of our node and of contenders that cannot be ordered by name.
     czxids: Czxids,
-    /// The child list that was pipelined with the create, until it is consumed.
+    /// The child list that was requested together with the create. `None` once it has been used.
     prefetched_children: Option<Vec<String>>,
     /// The number of contenders ahead of us as of the last check.
     position: usize,
-    /// Whether we have verified that no semaphore was using the path before us. Semaphores that
-    /// arrive later are not checked for.
+    /// Whether we have verified that no semaphore was using the path when we joined. The check runs
+    /// only once, so it misses a semaphore that arrives later.
     leases_checked: bool,
     /// Whether the warning about a non-contender child has been logged.
     warned_foreign_child: bool,
-    /// Whether the warning about waiting on the same client has been logged.
+    /// Whether the warning about waiting for a lock held by the same client has been logged.
     warned_self_wait: bool,
 }
 
@@ -74,8 +74,8 @@ impl Contender {
         let client = &queue.client;
         let connection = ConnectionMonitor::new(client);
         let data = queue.data();
-        // Requests are sent in poll order, so the pipelined list normally includes our node, which
-        // saves a round trip.
+        // Pipeline the create and the child listing to save a round trip. Requests are sent in poll
+        // order, so the listing normally includes our node.
         let create = || {
             let (marker, mode) = (queue.rules.marker(), CreateMode::EphemeralSequential);
             OwnedNode::create(
@@ -154,7 +154,7 @@ impl Contender {
         connection.run_in_session(session, wait).await?
     }
 
-    /// Splits the contender into the parts needed to start a hold.
+    /// Splits the contender into the arguments for `Hold::start`.
     pub(crate) fn into_parts(self) -> (OwnedNode, LastRead, ConnectionMonitor) {
         (self.node, self.last_read, self.connection)
     }
@@ -234,9 +234,10 @@ impl Contender {
         }
     }
 
-    /// Returns the node to wait for, or `None` once our turn and session are both confirmed.
+    /// Returns the node to wait for, or `None` if it is our turn and the session is confirmed to be
+    /// alive.
     ///
-    /// Skips listing the queue if `is_first` says that our node is already known to be first.
+    /// Set `is_first` to skip listing the queue when our node is already known to be first.
     async fn next_predecessor(
         &mut self,
         mut is_first: bool,
@@ -250,7 +251,7 @@ impl Contender {
             if self.last_read.watch.is_none() {
                 self.watch_own_node().await?;
             }
-            // Never grant the turn while the session is in doubt.
+            // Never grant the turn while the session is suspended or may have expired.
             let session = self.session();
             if self.connection.confirm_session(session).await? {
                 return Ok(None);
@@ -261,8 +262,8 @@ impl Contender {
     /// Returns the error to report when our node is missing or was replaced.
     fn node_gone_error(&self) -> AttemptError {
         match self.connection.state() {
-            // Any server that accepts the session has seen its writes, so the node really was
-            // deleted.
+            // A server that accepts the session has applied all of the session's writes, including
+            // our create. The node was therefore really deleted.
             state if state.session() == Some(self.session()) => {
                 self.node.mark_gone();
                 AttemptError::NodeGone
@@ -376,8 +377,8 @@ impl Contender {
                         && queue.rules.is_append_only()
                         && self.connection.has_stayed_connected(self.session()));
                 }
-                // Our node's data changed (a revocation request before we hold the lock). Record it
-                // and reset the watch.
+                // Our node's data changed, which means that another client requested revocation
+                // before we acquired the lock. Record the data and set the watch again.
                 None => self.watch_own_node().await?,
             }
         }

@@ -6,9 +6,9 @@
 //!
 //! Invariants:
 //!
-//! * A read of the node counts only if the connection did not change between request and reply.
-//! * The task exits when the node is gone. The state channel closes once the hold is dropped as
-//!   well.
+//! * A read confirms ownership only if the connection did not change between request and reply.
+//! * The task exits when the node is gone. The state channel closes once the task has exited and
+//!   the `Hold` has been dropped.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) struct Hold {
     node: OwnedNode,
 }
 
-/// The state published by both the hold and its task. The channels close once both are dropped.
+/// The state shared by a [`Hold`] and its [`HoldTask`]. The channels close once both are dropped.
 #[derive(Debug)]
 struct Shared {
     client: Client,
@@ -44,14 +44,14 @@ struct Shared {
     data: watch::Sender<(i32, Bytes)>,
 }
 
-/// A non-owning view of a hold.
+/// A handle that observes the state of a [`Hold`] without keeping the lock held.
 #[derive(Clone, Debug)]
 pub(crate) struct HoldWatcher {
     pub(crate) client: Client,
     pub(crate) path: ZPathBuf,
     pub(crate) session: SessionId,
-    /// The fencing token: the node's czxid, or the token of the hold that this one was downgraded
-    /// from.
+    /// The fencing token. This is the node's czxid, except that a downgraded lock keeps the token
+    /// of the original write lock.
     pub(crate) token: Zxid,
     pub(crate) state: watch::Receiver<HoldState>,
     pub(crate) data: watch::Receiver<(i32, Bytes)>,
@@ -61,8 +61,8 @@ pub(crate) struct HoldWatcher {
 impl Hold {
     /// Starts monitoring `node`.
     ///
-    /// `connection` must not have consumed any state change since the node was last verified to be
-    /// ours.
+    /// Any state change since the node was last verified to be ours must still be unread in
+    /// `connection`.
     pub(crate) fn start(
         client: &Client,
         node: OwnedNode,
@@ -99,10 +99,10 @@ impl Hold {
         }
     }
 
-    /// Inherits the fencing token of the hold that this one continues.
+    /// Replaces the fencing token, so that a downgraded lock keeps the token of the original lock.
     ///
-    /// A fresh token could be higher than the next holder's, which a fenced resource would then
-    /// reject.
+    /// The new node's czxid could be higher than the next holder's token. A fenced resource would
+    /// then reject the next holder.
     pub(crate) fn with_token(mut self, token: Zxid) -> Self {
         self.watcher.token = token;
         self
@@ -137,7 +137,8 @@ impl Hold {
             let read = shared.client.get_data(self.path()).send();
             match connection.run_in_session(session, read).await {
                 Ok(Ok(node)) if is_same_node(&shared.stat, &node.stat) => {
-                    // A server that is partitioned from its quorum still shows the node.
+                    // Confirm that the session is alive, because a server that is partitioned from
+                    // its quorum can still return a node that has been deleted.
                     shared.client.wait_until_safe(session).await;
                     if connection.has_stayed_connected(session) {
                         return Ok(shared.apply(HoldEvent::NodeVerified));
@@ -157,8 +158,8 @@ impl Hold {
         }
     }
 
-    /// Marks the hold as handed over, which stops work under it. The node remains until the hold is
-    /// dropped.
+    /// Marks the leadership as handed over, which cancels the leader's work. The node remains until
+    /// the `Hold` is dropped.
     pub(crate) fn hand_over(&self) {
         self.shared.apply(HoldEvent::HandedOver);
     }
@@ -171,15 +172,16 @@ impl Hold {
     ///
     /// Cancel safe. The client's background worker completes the delete.
     pub(crate) async fn release(&self) -> Result<(), AttemptError> {
-        // The hold must not be relied on from here on, even while the node still exists.
+        // Mark the lock as released first, so that no work relies on it while the delete is in
+        // flight.
         self.mark_released();
         self.node.delete(&self.watcher.connection).await
     }
 
-    /// Marks the hold as released, unless the session has already ended.
+    /// Sets the state to `Released`, or to `Lost` if the session has already ended.
     ///
-    /// Watchers can observe the end of the session before the task does, and a loss they have seen
-    /// must not turn into a release.
+    /// A [`HoldWatcher`] can notice the end of the session before the task does. Once it has
+    /// reported `Lost`, the state must not change to `Released`.
     fn mark_released(&self) -> HoldState {
         let connection = self.watcher.connection.state();
         self.shared.apply(HoldEvent::Connection(connection));
@@ -189,7 +191,8 @@ impl Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        // `self.node` is dropped next, which deletes the node. The task runs until it is gone.
+        // `self.node` is dropped next, which deletes the node. The monitoring task runs until the
+        // node is gone.
         if self.mark_released() == HoldState::Lost(LossReason::NodeDeleted) {
             self.node.mark_gone();
         }
@@ -197,11 +200,12 @@ impl Drop for Hold {
 }
 
 impl HoldWatcher {
-    /// Returns the current state of the hold.
+    /// Returns the current state of the lock, lease or leadership.
     ///
-    /// Rechecks the session, because the task may not have run yet after a process pause. A silent
-    /// connection is reported as `Suspended` but not recorded, since either the server responds or
-    /// the connection state changes.
+    /// Rechecks the session, because the task may not have run yet after a process pause. If the
+    /// server has not responded for too long, returns `Suspended` without storing that state.
+    /// Storing it is unnecessary because either the server will respond or the connection state
+    /// will change.
     pub(crate) fn state(&self) -> HoldState {
         let event = HoldEvent::Connection(self.connection.state());
         let published = *self.state.borrow();
@@ -235,14 +239,17 @@ impl Shared {
         next
     }
 
-    /// Records that the node is gone. The connection state is applied first, so that an ended
-    /// session takes precedence as the reason.
+    /// Records that the node is gone.
+    ///
+    /// Applies the connection state first, so that the loss reason is `SessionEnded` rather than
+    /// `NodeDeleted` if the session has ended.
     fn on_node_gone(&self, connection: ConnectionState) -> HoldState {
         self.apply(HoldEvent::Connection(connection));
         self.apply(HoldEvent::NodeGone)
     }
 
-    /// Applies a read error that implies the hold is lost, and returns any other error.
+    /// Updates the state if the read error means that ownership was lost. Returns any other error
+    /// unchanged.
     fn on_read_error(&self, error: Error, connection: ConnectionState) -> Result<HoldState, Error> {
         match error.kind() {
             ErrorKind::Server(ErrorCode::NO_NODE) => Ok(self.on_node_gone(connection)),
@@ -255,13 +262,13 @@ impl Shared {
     }
 }
 
-/// The background task that monitors a hold's node and session.
+/// The background task that monitors the node and session of a [`Hold`].
 struct HoldTask {
     shared: Arc<Shared>,
     connection: ConnectionMonitor,
     watch: Option<OneshotWatch>,
-    /// Owned by the task, so that the heartbeat stops when the hold is lost even if the guard is
-    /// still alive.
+    /// Keeps the quorum heartbeat running. The task owns it so that the heartbeat stops when the
+    /// lock is lost, even if the guard still exists.
     _heartbeat: QuorumHeartbeat,
 }
 
@@ -279,7 +286,8 @@ impl HoldTask {
                 biased;
                 state = self.connection.changed() => {
                     self.shared.apply(HoldEvent::Connection(state));
-                    // The node is gone with its session, whether or not the hold was released.
+                    // The session ended and took the node with it, so there is nothing left to
+                    // monitor.
                     if state.session() != Some(session) {
                         return;
                     }
@@ -311,7 +319,8 @@ impl HoldTask {
         }
     }
 
-    /// Returns whether the task can exit. A released hold is monitored until its node is gone.
+    /// Returns whether the task can exit. After a release, the task keeps running until the node is
+    /// gone.
     fn is_finished(&self, is_reading: bool) -> bool {
         match *self.shared.state.borrow() {
             HoldState::Lost(_) => true,
@@ -359,9 +368,9 @@ impl HoldTask {
             Err(error) => match self.shared.on_read_error(error, self.connection.state()) {
                 Ok(state) => state.is_final(),
                 Err(error) => {
-                    // The node is unreadable (its ACL was changed), so a suspended hold stays
-                    // suspended.
-                    let context = "failed to verify ownership of a held node";
+                    // The node is unreadable because its ACL was changed. Ownership cannot be
+                    // verified, so a suspended lock stays suspended.
+                    let context = "failed to verify ownership of a lock, lease or leader node";
                     self.shared.client.report_background_error(context, error);
                     false
                 }

@@ -1,13 +1,14 @@
-//! Futures that run work under a hold and cancel it in time, or wait for the hold's state to
+//! Futures that run work while a lock, lease or leadership is held, or wait for its state to
 //! change.
 //!
-//! Nodes that are held together, such as leases, count as one hold, which is lost as soon as any of
-//! them is. [`stop`](super::stop) decides when to stop; this module provides the timer and wakers.
+//! Nodes that are held together, such as several leases, form one [`HoldSet`], which is lost as
+//! soon as any of its nodes is lost. [`stop`](super::stop) decides when to cancel the work; this
+//! module provides the timer and wakers.
 //!
 //! Invariants:
 //!
-//! * The clock is checked before each poll of the work and after it completes, so neither a process
-//!   pause nor blocking work can miss the deadline unnoticed.
+//! * The clock is checked before each poll of the work and after it completes. A missed deadline is
+//!   therefore always detected, even after a process pause or a blocking call.
 //! * The timer runs on the caller's runtime, not the monitoring task's.
 
 use std::pin::pin;
@@ -22,15 +23,18 @@ use super::hold::HoldWatcher;
 use super::hold_state::HoldState;
 use super::stop::{StopReason, StopWhen};
 
-/// How often to recheck a suspended hold. No event signals that a silent connection has recovered.
+/// How often to recheck a suspended lock. Polling is needed because no event is emitted when an
+/// unresponsive server starts responding again.
 const SUSPENDED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// One or more holds that are all required. Cheap to clone.
+/// One or more locks or leases that must all be held. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct HoldSet(Arc<[HoldWatcher]>);
 
-/// The result of checking a condition: `Err` with the value to return if it is met, otherwise the
-/// delay until the next check (`None` to wait for a change).
+/// The result of checking a condition.
+///
+/// `Err` means that the condition is met, and carries the value to return. `Ok` carries the delay
+/// until the next check, or `None` to wait for a state change.
 type CheckResult<T> = Result<Option<Duration>, T>;
 
 impl HoldSet {
@@ -43,18 +47,18 @@ impl HoldSet {
         &self.0
     }
 
-    /// Returns the worst current state among the holds.
+    /// Returns the most severe state of any lock in the set.
     pub(crate) fn state(&self) -> HoldState {
         let states = self.0.iter().map(HoldWatcher::state);
         states.fold(HoldState::Held, HoldState::worst)
     }
 
-    /// Returns for how much longer no other client can take any of the holds, or zero if one is
-    /// lost or released.
+    /// Returns how much longer all locks in the set are guaranteed to stay ours. Returns zero if
+    /// any of them is lost or released.
     pub(crate) fn safe_for(&self) -> Duration {
         let holds = self.0.iter().map(|hold| {
-            // Read the clock first. If the state then still refers to this session, so did the
-            // clock.
+            // Read the deadline before the state. If the state shows that our session is still
+            // current, the deadline belongs to that session too.
             let (_, safe_for) = hold.connection.time_left();
             match hold.state() {
                 HoldState::Held | HoldState::Suspended => safe_for,
@@ -64,9 +68,9 @@ impl HoldSet {
         holds.min().unwrap_or_default()
     }
 
-    /// Runs `work` to completion, or drops it when `when` requires it to stop.
+    /// Runs `work` to completion, or cancels it when the stop condition `when` is met.
     ///
-    /// The output is discarded if the work completes after that point.
+    /// If the condition is already met when the work completes, the output is discarded.
     ///
     /// # Cancellation
     ///
@@ -79,9 +83,9 @@ impl HoldSet {
         let mut stopped = pin!(self.wait_until(|| self.time_until_stop(when)));
         let mut work = pin!(work);
         std::future::poll_fn(|cx| {
-            // The guards keep a runtime shutdown from closing the session in the middle of a poll.
-            // Shutdown marks the client closed and then checks for guards, while this takes the
-            // guards and then checks the state, so at least one side sees the other.
+            // The session guards keep a runtime shutdown from closing the session in the middle of
+            // a poll. Shutdown marks the client closed and then checks for guards. This code takes
+            // the guards and then checks the state, so at least one side sees the other.
             let mut session_guards = self.0.iter().map(|hold| hold.client.session_guard());
             let _guards = (session_guards.next(), session_guards.collect::<Vec<_>>());
             if let Poll::Ready(stop) = stopped.as_mut().poll(cx) {
@@ -94,12 +98,12 @@ impl HoldSet {
         .await
     }
 
-    /// Returns the shortest time until any hold requires the work to stop.
+    /// Returns the shortest time until the stop condition `when` is met for any lock in the set.
     fn time_until_stop(&self, when: StopWhen) -> CheckResult<StopReason> {
         let mut earliest = None;
         for hold in &*self.0 {
-            // Read the clock first. If the state then still refers to this session, so did the
-            // clock.
+            // Read the deadlines before the state. If the state shows that our session is still
+            // current, the deadlines belong to that session too.
             let (until_suspended, safe_for) = hold.connection.time_left();
             let remaining = when.time_until_stop(hold.state(), until_suspended, safe_for)?;
             earliest = earliest.into_iter().chain(remaining).min();
@@ -134,9 +138,10 @@ impl HoldSet {
         .await
     }
 
-    /// Waits until `check` returns `Err`, and returns that value.
+    /// Waits until `check` returns `Err`, and returns the value inside.
     ///
-    /// `check` runs on every poll, on every change, and after the delay that it last returned.
+    /// `check` runs on every poll, on every state change, and when the delay that it last returned
+    /// has elapsed.
     async fn wait_until<T>(&self, check: impl Fn() -> CheckResult<T>) -> T {
         let mut wait = pin!(async {
             let mut listeners: Vec<_> = self.0.iter().map(ChangeListener::new).collect();
@@ -166,7 +171,7 @@ impl HoldSet {
     }
 }
 
-/// The event sources that can change one hold's state.
+/// A listener for the events that can change the state of one lock in a [`HoldSet`].
 struct ChangeListener {
     /// `None` once the channel has closed.
     state: Option<watch::Receiver<HoldState>>,

@@ -6,7 +6,7 @@
 //!
 //! * `Lost` and `Released` are final.
 //! * Only a successful read of the node leads from `Suspended` back to `Held`.
-//! * Any change of session loses the hold.
+//! * Any change of session leads to `Lost`.
 
 use std::fmt;
 
@@ -20,19 +20,22 @@ use super::connection::ConnectionState;
 pub enum HoldState {
     /// The client is connected, and still owned the node when it was last checked.
     Held,
-    /// Ownership is in doubt.
+    /// The client cannot currently confirm that it still owns the node.
     ///
-    /// The connection is lost, has been silent for too long, or is to a read-only server; or the
-    /// client has reconnected but has not yet verified the node, or is no longer allowed to read
-    /// it.
+    /// This happens in the following cases:
+    ///
+    /// * The connection is lost, or the server has not responded for too long.
+    /// * The client is connected to a read-only server.
+    /// * The client has reconnected but has not yet verified the node, or is no longer allowed to
+    ///   read it.
     ///
     /// No other client can take over until the server expires the session, but this client cannot
     /// know when that happens. Stop any work that requires mutual exclusion.
     Suspended,
     /// Ownership was lost involuntarily. This state is final.
     Lost(LossReason),
-    /// The owner released it, although the node's deletion may still be in flight. This state is
-    /// final.
+    /// The owner released the lock, lease or leadership. The node's deletion may still be in
+    /// flight. This state is final.
     Released,
 }
 
@@ -42,7 +45,8 @@ impl HoldState {
         matches!(self, Self::Lost(_) | Self::Released)
     }
 
-    /// Returns the worse of two states, which is the combined state of both holds.
+    /// Returns the more severe of two states. This is the overall state when two locks are held
+    /// together.
     pub(crate) fn worst(self, other: Self) -> Self {
         let severity = |state| match state {
             Self::Held => 0,
@@ -57,7 +61,7 @@ impl HoldState {
         }
     }
 
-    /// Returns the state after `event`, for a hold owned by `session`.
+    /// Returns the state after `event`. `session` is the session that owns the node.
     pub(crate) fn transition(self, session: SessionId, event: HoldEvent) -> Self {
         if self.is_final() {
             return self;
@@ -68,8 +72,7 @@ impl HoldState {
                 Self::Lost(LossReason::SessionEnded)
             }
             HoldEvent::Connection(ConnectionState::Suspended(_)) => Self::Suspended,
-            // Reconnecting is not enough: a suspended hold stays suspended until the node is
-            // verified.
+            // Reconnecting is not enough: the state stays `Suspended` until the node is verified.
             HoldEvent::Connection(_) => self,
             HoldEvent::NodeVerified => Self::Held,
             HoldEvent::NodeGone => Self::Lost(LossReason::NodeDeleted),
@@ -80,7 +83,7 @@ impl HoldState {
     }
 }
 
-/// An input to the hold state machine.
+/// An event that can change a [`HoldState`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HoldEvent {
     /// The connection state changed.
@@ -91,9 +94,9 @@ pub(crate) enum HoldEvent {
     NodeGone,
     /// The monitoring task was dropped.
     TaskDropped,
-    /// The hold is being handed over, so work under it must stop.
+    /// Leadership is being handed over, so the leader's work must stop.
     HandedOver,
-    /// The owner released the hold.
+    /// The owner released the lock, lease or leadership.
     Released,
 }
 
@@ -109,7 +112,8 @@ pub enum LossReason {
     NodeDeleted,
     /// The client was closed.
     ClientClosed,
-    /// The runtime on which the hold was acquired shut down, along with the task that monitored it.
+    /// The tokio runtime that ran the acquisition shut down, which stopped the task that monitored
+    /// the node.
     RuntimeShutdown,
     /// This process handed leadership over to another participant.
     ///

@@ -10,8 +10,8 @@
 //!   is invisible to other clients.
 //! * A node from an earlier session is replaced in a single transaction, so other clients never see
 //!   it missing.
-//! * Two live clients with the same path do not keep replacing each other's node. The later one
-//!   wins.
+//! * Two live clients with the same path do not keep replacing each other's node. The client that
+//!   started later keeps the path.
 //! * Writes and deletes are conditional on a version read over the same connection, because after
 //!   connection loss the node may belong to another client.
 //! * A replacement has a different version than the node it replaces, so an in-flight write or
@@ -37,16 +37,17 @@ use super::connection::{ConnectionMonitor, ConnectionState};
 use super::node::MAX_DATA_BYTES;
 use crate::error::{Error, ErrorKind};
 
-/// The name of the child that keeps a TTL node alive.
+/// The name of the child node that is written periodically to keep a TTL node from expiring.
 const TOUCH_CHILD_NAME: &str = "touch";
 
 const WRITE_FAILED: &str = "failed to write data to a managed node";
 
-/// The state of a node that this process maintains.
+/// The state of a node that this process creates and keeps alive, such as a `PersistentNode`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum NodeState {
-    /// The node does not exist, or is not known to. It will be created as soon as possible.
+    /// The node does not exist, or its creation has not been confirmed yet. It will be created as
+    /// soon as possible.
     Absent,
     /// The node exists and was created at this zxid. A re-created node therefore counts as a state
     /// change.
@@ -54,14 +55,16 @@ pub enum NodeState {
     /// The connection is lost. An ephemeral node remains while its session is alive; other nodes
     /// remain regardless.
     Suspended,
-    /// Another client took over the path. This client re-creates its node once the other one is
-    /// gone.
+    /// Another client took over the path. This client re-creates its node once the other client's
+    /// node is gone.
     TakenOver,
-    /// The server rejected the node, or a node of a different kind exists at the path. Creation is
-    /// retried with backoff, or once the conflicting node is gone.
+    /// The server rejected the node, or a node of a different kind exists at the path.
+    ///
+    /// After a rejection, the create is retried with backoff. After a conflict, it is retried once
+    /// the conflicting node is gone.
     Refused(Error),
-    /// The node is no longer maintained, because it was closed or dropped, the client was closed,
-    /// or its runtime shut down.
+    /// The node is no longer kept alive, because its handle was closed or dropped, the client was
+    /// closed, or the runtime shut down.
     Closed,
 }
 
@@ -72,7 +75,7 @@ impl NodeState {
     }
 }
 
-/// `Refused` states compare equal if their error messages do.
+/// Two `Refused` states are equal if they have the same error message.
 impl PartialEq for NodeState {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
@@ -83,7 +86,7 @@ impl PartialEq for NodeState {
     }
 }
 
-/// The lifetime of a managed node.
+/// The kind of a [`ManagedNode`], which determines when the node is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeKind {
     /// Deleted when the session ends, or when the handle is closed or dropped.
@@ -107,7 +110,8 @@ enum Action {
     Keep,
     /// Delete and re-create the node in one transaction.
     Replace,
-    /// Wait for the node to be deleted, because a later client has taken over the path.
+    /// Wait for the node to be deleted, because a client that started later has taken over the
+    /// path.
     Yield,
     /// Wait for the node to be deleted, because it is of a different kind and deleting it could
     /// destroy data.
@@ -156,7 +160,8 @@ impl Ownership {
     }
 }
 
-/// The most recently requested data, with a generation that increments on each request.
+/// The data that the caller most recently requested for the node. The generation increases with
+/// each request.
 #[derive(Clone, Debug)]
 struct Desired {
     generation: u64,
@@ -176,18 +181,20 @@ enum TaskStatus {
     Refused(Error),
 }
 
-/// A handle to a managed node. Dropping it releases the node in the background.
+/// A handle to a node that a background task keeps alive.
+///
+/// Dropping the handle stops the task, which deletes the node if its [`NodeKind`] requires it.
 #[derive(Debug)]
 pub(crate) struct ManagedNode {
     path: ZPathBuf,
-    /// Dropping this sender signals the task to release the node.
+    /// The requested data. Dropping this sender signals the task to clean up and exit.
     desired: watch::Sender<Desired>,
     writes: mpsc::UnboundedSender<PendingWrite>,
     delete_result: oneshot::Receiver<BackgroundResult>,
     watcher: ManagedNodeWatcher,
 }
 
-/// A non-owning view of a managed node's state.
+/// A handle that observes the state of a [`ManagedNode`] without keeping the node alive.
 #[derive(Clone, Debug)]
 pub(crate) struct ManagedNodeWatcher {
     kind: NodeKind,
@@ -196,7 +203,8 @@ pub(crate) struct ManagedNodeWatcher {
 }
 
 impl ManagedNode {
-    /// Starts maintaining the node. Must be called within a tokio runtime.
+    /// Spawns the task that creates the node and keeps it alive. Must be called within a tokio
+    /// runtime.
     pub(crate) fn start(client: &Client, path: ZPathBuf, kind: NodeKind, data: Bytes) -> Self {
         let (desired, desired_rx) = watch::channel(Desired {
             generation: 1,
@@ -275,14 +283,15 @@ impl ManagedNode {
         self.desired.send_modify(|desired| {
             desired.generation += 1;
             desired.data = data;
-            // Enqueue before the task can see the new data. If the task has exited, `result`
-            // reports that.
+            // Queue the reply channel before the task can see the new data. If the task has exited,
+            // awaiting `result` fails below.
             drop(self.writes.send((desired.generation, reply)));
         });
         result.await.map_err(|_| self.closed_error())?.into_result()
     }
 
-    /// Releases the node and waits for the task to finish.
+    /// Stops the background task and waits for its cleanup. The node is deleted unless it has a
+    /// TTL.
     ///
     /// # Cancellation
     ///
@@ -348,8 +357,8 @@ impl ManagedNodeWatcher {
             if Some(&state) != last {
                 return state;
             }
-            // This cannot spin: once either channel closes, the state is `Closed`, and callers stop
-            // after seeing that.
+            // This loop cannot spin on a closed channel. Once either channel closes, the state is
+            // `Closed`, and callers do not call again after seeing `Closed`.
             tokio::select! {
                 biased;
                 _ = status.changed() => {}
@@ -362,7 +371,8 @@ impl ManagedNodeWatcher {
 /// The background task that creates and maintains the node.
 struct NodeTask {
     client: Client,
-    /// Used to delete non-ephemeral nodes, which must not wait forever for a server.
+    /// A client with bounded retries, so that deleting a non-ephemeral node does not wait forever
+    /// for a server.
     bounded_client: Client,
     path: ZPathBuf,
     kind: NodeKind,
@@ -375,13 +385,13 @@ struct NodeTask {
     /// The czxid of our node; `None` if it does not exist or its create is still in flight.
     czxid: Option<Zxid>,
     ownership: Ownership,
-    /// The node (by czxid) and data generation of the last write.
+    /// The last write, as the czxid of the node and the generation of the data.
     written: Option<(Zxid, u64)>,
     /// The last data that was successfully written.
     last_data: Option<Bytes>,
     /// The generation of the last data that the server rejected.
     refused_generation: u64,
-    /// When the TTL node's touch child was last written.
+    /// When the child that keeps a TTL node alive was last written.
     last_touch: Option<Instant>,
     backoff: Backoff,
 }
@@ -423,7 +433,8 @@ impl NodeTask {
         self.status.send_replace(status);
     }
 
-    /// Sends `result` to all calls up to `generation`, including those whose data was superseded.
+    /// Sends `result` to every pending `set_data` call up to `generation`, including calls whose
+    /// data was superseded by a later call.
     fn complete_writes(&mut self, generation: u64, result: &Result<(), Error>) {
         while let Ok(write) = self.new_writes.try_recv() {
             self.pending_writes.push_back(write);
@@ -440,8 +451,8 @@ impl NodeTask {
         }
     }
 
-    /// Returns the data to write, falling back to the last accepted data if the latest was
-    /// rejected.
+    /// Returns the data to write. If the server rejected the most recently requested data, returns
+    /// the last data that it accepted.
     fn desired_data(&mut self) -> Desired {
         let mut desired = self.desired.borrow_and_update().clone();
         if let Some(last_data) = self
@@ -460,12 +471,13 @@ impl NodeTask {
         self.complete_writes(self.refused_generation, &Err(error));
     }
 
-    /// Reconciles the node once, then waits until it needs to be checked again.
+    /// Creates or updates the node as needed, then waits until it must be checked again.
     async fn run_once(&mut self) -> Result<(), AttemptError> {
         let ConnectionState::Connected(session) = self.connection.wait_connected().await else {
             return Err(AttemptError::Closed);
         };
-        // A decision must not be carried out after connection loss or in a later session.
+        // Cancel the work if the connection is lost, because it is based on a read that may then be
+        // out of date.
         let connection = self.connection.clone();
         let result = connection
             .run_while_connected(session, self.reconcile(session))
@@ -489,7 +501,7 @@ impl NodeTask {
             (Action::Yield, _) => {
                 tracing::warn!(
                     path = %self.path,
-                    "another client took over the node; waiting for it to be deleted"
+                    "another client took over the path; waiting for its node to be deleted"
                 );
                 self.publish(TaskStatus::TakenOver);
                 changed.await;
@@ -541,8 +553,8 @@ impl NodeTask {
     ) -> Result<(), AttemptError> {
         self.ownership.record_attempt(session);
         let desired = self.desired_data();
-        // A new node has version 0. If the old one does too, add a write so that the versions
-        // differ.
+        // The replacement must have a different version than the old node. A new node has version
+        // 0, so add a write if the old node also has version 0.
         let mut bump = version == 0;
         let replaced = loop {
             let is_too_large = bump && 2 * desired.data.len() > MAX_DATA_BYTES;
@@ -575,8 +587,8 @@ impl NodeTask {
     }
 
     fn on_created(&mut self, session: SessionId, czxid: Zxid, desired: Desired) {
-        // Confirm now, so that a client that takes the path before our next read counts as the
-        // later one.
+        // Record ownership now. If another client takes the path before our next read, we must
+        // yield to it instead of replacing its node.
         self.ownership.confirm(session);
         self.written = Some((czxid, desired.generation));
         self.last_data = Some(desired.data);
@@ -585,7 +597,7 @@ impl NodeTask {
         self.complete_writes(desired.generation, &Ok(()));
     }
 
-    /// Writes new data and refreshes the TTL until the node's watch fires.
+    /// Keeps the node's data up to date and refreshes its TTL. Returns when the node's watch fires.
     async fn maintain(
         &mut self,
         client: &Client,
@@ -614,7 +626,8 @@ impl NodeTask {
                     }
                 };
                 self.written = Some((czxid, desired.generation));
-                // The initial data has no caller that could receive the error.
+                // The initial data did not come from a `set_data` call, so report the failure as a
+                // background error.
                 if let (1, Err(error)) = (desired.generation, &result) {
                     client.report_background_error(WRITE_FAILED, error.clone());
                 }
@@ -642,14 +655,16 @@ impl NodeTask {
     /// Waits until new data is requested.
     async fn wait_data_change(&mut self) {
         if self.desired.changed().await.is_err() {
-            // The handle was dropped. `run` detects that separately and cancels this future.
+            // The handle was dropped. `run` detects the drop separately and cancels this future.
             std::future::pending().await
         }
     }
 
-    /// Writes the child that keeps a TTL node alive, if due, and returns the next due time.
+    /// Refreshes a TTL node by writing to its `touch` child, and returns the time of the next
+    /// refresh.
     ///
-    /// Touching at half the TTL leaves the other half as a margin for connection loss.
+    /// Skips the write if less than half the TTL has passed since the last one. The other half is a
+    /// margin for connection loss.
     async fn touch(&mut self, client: &Client, ttl: Duration) -> Result<Instant, AttemptError> {
         if let Some(next) = self.last_touch.map(|last_touch| last_touch + ttl / 2)
             && next > Instant::now()
@@ -670,8 +685,8 @@ impl NodeTask {
         Ok(now + ttl / 2)
     }
 
-    /// Deletes the node if its kind requires it. The server deletes ephemeral nodes of ended
-    /// sessions.
+    /// Deletes the node if its kind requires it. An ephemeral node is left to the server if its
+    /// session has ended.
     async fn delete_node(&mut self) -> Result<(), zk_client::Error> {
         let is_closed = self.desired.borrow().is_closed;
         match self.kind {
@@ -679,8 +694,8 @@ impl NodeTask {
             NodeKind::Permanent if !is_closed => Ok(()),
             NodeKind::Persistent | NodeKind::Permanent => {
                 if self.ownership.sessions.is_empty() {
-                    // We never created or adopted the node. An explicit close still deletes a
-                    // preexisting one.
+                    // We never created or adopted the node. If the handle was explicitly closed,
+                    // still delete any node that already existed at the path.
                     let found = match is_closed {
                         true => self.bounded_client.exists(&self.path).send().await?,
                         false => None,
@@ -734,7 +749,8 @@ impl NodeTask {
     }
 }
 
-/// Returns whether reconciling again may succeed, as after connection loss or a lost race.
+/// Returns whether a retry may succeed, for example after connection loss or after losing a race
+/// with another client.
 fn is_retryable(error: &zk_client::Error) -> bool {
     let code = error.code();
     let race_codes = [

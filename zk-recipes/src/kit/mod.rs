@@ -9,14 +9,14 @@
 //! | [`sequence`] | Parsing of sequence numbers in node names | yes |
 //! | [`order`] | Queue order, based on a [`Role`](order::Role) for each kind of node | yes |
 //! | [`hold_state`] | State machine of a held lock, lease or leadership | yes |
-//! | [`stop`] | When work under a hold must stop | yes |
+//! | [`stop`] | When to stop work because its lock may be lost | yes |
 //! | [`connection`] | Connection state: connected, suspended or without a session | |
 //! | [`client_views`] | Retry policies | |
 //! | [`backoff`] | Delays after a rejected request | yes |
 //! | [`wait_timeout`] | Timeouts for waiting on other clients | |
 //! | [`node`] | Exactly-once creation and cleanup of our own nodes | |
 //! | [`commit_marker`] | Resolving a transaction's outcome after a lost reply | |
-//! | [`background_result`] | Reporting errors whose caller was canceled | |
+//! | [`background_result`] | Reporting errors after the caller was canceled | |
 //! | [`queue`] | Listing the contenders in a queue | |
 //! | [`movable`] | Marking contenders that can be moved to the back of a queue | yes |
 //! | [`contender`] | Waiting for our turn | |
@@ -27,11 +27,12 @@
 //! | [`persistent_watch`] | Persistent watches that survive session expiry | |
 //! | [`tree_cache`] | In-memory cache of a subtree | all but its task |
 //! | [`children`] | Reading, caching and diffing a node's children | |
-//! | [`hold_set`] | Canceling work and waking waiters when a hold changes | |
+//! | [`hold_set`] | Canceling work and waking waiters when a lock's state changes | |
 //!
 //! These modules report a failed request, an ended session or a deleted node as an
-//! [`AttemptError`](attempt_error::AttemptError). Recipes convert it into an
-//! [`Error`](crate::Error), and wrap what they hold in a [`Guard`](crate::Guard).
+//! [`AttemptError`](attempt_error::AttemptError), which recipes convert into an
+//! [`Error`](crate::Error). Recipes return an acquired lock, lease or leadership as a
+//! [`Guard`](crate::Guard).
 //!
 //! Recipes never parse sequence numbers, sleep between retries or track the session themselves.
 

@@ -1,16 +1,16 @@
-//! Marking of contenders that can safely be moved to the back of a queue.
+//! Node names that show whether a contender can safely be moved to the back of a queue.
 //!
-//! A contender is *movable* if it requeues when its node is deleted while it waits. This is encoded
-//! in the node name, which follows Curator's format, `_c_<uuid>-latch-<number>`, but uses a version
-//! 8 (custom) UUID. Java Curator and other clients use random version 4 UUIDs, so they are never
-//! mistaken for movable.
+//! A contender is *movable* if it rejoins the queue when another client deletes its waiting node.
+//! Its node name follows Curator's format, `_c_<uuid>-latch-<number>`, but uses a version 8
+//! (custom) UUID. Java Curator and other clients use random version 4 UUIDs, so their nodes are
+//! never mistaken for movable ones.
 //!
 //! This module performs no I/O.
 
 use uuid::{Builder, Uuid};
 use zk_client::protected;
 
-/// Returns a fresh UUID for a node name, encoding whether the contender is movable.
+/// Returns a fresh UUID for a node name: version 8 if `movable` is set, and version 4 otherwise.
 pub(crate) fn new_id(movable: bool) -> Uuid {
     let random = protected::random_id();
     if movable {
@@ -20,7 +20,8 @@ pub(crate) fn new_id(movable: bool) -> Uuid {
     }
 }
 
-/// Returns whether the node `name` belongs to a movable contender.
+/// Returns whether the node `name` belongs to a contender that rejoins the queue if its node is
+/// deleted.
 pub(crate) fn is_movable(name: &str) -> bool {
     protected::id(name).is_some_and(|id| id.get_version_num() == 8)
 }

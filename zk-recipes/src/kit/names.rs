@@ -1,22 +1,23 @@
 //! Contender node names used by Curator, kazoo and this crate.
 //!
-//! Each name ends in a marker followed by a sequence number. Knowing all the markers lets a recipe
-//! detect that its path is in use by an incompatible recipe; see
+//! Each name ends in a *marker*, such as `lock-`, followed by a sequence number. Knowing all the
+//! markers lets a recipe detect that its path is in use by an incompatible recipe; see
 //! [`QueueRules::reject_other_recipes`](super::order::QueueRules::reject_other_recipes).
 
-/// Curator's mutex and the recipes built on it: `LeaderSelector` and a semaphore's internal lock.
+/// The node name used by Curator's mutex, and therefore by `LeaderSelector` and a semaphore's
+/// internal lock.
 pub(crate) const LOCK_NAME: &str = "lock-";
-/// Curator's `LeaderLatch`.
+/// The node name used by Curator's `LeaderLatch`.
 pub(crate) const LATCH_NAME: &str = "latch-";
-/// The read and write halves of Curator's read-write lock.
+/// The node names used by the readers and writers of Curator's read-write lock.
 pub(crate) const READER_NAME: &str = "__READ__";
 pub(crate) const WRITER_NAME: &str = "__WRIT__";
-/// kazoo's `Lock`, `WriteLock` and `Election`.
+/// The node name used by kazoo's `Lock`, `WriteLock` and `Election`.
 pub(crate) const KAZOO_LOCK_NAME: &str = "__lock__";
-/// kazoo's `ReadLock`.
+/// The node name used by kazoo's `ReadLock`.
 pub(crate) const KAZOO_READER_NAME: &str = "__rlock__";
 
-/// All known contender markers.
+/// The node names used by all known lock and election recipes.
 pub(super) const CONTENDER_NAMES: [&str; 6] = [
     LOCK_NAME,
     LATCH_NAME,
@@ -28,5 +29,5 @@ pub(super) const CONTENDER_NAMES: [&str; 6] = [
 
 /// The children of a semaphore's path: the queue of waiters and the parent of the leases.
 pub(crate) const SEMAPHORE_CHILDREN: [&str; 2] = ["locks", "leases"];
-/// Curator's semaphore leases.
+/// The node name used by Curator's semaphore leases.
 pub(crate) const LEASE_NAME: &str = "lease-";

@@ -1,13 +1,14 @@
-//! An owned ephemeral node, created exactly once despite lost replies and deleted on drop.
+//! An owned ephemeral node that is deleted on drop. It is created exactly once, even if a reply is
+//! lost.
 //!
 //! The client's protected create handles creation. It puts a UUID in the name, searches for the
 //! node after a lost reply, checks its owner, and cleans up if the create is canceled. After that,
 //! an [`OwnedNode`] owns the node.
 //!
-//! If the future or guard that holds it is dropped or fails, or its runtime shuts down, the
-//! client's background worker deletes the node, retrying across connection loss until the node or
-//! the session is gone. All drop-based cleanup in this crate ends up here, regardless of what the
-//! node is used for.
+//! An `OwnedNode` is dropped when the future or guard that holds it is dropped or fails, or when
+//! its runtime shuts down. The client's background worker then deletes the node, retrying across
+//! connection loss until the node or the session is gone. All drop-based cleanup in this crate uses
+//! this mechanism, regardless of what the node is used for.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -70,7 +71,7 @@ impl OwnedNode {
         })
     }
 
-    /// Creates the ephemeral node `<parent>/<uuid>`, for recipes whose node names have no marker.
+    /// Creates the ephemeral node `<parent>/<uuid>`, for recipes whose node names are a plain UUID.
     ///
     /// # Cancellation
     ///
@@ -180,7 +181,8 @@ impl OwnedNode {
             .await
         {
             Ok(deleted) => deleted,
-            // A closing client still completes or fails the requests submitted before the close.
+            // The client is closing, but still completes or fails every request that was already
+            // submitted, so wait for the result.
             Err(ConnectionState::Closed) => delete.await,
             Err(_) => return Err(AttemptError::SessionEnded),
         };
@@ -198,8 +200,8 @@ impl OwnedNode {
     }
 }
 
-/// Returns whether `found` is the node that was created. A name can be reused, but the owner and
-/// czxid cannot.
+/// Returns whether `found` describes the same node as `created`, rather than a later node with the
+/// same name. Compares the owner and czxid.
 pub(crate) fn is_same_node(created: &Stat, found: &Stat) -> bool {
     found.ephemeral_owner == created.ephemeral_owner && found.czxid == created.czxid
 }

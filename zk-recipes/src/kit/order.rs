@@ -48,7 +48,8 @@ impl Role {
     }
 }
 
-/// The roles that participate in a queue, which determine the children that count as contenders.
+/// The rules of a queue: the [`Role`]s that can join it, and therefore which children count as
+/// contenders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct QueueRules {
     own: Role,
@@ -111,8 +112,8 @@ struct Ranked<'c> {
 
 impl Ranked<'_> {
     fn waits_for(&self, other: &Self) -> bool {
-        // A reader with the same sequence number as a writer is that writer's downgrade. Neither
-        // waits for the other.
+        // A reader with the same sequence number as a writer was created when that writer
+        // downgraded its lock. Neither waits for the other.
         let is_downgrade = self.rank == other.rank
             && self.is_shared != other.is_shared
             && matches!(self.rank, Rank::BySequence(_));
@@ -146,8 +147,9 @@ impl QueueRules {
         self
     }
 
-    /// Rejects queueing behind nodes of other known recipes. The two would not wait for each other,
-    /// so both would hold the lock.
+    /// Makes a contender fail if a node of another known recipe is ahead of it.
+    ///
+    /// Different recipes do not wait for each other, so both would otherwise hold the lock.
     #[must_use]
     pub(crate) fn reject_other_recipes(mut self) -> Self {
         self.rejects_other_recipes = true;
@@ -158,10 +160,10 @@ impl QueueRules {
         self.rejects_other_recipes
     }
 
-    /// Returns a child of a conflicting recipe that was created before `own_name`, if other recipes
-    /// are rejected.
+    /// Returns a child that belongs to a different recipe and was created before `own_name`.
     ///
-    /// Only the later arrival fails, so an existing holder is unaffected.
+    /// Always returns `None` unless [`reject_other_recipes`](Self::reject_other_recipes) was
+    /// called. Only the contender that arrived later fails, so an existing holder is unaffected.
     pub(crate) fn find_conflict<'c>(
         &self,
         children: impl IntoIterator<Item = &'c str>,
@@ -171,7 +173,8 @@ impl QueueRules {
             return None;
         }
         let (_, own) = self.parse(own_name)?;
-        // If the sequence counter has overflowed for both nodes, both are rejected.
+        // If both nodes were created after the sequence counter overflowed, their names do not show
+        // which came first, so both are rejected.
         let came_first = |other: Sequence| {
             !own.is_ordered() || (other.is_ordered() && other.number() < own.number())
         };
@@ -203,9 +206,10 @@ impl QueueRules {
         sequence::split(name, self.marker()).is_some()
     }
 
-    /// Returns whether names built from our marker parse unambiguously for any sequence number.
+    /// Returns whether our role's name prefix (the marker) can be distinguished from any sequence
+    /// number that follows it.
     ///
-    /// Markers that are empty or all dashes do not, so a contender would never find its own node.
+    /// A marker that is empty or all dashes cannot, so a contender would never find its own node.
     pub(crate) fn has_valid_marker(&self) -> bool {
         let marker = self.marker();
         let round_trips = |number: i32| {
@@ -247,8 +251,8 @@ impl QueueRules {
 
     /// Returns the contenders among `children` in queue order.
     ///
-    /// Fails with [`MissingCzxids`] if several were created after the sequence counter overflowed
-    /// and their czxids are unknown.
+    /// Fails with [`MissingCzxids`] if several contenders were created after the sequence counter
+    /// overflowed and their czxids are unknown.
     pub(crate) fn sort<'c>(
         &self,
         children: impl IntoIterator<Item = &'c str>,
@@ -288,8 +292,8 @@ impl QueueRules {
                 continue;
             };
             is_present |= name == own_name;
-            // If our node predates the overflow, all overflowed nodes are behind it and can be
-            // ignored.
+            // If our node was created before the sequence counter overflowed, all nodes created
+            // after the overflow are behind it and can be ignored.
             if parsed.1.is_ordered() || !own.is_some_and(Sequence::is_ordered) {
                 contenders.push((parsed, name));
             }
@@ -328,7 +332,7 @@ fn rank_all<'c>(
     let overflowed = contenders
         .iter()
         .filter(|((_, number), _)| !number.is_ordered());
-    // A single overflowed node is always last, so its czxid is not needed.
+    // If only one node was created after the overflow, it must be last, so its czxid is not needed.
     if overflowed.clone().count() > 1 {
         let unknown = overflowed.filter(|(_, name)| czxids.get(name).is_none());
         let unknown: Vec<_> = unknown.map(|(_, name)| *name).collect();
@@ -444,12 +448,12 @@ mod tests {
         let overflowed = "_c_a-latch-2147483647";
         assert_eq!(latches.find_conflict([overflowed, A], overflowed), Some(A));
         assert_eq!(locks().find_conflict([first, A], A), None);
-        // Latch nodes are not a conflict once they are a role in the queue.
+        // Latch nodes no longer conflict once `latch-` is added as a role.
         let strict = locks().reject_other_recipes();
         assert_eq!(strict.find_conflict([first, A], A), Some(first));
         let strict = strict.with_role(Role::exclusive("latch-"));
         assert_eq!(strict.find_conflict([first, A], A), None);
-        // Every other known marker conflicts.
+        // A node of any other known recipe is a conflict.
         for marker in CONTENDER_NAMES {
             let (before, after) = (
                 format!("id-{marker}0000000000"),
@@ -477,8 +481,8 @@ mod tests {
         assert_eq!(mutex(&["stray"], A).foreign, Some("stray"));
     }
 
-    /// Both Apache ZooKeeper and `zk-server` repeat 2147483647 after the overflow, interspersed
-    /// with wrapped negative numbers.
+    /// After the sequence counter overflows, both Apache ZooKeeper and `zk-server` assign
+    /// 2147483647 repeatedly, mixed with negative numbers that have wrapped around.
     #[test]
     fn contenders_are_sorted_by_czxid_after_sequence_overflow() {
         const SENIOR: &str = "_c_ffffffff-0000-4000-8000-000000000000-lock-2147483647";
@@ -502,7 +506,7 @@ mod tests {
             let found = locks.assess(children, pair[1], &czxids).unwrap();
             assert_eq!(found.turn, Turn::WaitFor(pair[0]));
         }
-        // A single overflowed node is always last.
+        // If only one node was created after the overflow, it must be last.
         let found = locks.assess([SENIOR, A], SENIOR, &Czxids::default());
         assert_eq!(found.unwrap().turn, Turn::WaitFor(A));
     }
@@ -574,7 +578,7 @@ mod tests {
         (found.turn, found.position)
     }
 
-    /// kazoo 649: a reader that waited for later writers would deadlock with them.
+    /// kazoo issue 649: a reader that waited for later writers would deadlock with them.
     #[test]
     fn readers_wait_only_for_earlier_writers() {
         let queue = [
@@ -651,8 +655,8 @@ mod tests {
             }
         }
 
-        /// Simulates server-generated names from any counter value, and checks each contender's
-        /// view.
+        /// Generates node names as the server would, from an arbitrary initial counter value, and
+        /// checks the position that each contender computes.
         #[test]
         fn every_contender_except_first_waits_for_its_predecessor(
             start in prop_oneof![0..i32::MAX, i32::MAX - 50..=i32::MAX],
@@ -662,7 +666,8 @@ mod tests {
             let (mut counter, mut in_flight) = (start, start);
             let mut czxids = Czxids::default();
             let mut names: Vec<String> = gaps.iter().enumerate().map(|(i, (gap, pipelined))| {
-                // In-flight creates wrap around, while the committed counter saturates.
+                // Numbers assigned to pipelined creates wrap around, while the committed counter
+                // saturates at `i32::MAX`.
                 in_flight = if *pipelined { in_flight } else { counter };
                 let name = format!("_c_{:08x}-lock-{in_flight:010}", seed ^ (*gap as u64) ^ ((i as u64) << 32));
                 in_flight = in_flight.wrapping_add(*gap);

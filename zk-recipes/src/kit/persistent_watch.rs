@@ -53,7 +53,7 @@ enum WatchState {
 }
 
 impl ManagedWatch {
-    /// Creates a watch that registers on the first poll and yields a gap as its first event.
+    /// Creates a watch that is registered on the first poll. Its first event is a `Gap`.
     ///
     /// `client` must retry until connected.
     pub(crate) fn new(client: Client, scope: WatchScope) -> Self {
@@ -130,7 +130,8 @@ async fn register(client: Client, scope: WatchScope) -> Result<PersistentWatch, 
             Err(error) if error.is_transient() => {}
             Err(error) => {
                 return Err(match error.into() {
-                    // A non-transient session expiry means that the client closes with its session.
+                    // Session expiry is a permanent error only if the client is configured to close
+                    // when its session expires.
                     AttemptError::SessionEnded => AttemptError::Closed,
                     other => other,
                 });

@@ -34,7 +34,7 @@ const MAX_CONCURRENT_READS: usize = 256;
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) client: Client,
-    /// Used for queries that should fail if no server is reachable.
+    /// A client with bounded retries, for queries that should fail if no server is reachable.
     pub(crate) bounded_client: Client,
     pub(crate) path: ZPathBuf,
     pub(crate) rules: QueueRules,
@@ -151,10 +151,10 @@ impl Queue {
         }
     }
 
-    /// Returns a lease node if a semaphore with outstanding leases uses this path and other recipes
-    /// are rejected.
+    /// Returns the path of a lease node if a semaphore with outstanding leases is using this path.
     ///
-    /// Sends a request only if `children` contains both of a semaphore's child nodes.
+    /// Returns `None` if the queue's rules allow other recipes. Sends a request only if `children`
+    /// contains both `locks` and `leases`.
     pub(crate) async fn find_conflicting_lease(
         &self,
         children: &[String],
@@ -322,20 +322,23 @@ impl Queue {
     }
 }
 
-/// Tracks a recipe instance's released nodes, so that a pending delete does not fail the next
-/// attempt.
+/// The nodes that a recipe instance has released but that may not be deleted yet.
+///
+/// The next acquire attempt waits for these deletes, so that it is not blocked by its own previous
+/// node.
 #[derive(Debug, Default)]
 pub(crate) struct PendingReleases(Mutex<Vec<watch::Receiver<HoldState>>>);
 
 impl PendingReleases {
-    /// Tracks a hold through its state channel, which closes once the node is gone.
+    /// Starts tracking a lock. `state` is the lock's state channel, which closes once its node is
+    /// gone.
     pub(crate) fn track(&self, state: watch::Receiver<HoldState>) {
         let mut states = self.0.lock();
         states.retain(|state| state.has_changed().is_ok());
         states.push(state);
     }
 
-    /// Waits until the nodes of all released holds are deleted.
+    /// Waits until the nodes of all released locks are deleted.
     ///
     /// # Cancellation
     ///

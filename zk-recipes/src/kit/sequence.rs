@@ -3,9 +3,9 @@
 //! The server formats the parent's signed 32-bit counter as `%010d`.
 //!
 //! On both Apache ZooKeeper and `zk-server`, the counter grows with each create and saturates at
-//! 2^31 - 1. All later children get that same number, except for those created while earlier
-//! creates are still in flight, which wrap around and count up from -2^31. From then on, sequence
-//! numbers no longer reflect creation order. [`Sequence`] therefore does not implement `Ord`; use
+//! 2^31 - 1. Later children normally get that same number. If earlier creates are still in flight,
+//! however, the number wraps around and counts up from -2^31. After the overflow, sequence numbers
+//! no longer reflect creation order. [`Sequence`] therefore does not implement `Ord`; use
 //! [`order`](super::order) to order nodes.
 
 /// The number that the server appended to a sequential node's name.

@@ -1,18 +1,19 @@
-//! Policies for when work under a hold must stop.
+//! Policies that decide when to cancel work because its lock, lease or leadership may be lost.
 //!
-//! The logic is pure. A lost hold stops work under every policy, and each policy also stops at the
-//! thresholds of the more lenient ones.
+//! This module performs no I/O. Every policy stops the work once the lock is lost. A stricter
+//! policy also stops the work whenever a more lenient policy would.
 
 use std::time::Duration;
 
 use super::hold_state::{HoldState, LossReason};
 
-/// The point at which work under a lock is canceled once the session is in doubt.
+/// The point at which work that requires a lock is canceled after a connection problem.
 ///
-/// Each variant also stops at the points listed after it:
+/// The variants are listed from earliest to latest. Each variant also stops the work at the later
+/// points:
 ///
-/// * `Suspended`: the connection is lost, silent, or to a server that is partitioned from its
-///   quorum. No other client can hold the lock yet.
+/// * `Suspended`: the connection is lost, the server stops responding, or the server is partitioned
+///   from its quorum. No other client can hold the lock yet.
 /// * `MayHaveExpired`: the [safety deadline](zk_client::Client::safe_for) passes. Another client
 ///   may acquire the lock from this point on.
 /// * `Lost`: the session is known to have ended, or 4/3 of the session timeout has passed on the
@@ -22,8 +23,8 @@ use super::hold_state::{HoldState, LossReason};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StopWhen {
-    /// Stop as soon as the session is in doubt. Every connection loss interrupts the work, so use
-    /// this only if that is cheap.
+    /// Stop as soon as the lock is suspended. Every connection loss interrupts the work, so use
+    /// this only for work that is cheap to interrupt.
     Suspended,
     /// Stop at the last safe moment, before the server could grant the lock to another client.
     #[default]
@@ -44,11 +45,11 @@ pub(crate) enum StopReason {
 }
 
 impl StopWhen {
-    /// Returns how long work may continue if the server stays silent, or `None` if only a state
-    /// change can stop it.
+    /// Returns how long work may continue if the server does not respond, or `None` if only a state
+    /// change can stop the work.
     ///
-    /// `until_suspended` and `safe_for` are the times until the session is in doubt and until its safety
-    /// deadline.
+    /// `until_suspended` is the time until the session must be treated as suspended. `safe_for` is
+    /// the time until its safety deadline.
     pub(crate) fn time_until_stop(
         self,
         state: HoldState,
@@ -78,7 +79,7 @@ mod tests {
     const SOON: Duration = Duration::from_secs(2);
     const LATER: Duration = Duration::from_secs(5);
 
-    /// Returns the result for each policy in [`ALL`].
+    /// Calls `time_until_stop` for each policy in [`ALL`] and returns the results.
     fn times_until_stop(
         state: HoldState,
         until_suspended: Duration,

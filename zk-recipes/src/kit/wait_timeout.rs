@@ -16,12 +16,13 @@ use super::connection::{ConnectionMonitor, ConnectionState};
 /// This is far longer than the requests take unless the server is unresponsive.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A timeout whose clock starts at the first wait. The default never expires.
+/// A timeout that starts when the caller first has to wait for another client or for a connection.
+/// The default value never expires.
 #[derive(Debug, Default)]
 pub(crate) struct WaitTimeout {
     /// `None` means no timeout.
     duration: Option<Duration>,
-    /// Set on the first wait. Holds `None` if the deadline would overflow `Instant`.
+    /// The deadline, set when the clock starts. Contains `None` if it would overflow `Instant`.
     deadline: OnceLock<Option<Instant>>,
 }
 

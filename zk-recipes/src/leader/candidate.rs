@@ -67,8 +67,8 @@ impl Candidate {
 
     /// Waits until this candidate is elected, rejoining the queue after session expiry.
     ///
-    /// Stores the leadership guard in `self.state` and returns a watcher for it, or `None` if
-    /// `timeout` expires while other participants are ahead.
+    /// Stores the leadership guard in `self.state` and returns a watcher for the guard. Returns
+    /// `None` if `timeout` expires while other participants are ahead.
     ///
     /// # Cancellation
     ///
@@ -132,8 +132,8 @@ impl Candidate {
         let not_leader = || Error::new(self.queue.path().as_str(), ErrorKind::NotLeader);
         let term = term.ok_or_else(not_leader)?;
         let successor = set_successor(&self.queue, Some(term.path()), id).await?;
-        // Marking the term as lost makes its owner release it. If the term has already ended, the
-        // successor is still next in line.
+        // Mark the term as lost, so that the latch or selector releases leadership. If the term has
+        // already ended, the successor is still next in line.
         if let CandidateState::Leading(guard) = &*self.state.borrow()
             && guard.fencing_token() == term.fencing_token()
         {
@@ -159,8 +159,8 @@ impl Candidate {
 /// The stream yields the current state first, then each change. It ends when the latch is closed or
 /// dropped.
 ///
-/// If the stream has yielded a term, it also yields the end of that term, with the reason. Terms
-/// and intermediate states that start and end between two polls are skipped.
+/// If the stream has reported the start of a leadership term, it also reports when and why that
+/// term ends. Terms and intermediate states that start and end between two polls are skipped.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct LeaderStateChanges {
@@ -292,8 +292,8 @@ macro_rules! candidate {
             /// of the queue, so fencing tokens keep increasing from term to term.
             ///
             /// The successor and the participants after it may be Java Curator clients. A Java
-            /// client ahead of the successor cannot be moved reliably, so the handover is rejected
-            /// in that case.
+            /// client ahead of the successor cannot be moved to the back of the queue reliably, so
+            /// the handover is rejected in that case.
             ///
             /// # Errors
             ///
@@ -306,8 +306,8 @@ macro_rules! candidate {
             /// * [`NotMovable`](crate::ErrorKind::NotMovable) if a Java client, a mutex or an older
             ///   version of this crate is waiting ahead of the successor.
             ///
-            /// After these errors the current term continues, but the successor may already be next
-            /// in the queue:
+            /// After the following errors, the current term continues, but the successor may
+            /// already be next in the queue:
             ///
             /// * [`Request`](crate::ErrorKind::Request) if the server rejects a request or the
             ///   client times out waiting for a connection.

@@ -1,7 +1,8 @@
 //! `LeaderLatch`, which participates in an election until it is closed.
 //!
-//! A background task waits in the queue and rejoins it after a lost term. Leadership itself is
-//! owned by the latch and its guards. The task exits when the latch is closed or dropped.
+//! A background task waits in the election queue and rejoins it whenever leadership is lost.
+//! Leadership itself is owned by the latch and its guards. The task exits when the latch is closed
+//! or dropped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,10 +65,10 @@ use crate::kit::wait_timeout::WaitTimeout;
 /// # }
 /// ```
 ///
-/// The latch holds leadership even if you never request a guard, and each guard holds it too.
-/// Another participant can become leader only after the latch *and* all of its guards are gone.
-/// Work running under a guard therefore never overlaps with the next leader's work, even if the
-/// latch is closed in the meantime.
+/// An elected latch holds leadership even if you never request a guard. Each guard also keeps the
+/// term alive, so another participant can become leader only after the latch *and* all of its
+/// guards are gone. Work running under a guard therefore never overlaps with the next leader's
+/// work, even if the latch is closed in the meantime.
 ///
 /// # Handing over
 ///
@@ -110,8 +111,8 @@ use crate::kit::wait_timeout::WaitTimeout;
 pub struct LeaderLatch {
     candidate: Arc<Candidate>,
     id: String,
-    /// The background task, which returns its `Acquisition` once the candidate is closed. Taken by
-    /// `close`.
+    /// The background task, which returns its `Acquisition` when the latch is closed. `None` once
+    /// `close` has taken it.
     task: Option<JoinHandle<Acquisition>>,
 }
 
@@ -321,11 +322,13 @@ impl LeaderLatch {
             },
             None => Ok(()),
         };
-        // If the latch was elected while closing, that term is being released in the background.
+        // If the latch was elected while closing, its node is being deleted in the background. Wait
+        // for that delete too.
         let queue = &self.candidate.queue;
         queue.pending_releases.wait_deleted(&queue.client).await;
         match result {
-            // The latch was not the leader, and closing the session deletes its ephemeral node.
+            // A closed client is not an error here. The latch was not the leader, and closing the
+            // session deletes its ephemeral node.
             Ok(()) | Err(AttemptError::Closed) => Ok(()),
             Err(failure) => Err(Error::from_attempt(self.path(), failure)),
         }
@@ -338,11 +341,12 @@ impl Drop for LeaderLatch {
     }
 }
 
-/// The background task of a latch. Closes the candidate if a runtime shutdown drops it.
+/// The background task of a latch. If the runtime shuts down and drops the task, the latch fails
+/// with `RuntimeShutdown`.
 struct LatchTask(Arc<Candidate>);
 
 impl LatchTask {
-    /// Participates in the election until the candidate is closed.
+    /// Participates in the election until the latch is closed or fails.
     ///
     /// Returns the acquisition so that `close` can wait for the queue node to be deleted.
     async fn run(self) -> Acquisition {

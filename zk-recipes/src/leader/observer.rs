@@ -183,8 +183,8 @@ async fn next_leader(mut source: Source) -> Option<(Result<Option<Participant>, 
 }
 
 impl Source {
-    /// Waits until the leader or its data version differs from the last item yielded, and returns
-    /// both.
+    /// Waits for the leader or its data version to change, then returns the current leader and
+    /// version.
     async fn next(&mut self) -> Result<Option<(Participant, i32)>, AttemptError> {
         let queue = Arc::clone(&self.queue);
         let client = &queue.client;

@@ -1,4 +1,5 @@
-//! `LeaderSelector`, which holds leadership while its work runs.
+//! `LeaderSelector`, a leader election that holds leadership only while a caller-supplied future
+//! runs.
 //!
 //! As in Curator, a selector uses the same queue nodes as a mutex. The election is driven entirely
 //! by the task that calls `run`.
@@ -21,11 +22,12 @@ use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
 use crate::kit::wait_timeout::WaitTimeout;
 
-/// A leader election participant that holds leadership only while its work runs.
+/// A leader election participant that holds leadership only while a caller-supplied future runs.
 ///
-/// Participants become leader one at a time, in the order they joined. When the leader's work
-/// finishes, the next participant takes over. The node layout matches Curator's `LeaderSelector`,
-/// so Java and Rust programs can join the same election.
+/// Participants become leader one at a time, in the order they joined. The leader then runs its
+/// *work*, the future produced by the closure passed to [`run`](Self::run). When the work finishes,
+/// the next participant takes over. The node layout matches Curator's `LeaderSelector`, so Java and
+/// Rust programs can join the same election.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -49,8 +51,8 @@ use crate::kit::wait_timeout::WaitTimeout;
 /// Clones refer to the same participant, so another task can use a clone to
 /// [interrupt](Self::interrupt_leadership) the work or check the [state](Self::state).
 ///
-/// To hold leadership independently of any work, use a [`LeaderLatch`](crate::LeaderLatch). Latches
-/// and selectors must not share a path; whichever joins second fails with
+/// To hold leadership until you explicitly give it up, use a [`LeaderLatch`](crate::LeaderLatch).
+/// Latches and selectors must not share a path; whichever joins second fails with
 /// [`RecipeConflict`](ErrorKind::RecipeConflict). For other recipes, the path-sharing rules of
 /// [`InterProcessMutex`](crate::InterProcessMutex) apply.
 #[derive(Clone, Debug)]
@@ -66,9 +68,9 @@ candidate!(LeaderSelector, "this selector");
 struct Control {
     id: String,
     auto_requeue: bool,
-    /// The token of the latest term during which `requeue` was called.
+    /// The fencing token of the most recent term in which `requeue` was called.
     requeue: watch::Sender<Option<FencingToken>>,
-    /// The token of the most recently interrupted term.
+    /// The fencing token of the most recent term in which `interrupt_leadership` was called.
     interrupted: watch::Sender<Option<FencingToken>>,
     run_lock: tokio::sync::Mutex<()>,
 }
@@ -86,15 +88,16 @@ pub struct LeaderSelectorBuilder {
 impl LeaderSelectorBuilder {
     /// Sets the id that other participants see for this selector, such as the host name.
     ///
-    /// If no id is set, they see the client's [default data](Client::default_data), which is this
-    /// host's address.
+    /// If no id is set, other participants see the client's [default data](Client::default_data),
+    /// which is this host's address.
     #[doc(alias = "setId")]
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = id.into();
         self
     }
 
-    /// Makes the selector rejoin the queue after every term, including lost and interrupted ones.
+    /// Makes the selector rejoin the queue after every term, even if leadership was lost or
+    /// interrupted.
     ///
     /// [`run`](LeaderSelector::run) then continues until the work returns an error or the election
     /// fails. Unlike Curator, the selector does not requeue after an error from the work, so return
@@ -173,9 +176,9 @@ impl LeaderSelector {
     /// of this guarantee. If the work panics, leadership is released and the panic propagates to
     /// the caller.
     ///
-    /// Because `work` is called once per term, its future cannot mutably borrow captured variables.
-    /// The compiler reports this as "async closure does not implement `FnMut`". Keep mutable state
-    /// in an atomic, a `Mutex` or a channel instead:
+    /// Because `work` may be called again for each new term, its future cannot mutably borrow
+    /// captured variables. The compiler reports this as "async closure does not implement `FnMut`".
+    /// Keep mutable state in an atomic, a `Mutex` or a channel instead:
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -201,9 +204,9 @@ impl LeaderSelector {
     ///
     /// # Errors
     ///
-    /// The inner error comes from `work`. It ends the run even with
-    /// [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), in which case a warning is logged.
-    /// The outer error is one of:
+    /// The inner error comes from `work`. The method returns it even if
+    /// [`auto_requeue`](LeaderSelectorBuilder::auto_requeue) is set, and logs a warning in that
+    /// case. The outer error is one of:
     ///
     /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) or [`Lost`](ErrorKind::Lost) if the work was
     ///   canceled because another participant may be the leader, or because of
@@ -214,12 +217,13 @@ impl LeaderSelector {
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if the server rejects a request, for example because of an
     ///   ACL or a quota, or because the path is an ephemeral node.
-    /// * [`RecipeConflict`](ErrorKind::RecipeConflict) if the path is in use by latches, or by
-    ///   locks that do not exclude a selector.
+    /// * [`RecipeConflict`](ErrorKind::RecipeConflict) if the path is in use by latches, or by a
+    ///   kind of lock that can be held while a selector is the leader.
     ///
     /// # Panics
     ///
-    /// Panics if polled outside a tokio runtime with timers enabled, or if the work panics.
+    /// Panics if polled outside a tokio runtime, if the runtime's timers are disabled, or if the
+    /// work panics.
     ///
     /// # Cancellation
     ///
@@ -268,9 +272,9 @@ impl LeaderSelector {
     /// # Ok(()) }
     /// ```
     ///
-    /// The timeout applies only to waiting for earlier participants, for another run of this
-    /// selector, or for a connection. Request round trips do not count against it, unless the
-    /// server is unresponsive for five seconds. With
+    /// The timeout counts only the time spent waiting for earlier participants, for a concurrent
+    /// call to `run` on this selector, or for a connection. Request round trips do not count
+    /// against it, unless the server is unresponsive for five seconds. With
     /// [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), the timeout applies to the first term
     /// only.
     ///
@@ -330,14 +334,14 @@ impl LeaderSelector {
                     if should_requeue {
                         tracing::warn!(
                             path = %self.path(),
-                            "leader selector work returned an error; leaving the election without \
-                             requeuing (return Ok to requeue)"
+                            "the leader's work failed; the selector is leaving the election \
+                             without requeuing (return Ok from the work to requeue)"
                         );
                     }
                     return Ok(Some(Err(error)));
                 }
-                // The node could not be deleted and would block every participant, including this
-                // one.
+                // The leader's node could not be deleted. It blocks every participant, including
+                // this selector, so do not requeue.
                 (_, Err(error)) if !error.is_lost() => return Err(error),
                 (Err(stopped), _) if should_requeue => {
                     tracing::info!(
@@ -361,14 +365,15 @@ impl LeaderSelector {
         }
     }
 
-    /// Waits for the first term of a run. On timeout, leaves the queue and returns `None`.
+    /// Waits until the selector is first elected. On timeout, leaves the queue and returns `None`.
     async fn wait_for_first_term(
         &self,
         timeout: &WaitTimeout,
     ) -> Result<Option<(Acquisition, GuardWatcher)>, AttemptError> {
         let queue = &self.candidate.queue;
         let acquired = async {
-            // A node left by a canceled run must not count as a participant ahead of this one.
+            // Wait until any node from an earlier, canceled `run` is deleted, so that this call
+            // does not queue behind it.
             queue.pending_releases.wait_deleted(&queue.client).await;
             let mut acquisition = Acquisition::new(queue);
             let Some(term) = self
@@ -385,7 +390,8 @@ impl LeaderSelector {
         bounded.await.unwrap_or(Ok(None))
     }
 
-    /// Runs `work` for one term, canceling it if the term is interrupted or may have been lost.
+    /// Runs `work` for one term. Cancels the work if `interrupt_leadership` is called or leadership
+    /// may have been lost.
     async fn run_term<T, E, F>(
         &self,
         term: &GuardWatcher,
@@ -413,8 +419,8 @@ impl LeaderSelector {
     /// Returns `false` if the selector would already requeue, or if it is not the leader. A
     /// selector that is not the leader is either still queued or needs a new call to `run`.
     pub fn requeue(&self) -> bool {
-        // Hold the state lock until the request is recorded. `run` ends the term before checking
-        // for a request, so it cannot miss this one.
+        // Hold the state lock until the requeue request is recorded. `run` needs this lock to end
+        // the term and checks for a request only afterwards, so it cannot miss the request.
         let state = self.candidate.state.borrow();
         let CandidateState::Leading(guard) = &*state else {
             return false;
@@ -438,7 +444,7 @@ impl LeaderSelector {
     }
 }
 
-/// A drop guard that leaves the election when a run returns, panics or is canceled.
+/// A guard that leaves the election on drop, whether `run` returns, panics or is canceled.
 struct Participation<'c>(&'c Candidate);
 
 impl<'c> Participation<'c> {

@@ -1,11 +1,12 @@
-//! The candidate state machine and the states it reports to subscribers.
+//! The state machine of an election candidate, and the states that it reports to subscribers.
 //!
 //! This module performs no I/O. Events can arrive in any order: for example, a create can complete
 //! after the candidate was closed, or the session can expire while no subscriber is polling. The
 //! invariants are:
 //!
 //! * A closed candidate never becomes leader, regardless of which replies arrive later.
-//! * A subscriber that has seen a term sees its end, with the reason, before it sees the next term.
+//! * If a subscriber was notified of a term, it is also notified that the term ended, and why,
+//!   before it is notified of the next term.
 //! * A term that has ended is never reported as active.
 
 use crate::error::Error;
@@ -23,7 +24,7 @@ pub enum LeaderState {
     /// The participant is the leader. Each term has a higher fencing token than all earlier terms.
     #[doc(alias = "isLeader")]
     Leading(FencingToken),
-    /// The participant is the leader but has lost its connection, so its leadership is in doubt.
+    /// The participant is the leader but is disconnected, so it cannot confirm that it still leads.
     ///
     /// No other participant has taken over yet. See [`HoldState::Suspended`].
     Suspended(FencingToken),
@@ -71,12 +72,12 @@ pub(super) trait Term {
 pub(super) enum CandidateState<T> {
     /// The candidate has no queue node and is about to create one.
     Enqueuing,
-    /// The candidate is waiting for earlier participants. Holds the path of its node.
+    /// The candidate is waiting for earlier participants. Contains the path of its queue node.
     Queued(String),
-    /// The candidate was elected. The term itself tracks whether it has since been suspended or
-    /// lost.
+    /// The candidate was elected. The contained guard tracks whether leadership has since been
+    /// suspended or lost.
     Leading(T),
-    /// The candidate has left the election. Holds the error if a failure was the cause.
+    /// The candidate has left the election. Contains the error if it left because of a failure.
     Closed(Option<Error>),
 }
 
@@ -98,7 +99,7 @@ impl<T: Term> CandidateState<T> {
     /// Applies `event` and returns the term that the caller must release, if any.
     pub(super) fn apply(&mut self, event: CandidateEvent<T>) -> Option<T> {
         let next = match (&*self, event) {
-            // The election raced with the close, so release the term immediately.
+            // The candidate was elected after it was closed, so release leadership immediately.
             (Self::Closed(_), CandidateEvent::Elected(term)) => return Some(term),
             (Self::Closed(_), _) => return None,
             (_, CandidateEvent::Enqueuing) => Self::Enqueuing,
@@ -144,7 +145,7 @@ impl<W: Term> ReportedState<W> {
         current: &CandidateState<T>,
         watch: impl FnOnce(&T) -> W,
     ) -> Option<LeaderState> {
-        // The loss of the previously reported term must be reported before any newer state.
+        // If the previously reported term was lost, report the loss before any newer state.
         let reported_state = self.term.take().map(|term| LeaderState::from_term(&term));
         let state = match (reported_state, current) {
             (Some(lost @ LeaderState::Lost { .. }), _) => lost,
@@ -162,7 +163,8 @@ impl<W: Term> ReportedState<W> {
         changed.then_some(state)
     }
 
-    /// Returns the term last reported as active, if any, and the state it was reported in.
+    /// Returns the watcher of the last reported term and whether the term was reported as held or
+    /// suspended. Returns `None` if the last report was not of an active term.
     pub(super) fn term(&self) -> Option<(&W, HoldState)> {
         let state = match self.last? {
             LeaderState::Leading(_) => HoldState::Held,
@@ -200,11 +202,12 @@ mod tests {
 
     /// An event in the model.
     ///
-    /// The candidate's task has one request in flight at a time. Session changes, node deletion,
-    /// closing the latch and subscriber polls can interleave with it arbitrarily.
+    /// The candidate's task has one request in flight at a time. Meanwhile, in any order, the
+    /// session can change state, the node can be deleted, the latch can be closed and a subscriber
+    /// can poll.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     enum Event {
-        /// The task's request completed with other participants ahead.
+        /// The task's request completed, and other participants are ahead of the candidate.
         Queued,
         /// The task's request completed with the candidate at the front of the queue.
         Elected,
@@ -231,7 +234,7 @@ mod tests {
 
     struct Model {
         candidate: CandidateState<FakeTerm>,
-        /// The latest term, until the task notices that it has ended.
+        /// The most recent term. Cleared when the task notices that the term has ended.
         term: Option<FakeTerm>,
         terms: i64,
         closed: bool,

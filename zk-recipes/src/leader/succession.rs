@@ -7,12 +7,13 @@
 //! [`next_step`] is a pure function that plans the transaction from the participant list. The
 //! invariants are:
 //!
-//! * The leader's node is never modified. The transaction checks that it still exists, which rules
-//!   out any other leader, so no term starts or ends here.
-//! * The transaction is atomic. A retry always reads the list and plans again, which also reveals a
-//!   transaction that committed despite an error.
-//! * Participants after the successor are unaffected, and only [movable](crate::kit::movable)
-//!   participants are moved.
+//! * The leader's node is never modified. The transaction checks that this node still exists, so
+//!   the leader cannot have changed. The transaction therefore never starts or ends a term.
+//! * The transaction is atomic. Every retry reads the participant list and plans again, so it
+//!   detects an earlier attempt that committed but returned an error.
+//! * Participants after the successor are unaffected.
+//! * A participant is moved only if its node name [shows](crate::kit::movable) that it rejoins the
+//!   queue when its node is deleted.
 
 use zk_client::{ErrorCode, Multi};
 use zk_proto::ZPath;
@@ -39,7 +40,7 @@ enum Step<'p> {
 
 /// Plans the next step from `participants`, which must be in queue order.
 ///
-/// If `leader` is given, fails with `NotLeader` unless that node is first in the queue.
+/// If `leader` is given, fails with `NotLeader` unless the node at that path is first in the queue.
 fn next_step<'p>(
     participants: &'p [Participant],
     leader: Option<ZPath<'_>>,
@@ -77,7 +78,8 @@ fn next_step<'p>(
     })
 }
 
-/// Makes the first waiting participant with the given id next in line, and returns it.
+/// Makes the waiting participant with the given id next in line for leadership, and returns that
+/// participant. If several waiters have this id, the earliest is chosen.
 ///
 /// # Cancellation
 ///
@@ -92,8 +94,8 @@ pub(super) async fn set_successor(
         let participants = queue.explain().await?.participants;
         let step = match next_step(&participants, leader, id) {
             Ok(step) => step,
-            // This server may be lagging and not show a participant that just joined. Sync and
-            // retry once.
+            // A lagging server may not yet list a participant that has just joined. Sync and retry
+            // once.
             Err(_) if !is_synced => {
                 match queue.bounded_client.sync(queue.path()).await {
                     Ok(()) => is_synced = true,
@@ -168,8 +170,8 @@ mod tests {
     /// The initial leader, which is also the client that hands over.
     const LEADER: usize = 0;
     const CLIENTS: usize = 4;
-    /// The successors chosen by two concurrent requests, the first from the leader and the second
-    /// from an observer.
+    /// The successors chosen by two concurrent requests. The leader sends the first request, and a
+    /// client that is not the leader sends the second.
     const SUCCESSORS: [usize; 2] = [3, 2];
 
     #[derive(Clone, Copy, Debug)]
@@ -178,10 +180,11 @@ mod tests {
         Leaves(usize),
         /// A client that has no node rejoins the queue.
         Enqueues(usize),
-        /// The request reads the participant list and plans its transaction.
+        /// The handover request with this index reads the participant list and plans its
+        /// transaction.
         Plans(usize),
-        /// The request's transaction commits or fails. Lost replies need no modeling, because the
-        /// list is always read again.
+        /// The transaction of the request with this index commits or fails. Lost replies are not
+        /// modeled, because a request always reads the list again afterwards.
         Commits(usize),
         /// The leader's handover completes and its term ends.
         TermEnds,
@@ -200,7 +203,7 @@ mod tests {
         /// The participants in creation order. The first is the leader.
         nodes: Vec<Participant>,
         created: i64,
-        /// The client that runs Java Curator and is therefore not movable, if any.
+        /// The client that runs Java Curator, if any. A handover must not delete its node.
         java: Option<usize>,
         leader_path: ZPathBuf,
         requests: [Plan; 2],
@@ -346,7 +349,7 @@ mod tests {
 
     fn check(model: &Model, events: &mut Vec<Event>, depth: usize) -> usize {
         assert!(model.terms.is_sorted(), "{events:?}: {:?}", model.terms);
-        // Without further interference, each request either is rejected or completes in one
+        // If no other event intervenes, each request is either rejected or completed in one
         // transaction.
         for request in 0..SUCCESSORS.len() {
             let mut undisturbed = model.clone();

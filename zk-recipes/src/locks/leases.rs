@@ -2,8 +2,9 @@
 //!
 //! As in Curator, a semaphore's path has two children, `locks` and `leases`. A client first
 //! acquires the internal mutex under `locks`, then creates one node under `leases` for each lease
-//! it needs. A lease is granted once the number of lease nodes does not exceed the lease count.
-//! Only the mutex holder therefore waits for a lease to be returned.
+//! it needs. A lease is granted once the number of lease nodes is within the semaphore's limit. As
+//! a result, only the mutex holder waits for a lease to be returned, while all other clients wait
+//! for the mutex.
 //!
 //! Invariant: a lease node is always created in the session that holds the internal mutex.
 
@@ -198,7 +199,7 @@ impl Semaphore {
         bounded.unwrap_or(Ok(None))
     }
 
-    /// Rejects a request for zero leases, or for more than a fixed count can ever grant.
+    /// Returns an error if `requested` is zero or exceeds the semaphore's fixed limit.
     fn validate_count(&self, requested: u32) -> Result<(), Error> {
         let max_leases = match self.inner.count.0 {
             Count::Fixed(max_leases) => max_leases,
@@ -263,10 +264,11 @@ impl Semaphore {
         }
     }
 
-    /// Waits until too few leases are available, and then until `timeout` expires.
+    /// Completes when `timeout` expires, but starts the timeout only once fewer than `requested`
+    /// leases are available.
     ///
-    /// The clock does not start while enough leases are available, because clients ahead in the
-    /// mutex queue then hold the mutex for only a few round trips.
+    /// While enough leases are available, each client ahead in the mutex queue holds the mutex for
+    /// only a few round trips, so that wait does not count against the timeout.
     async fn time_out_when_full(
         &self,
         requested: u32,
@@ -309,8 +311,8 @@ impl Semaphore {
                     leases.data(),
                 )
             };
-            // `biased` sends the create before the listing, so the listing normally includes the
-            // new node. This saves a round trip.
+            // `biased` sends the create before the request for the children, so the list of
+            // children normally includes the new node. This saves a round trip.
             let (node, prefetched_children) = tokio::join!(biased; connection.retry_on_read_only(create), leases.children(&client));
             let node = node?;
             if !self
@@ -330,9 +332,11 @@ impl Semaphore {
         Ok(Some(holds))
     }
 
-    /// Waits until the number of lease nodes is within the lease count. Returns `false` on timeout.
+    /// Waits until the number of lease nodes is within the semaphore's limit. Returns `false` on
+    /// timeout.
     ///
-    /// `prefetched_children` is the listing that was pipelined with the creation of `node`.
+    /// `prefetched_children` is the list of lease nodes that was requested right after the create
+    /// of `node`.
     async fn wait_granted(
         &self,
         client: &Client,
@@ -362,13 +366,14 @@ impl Semaphore {
                 None => LeaseStatus::NodeGone,
             };
             let found = match prefetched {
-                // The prefetched listing may have overtaken a create that was retried, so list
-                // again.
+                // If the create was retried, the prefetched list may predate the node. List the
+                // children again.
                 LeaseStatus::NodeGone => self.wait_until(client, current).await?,
                 found => found,
             };
             let status = match found {
-                // The clock starts only here, when waiting for other lease holders.
+                // Start the timeout only now, so that it covers only the wait for other lease
+                // holders.
                 LeaseStatus::Waiting => tokio::select! {
                     biased;
                     status = self.wait_until(client, resolved) => status?,
@@ -387,7 +392,8 @@ impl Semaphore {
         }
     }
 
-    /// Waits until `predicate` returns `Some` for the current lease node names and lease count.
+    /// Waits until `predicate` returns `Some`. The predicate receives the current names of the
+    /// lease nodes and the semaphore's limit.
     async fn wait_until<T>(
         &self,
         client: &Client,

@@ -1,4 +1,5 @@
-//! The queue handle, owner-based reentrancy and public methods shared by all queue-based locks.
+//! Code shared by all queue-based locks: the queue handle, reentrant locking with an [`Owner`], and
+//! the public methods.
 //!
 //! Each lock type stores a [`QueueLock`] in a field named `lock` and gets its methods from
 //! [`queueing_lock`]. The protocols for waiting in the queue and holding the lock are in
@@ -17,7 +18,7 @@ use crate::kit::queue::Queue;
 use crate::participant::Explanation;
 use crate::pending_acquire::into_guard;
 
-/// A mutex, or one side of a read-write lock.
+/// A mutex, or the read or write half of a read-write lock.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueLock {
     pub(super) queue: Arc<Queue>,
@@ -59,8 +60,9 @@ impl QueueLock {
         into_guard(&self.queue, result)
     }
 
-    /// Returns `true` if `owner` has a guard for the side selected by `side`, and that guard is
-    /// neither suspended nor lost.
+    /// Returns `true` if `owner` holds the lock and its guard is neither suspended nor lost.
+    ///
+    /// `side` selects whether to check the owner's shared or exclusive lock.
     pub(super) fn is_held_by(
         &self,
         owner: &Owner,
@@ -85,8 +87,8 @@ impl QueueLock {
 
 /// Implements the methods common to all locks and semaphores.
 ///
-/// `$what` names the acquired resource in the generated docs. `$who` starts the summary of
-/// `participants`.
+/// `$what` names the acquired resource in the generated docs. `$who` is the start of the first
+/// sentence in the docs for `participants`.
 macro_rules! acquiring {
     ($type:ty, $what:literal, $who:literal) => {
         impl $type {
@@ -97,8 +99,9 @@ macro_rules! acquiring {
 
             #[doc = concat!("Acquires ", $what, ", waiting in FIFO order until it is available.")]
             ///
-            /// The wait survives connection loss and read-only servers. It also survives session
-            /// expiry, unless the builder's `fail_on_session_loss` option is set.
+            /// The call keeps waiting while the client is disconnected or connected to a read-only
+            /// server. It also keeps waiting after session expiry, unless the builder's
+            /// `fail_on_session_loss` option is set.
             ///
             /// # Errors
             ///
@@ -112,8 +115,8 @@ macro_rules! acquiring {
             ///
             /// # Panics
             ///
-            /// Panics if polled outside a tokio runtime. That runtime monitors the guard and must
-            /// outlive it, or the guard is lost with
+            /// Panics if polled outside a tokio runtime. A task on the runtime monitors the guard.
+            /// If the runtime shuts down before the guard is dropped, the guard is lost with
             /// [`RuntimeShutdown`](crate::LossReason::RuntimeShutdown).
             ///
             /// # Cancellation
@@ -127,12 +130,12 @@ macro_rules! acquiring {
             /// Like [`acquire`](Self::acquire), but leaves the queue and returns `None` after
             /// `timeout`.
             ///
-            /// The timeout applies only to waiting for holders, for earlier waiters, or for a
-            /// connection. Request round trips do not count against it, so a connected client can
-            /// acquire an uncontended lock even with a zero timeout.
+            /// The timeout counts only the time spent waiting for holders, for earlier waiters, or
+            /// for a connection. Request round trips do not count against it, so a connected client
+            /// can acquire an uncontended lock even with a zero timeout.
             ///
-            /// If the server is unresponsive, requests get five extra seconds in total. The call
-            /// then returns `None` and leaves the queue in the background.
+            /// If the server is unresponsive, the call waits up to five more seconds in total for
+            /// replies. It then returns `None` and leaves the queue in the background.
             ///
             /// # Errors
             ///

@@ -111,11 +111,10 @@ fn time_until(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
-/// Releases a partially acquired set of locks so that it blocks neither other clients nor the next
-/// attempt.
+/// Releases the locks acquired so far, so that they do not block other clients or the next attempt.
 ///
-/// The caller's timeout has already expired, so a disconnected client leaves the release to finish
-/// in the background.
+/// The caller's timeout has already expired, so this does not wait for a disconnected client to
+/// reconnect. The release then finishes in the background.
 async fn release_partial(held: Guard) -> Result<(), Error> {
     let connection = ConnectionMonitor::new(held.client());
     let timeout = WaitTimeout::new(Duration::ZERO);
@@ -152,7 +151,7 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
 /// has a separate fencing token, and [`fencing_tokens`](Guard::fencing_tokens) returns them in lock
 /// order. [`fencing_token`](Guard::fencing_token) returns only the last lock's token, so do not
 /// pass it to a resource protected by one of the other locks. [`fenced_multi`](Guard::fenced_multi)
-/// checks every lock, which requires them all to be on the same ensemble.
+/// checks every lock, so it works only if all the locks are on the same ensemble.
 #[derive(Clone, Debug)]
 pub struct InterProcessMultiLock {
     members: Arc<[LockMember]>,
@@ -166,7 +165,7 @@ pub struct MultiLockBuilder {
 }
 
 impl MultiLockBuilder {
-    /// Appends a mutex, one side of a read-write lock, or a semaphore.
+    /// Appends a mutex, a read lock, a write lock or a semaphore to the list of locks.
     ///
     /// For a semaphore, the multi-lock acquires one lease.
     pub fn lock(mut self, lock: impl Into<LockMember>) -> Self {
@@ -194,8 +193,8 @@ impl MultiLockBuilder {
             .any(|other| other.queue().client.root() != root)
         {
             return invalid(
-                "multi-lock members use clients with different roots; create them all from the \
-                 same client view",
+                "multi-lock members use clients with different root paths; create all the locks \
+                 from the same client",
             );
         }
         for (index, member) in lock.members.iter().enumerate() {
@@ -229,13 +228,13 @@ impl InterProcessMultiLock {
 
     /// Acquires all the locks in order, waiting for each as needed.
     ///
-    /// If a lock is lost while waiting for a later one, releases all of them and starts over.
+    /// If an acquired lock is lost during the wait for a later lock, this method releases all the
+    /// locks and starts over.
     ///
     /// # Errors
     ///
-    /// Returns the first error from a member lock, after which the locks acquired so far are
-    /// released. Returns [`Lost`](ErrorKind::Lost) only if a member was built with
-    /// `fail_on_session_loss`.
+    /// If a member lock fails, releases the locks acquired so far and returns that error. Returns
+    /// [`Lost`](ErrorKind::Lost) only if a member was built with `fail_on_session_loss`.
     ///
     /// # Panics
     ///
@@ -286,7 +285,8 @@ impl InterProcessMultiLock {
 
     /// Acquires each member in order, starting over if a held lock is lost along the way.
     ///
-    /// If a member is not granted, releases the others and returns `None`.
+    /// If a member cannot be acquired within the wait allowed by `mode`, releases the locks
+    /// acquired so far and returns `None`.
     async fn acquire_all(&self, mode: WaitMode) -> Result<Option<Guard>, Error> {
         loop {
             let mut held = None::<Guard>;

@@ -42,9 +42,9 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// ```
 ///
 /// Clones refer to the same instance. Two instances on the same path are separate contenders even
-/// if they share a process and a session, so a task that acquires one while holding the other
-/// deadlocks. To acquire the lock reentrantly, use [`Guard::reenter`] or an [`Owner`] with a single
-/// instance.
+/// if they share a process and a session, so a task deadlocks if it acquires one instance while
+/// holding the other. To acquire the lock reentrantly, use [`Guard::reenter`] or an [`Owner`] with
+/// a single instance.
 ///
 /// The lock's nodes, and any parents created for them, use the [client's ACL](Client::with_acl).
 /// All contenders need permission to create and delete nodes under the path. They must also be able
@@ -59,13 +59,13 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// [`LeaderLatch`](crate::LeaderLatch),
 /// [`InterProcessReadWriteLock`](crate::InterProcessReadWriteLock),
 /// [semaphores](crate::InterProcessSemaphoreV2) and kazoo's locks use different nodes, which a
-/// mutex does not wait for. A mutex that finds such a node ahead of its own fails with
-/// [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
+/// mutex does not wait for. If a mutex finds such a node ahead of its own node, the acquire fails
+/// with [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
 ///
-/// A conflicting recipe that arrives later does not affect the current holder. This crate's recipes
-/// then fail with the same error, except for semaphores, which do not inspect the path itself. Java
-/// and kazoo recipes do not detect the conflict and acquire their lock while the mutex is still
-/// held.
+/// A conflicting recipe that arrives later does not affect the current holder. If the later recipe
+/// is from this crate, it fails with `RecipeConflict`. Semaphores are the exception, because they
+/// do not check the direct children of the path. Java and kazoo recipes do not detect the conflict
+/// and acquire their lock while the mutex is still held.
 ///
 /// # Connection loss and session expiry
 ///
@@ -123,7 +123,8 @@ pub struct MutexBuilder {
 queueing_options!(MutexBuilder);
 
 impl MutexBuilder {
-    /// Sets the node name that precedes the sequence number. Defaults to Curator's `lock-`.
+    /// Sets the part of the node name that precedes the sequence number. Defaults to Curator's
+    /// `lock-`.
     ///
     /// Children with other names are not treated as contenders. Use `__lock__` to share the path
     /// with kazoo's `Lock` instead of with Curator. To share it with kazoo's `ReadLock` as well,
@@ -133,7 +134,7 @@ impl MutexBuilder {
         self
     }
 
-    /// Makes the mutex also wait for children whose names end in `name` and a sequence number.
+    /// Makes the mutex also wait for nodes whose names end in `name` followed by a sequence number.
     ///
     /// This works in one direction only: the clients that create those nodes, such as Curator,
     /// might not wait for this mutex. Without this option, an acquire that finds a kazoo lock ahead

@@ -1,7 +1,7 @@
-//! Owner tokens, which make locks reentrant for code that cannot be passed a guard.
+//! [`Owner`] tokens, which let code reenter a lock without having access to its guard.
 //!
-//! A token is only an identity. As in Curator, reentrancy is per lock instance, so each instance
-//! tracks its own owners.
+//! A token identifies an owner and has no other state. As in Curator, reentrancy is per lock
+//! instance, so each instance tracks its own owners.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,7 +48,7 @@ impl Owner {
     }
 }
 
-/// One owner's holds on one lock instance.
+/// The state of a single owner on a single lock instance.
 #[derive(Debug, Default)]
 pub(crate) struct OwnerState {
     /// Held during an acquire, so that two tasks with the same owner do not queue behind each
@@ -58,17 +58,18 @@ pub(crate) struct OwnerState {
     pub(crate) shared: OwnerHold,
 }
 
-/// A weak reference to an owner's hold, valid while any of its guards exists.
+/// A weak reference to a lock that an owner has acquired. Valid while any guard for that
+/// acquisition exists.
 ///
-/// It can be read while the owner has another acquire in progress.
+/// It can be read even while the owner has another acquire in progress.
 #[derive(Debug, Default)]
 pub(crate) struct OwnerHold(Mutex<Weak<GuardInner>>);
 
 impl OwnerHold {
-    /// Returns another guard for the hold, unless it has been released or lost.
+    /// Returns another guard for the owner's lock, or `None` if the lock has been released or lost.
     ///
-    /// A hold that is in doubt is reentered too. Its node may still exist, so a new acquire would
-    /// queue behind that node until the doubt is resolved.
+    /// A suspended lock is also reentered. Its node may still exist, and a new acquire would have
+    /// to queue behind that node.
     pub(crate) fn reenter(&self) -> Option<Guard> {
         let inner = self.lock().upgrade()?;
         (!inner.state().is_final()).then(|| Guard::new(inner))
@@ -88,8 +89,8 @@ impl OwnerHold {
 pub(crate) struct Owners(Mutex<BTreeMap<u64, Arc<OwnerState>>>);
 
 impl Owners {
-    /// Returns the state of `owner`, and evicts owners that have no hold and no acquire in
-    /// progress.
+    /// Returns the state of `owner`. Also evicts every owner that neither holds the lock nor is
+    /// acquiring it.
     pub(crate) fn state_of(&self, owner: &Owner) -> Arc<OwnerState> {
         let mut owners = self.0.lock();
         owners.retain(|_, state| {

@@ -1,7 +1,7 @@
 //! A distributed read-write lock, [`InterProcessReadWriteLock`].
 //!
-//! This module defines the node names, the ordering rules and which sides an owner may hold
-//! together. Everything else is shared with the other [locks](super::lock).
+//! This module defines the node names, the ordering rules and when an owner may hold the read and
+//! write locks together. Everything else is shared with the other [locks](super::lock).
 
 use std::sync::Arc;
 
@@ -42,21 +42,22 @@ use crate::kit::queue::{Queue, QueueOptions};
 /// # Ok(()) }
 /// ```
 ///
-/// Clones refer to the same lock instance. ACLs, session loss and other recipes on the same path
-/// are handled as for [`InterProcessMutex`](crate::InterProcessMutex). A mutex on the same path
-/// counts as a conflicting recipe.
+/// Clones refer to the same lock instance. The lock handles ACLs, session loss and other recipes on
+/// the same path in the same way as [`InterProcessMutex`](crate::InterProcessMutex). A mutex on the
+/// same path counts as a conflicting recipe.
 ///
 /// # Downgrading and upgrading
 ///
 /// A writer can become a reader by calling [`downgrade`](Self::downgrade), or by acquiring the
 /// [`read_lock`](Self::read_lock) with the [`Owner`] that holds the
-/// [`write_lock`](Self::write_lock). It keeps its [fencing token](Guard::fencing_token).
+/// [`write_lock`](Self::write_lock). The downgraded lock keeps the writer's [fencing
+/// token](Guard::fencing_token).
 ///
 /// A reader cannot upgrade to a writer, because two readers that both tried would deadlock. Release
 /// the read lock first. An owner that attempts an upgrade gets
 /// [`UpgradeWouldDeadlock`](ErrorKind::UpgradeWouldDeadlock). Without an owner the lock cannot
-/// identify the caller, so a task that waits for the write lock while holding the read lock
-/// deadlocks.
+/// identify the caller, so a task deadlocks if it waits for the write lock while holding the read
+/// lock.
 ///
 /// # Fencing tokens
 ///
@@ -173,8 +174,8 @@ impl InterProcessReadWriteLock {
     /// Atomically downgrades a write lock to a read lock.
     ///
     /// Other readers may then acquire the lock, but no writer can get in between. The returned
-    /// guard keeps the writer's fencing token. If other guards share the same acquisition, the
-    /// write lock stays held until they are all dropped.
+    /// guard keeps the writer's fencing token. If the write lock was reentered, it stays held until
+    /// all its other guards are dropped.
     ///
     /// After 2^31 creates under the lock's path, sequence numbers no longer reflect creation order,
     /// so a read node cannot take over the write node's position. In that case the returned guard
@@ -201,8 +202,9 @@ impl InterProcessReadWriteLock {
             // A multi-lock guard also covers nodes of other locks, whose positions mean nothing in
             // this queue.
             && writer.holds().len() == 1;
-        // Read the session id before `is_held`. Once the client has a new session, guards from the
-        // old one no longer count as held, so they are not mistaken for another client's.
+        // Read the session id before calling `is_held`. If this client has started a new session,
+        // `is_held` is then `false` for a guard from its old session, so that guard is not mistaken
+        // for another client's.
         let session = self.write.lock.queue.client.session_id();
         let is_other_session = session != writer.session_id() && writer.is_held();
         if !is_ours || is_other_session {
@@ -223,8 +225,8 @@ impl ReadLock {
     /// Acquires the read lock on behalf of `owner`.
     ///
     /// This does not wait for other holders if `owner` already holds the read lock or the write
-    /// lock through this instance. A write lock that the owner holds stays held until its guards
-    /// are dropped.
+    /// lock through this instance. If the owner holds the write lock, it keeps that lock until the
+    /// write guards are dropped.
     ///
     /// # Errors
     ///
@@ -247,8 +249,8 @@ impl ReadLock {
         Ok(guard)
     }
 
-    /// Returns `true` if `owner` holds the read lock through this instance and the hold is not in
-    /// doubt.
+    /// Returns `true` if `owner` holds the read lock through this instance and the lock is neither
+    /// suspended nor lost.
     pub fn is_held_by(&self, owner: &Owner) -> bool {
         self.lock.is_held_by(owner, |state| &state.shared)
     }
@@ -293,8 +295,8 @@ impl WriteLock {
         Ok(guard)
     }
 
-    /// Returns `true` if `owner` holds the write lock through this instance and the hold is not in
-    /// doubt.
+    /// Returns `true` if `owner` holds the write lock through this instance and the lock is neither
+    /// suspended nor lost.
     pub fn is_held_by(&self, owner: &Owner) -> bool {
         self.lock.is_held_by(owner, |state| &state.exclusive)
     }

@@ -42,12 +42,13 @@ use crate::kit::queue::QueueOptions;
 /// not revoke any lease; new leases are granted again once enough have been released.
 ///
 /// Leases acquired together share one [`Guard`], which is lost as soon as any of them is lost. To
-/// write under a lease, use [`fenced_multi`](Guard::fenced_multi). A resource that rejects smaller
-/// fencing tokens would reject one of two concurrent holders.
+/// write under a lease, use [`fenced_multi`](Guard::fenced_multi). Do not rely on comparing fencing
+/// tokens: concurrent holders have different tokens, so a resource that rejects smaller tokens
+/// would reject a valid holder.
 ///
-/// Clones refer to the same semaphore instance. ACLs and session loss are handled as for
-/// [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but
-/// [`Guard::reenter`] can share one.
+/// Clones refer to the same semaphore instance. The semaphore handles ACLs and session loss in the
+/// same way as [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but
+/// [`Guard::reenter`] returns another guard for the same lease.
 #[derive(Clone, Debug)]
 #[doc(alias = "Semaphore")]
 pub struct InterProcessSemaphoreV2 {

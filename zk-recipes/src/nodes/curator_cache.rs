@@ -48,9 +48,9 @@ use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher
 /// omitted, along with their descendants. Data compressed by Java programs is decompressed if the
 /// client has compression enabled (`Client::with_gzip`).
 ///
-/// Atomic counters, typed nodes and configurations have ephemeral children named `receipt-<uuid>`,
-/// one for each client that has modified them. These commit markers appear in the cache like any
-/// other node.
+/// The atomic counter, typed node and configuration recipes create ephemeral children named
+/// `receipt-<uuid>`, one for each client that has modified the value. A client uses its child to
+/// find out whether a write committed. These children appear in the cache like any other node.
 ///
 /// # Curator equivalents
 ///
@@ -71,11 +71,11 @@ use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher
 ///
 /// # Synchronization
 ///
-/// The cache sets one persistent recursive watch and rereads the nodes that it reports. Servers
-/// older than ZooKeeper 3.6 lack persistent watches, so the cache falls back to one-shot watches on
-/// each node. After a connection loss it rereads every node and reports the differences as ordinary
-/// changes. A node that was deleted and recreated in the meantime is reported as a deletion and a
-/// creation.
+/// The cache sets one persistent recursive watch and rereads each node for which it receives an
+/// event. Servers older than ZooKeeper 3.6 lack persistent watches, so the cache falls back to
+/// one-shot watches on each node. After a connection loss, the cache rereads every node and reports
+/// the differences as ordinary changes. A node that was deleted and recreated in the meantime is
+/// reported as a deletion and a creation.
 ///
 /// Clones share the same cache, and dropping the last clone removes its watches. The cache holds a
 /// client handle, which keeps the client open.
@@ -195,8 +195,8 @@ impl CuratorCache {
 
     /// Returns an immutable snapshot of the cache.
     ///
-    /// Taking a snapshot copies no nodes. It can be kept indefinitely, even after the cache has
-    /// stopped.
+    /// Taking a snapshot does not copy any nodes. The snapshot can be kept indefinitely, even after
+    /// the cache has stopped.
     #[doc(alias("stream", "getCurrentData"))]
     pub fn snapshot(&self) -> CacheSnapshot {
         CacheSnapshot {
@@ -210,7 +210,8 @@ impl CuratorCache {
     /// subsequent change.
     ///
     /// If the reader falls behind, changes are coalesced and it sees only the latest one for each
-    /// node. No backlog builds up: the stream retains only the tree as it last reported it.
+    /// node. No backlog builds up, because the stream stores only a snapshot of the state that it
+    /// last reported.
     #[doc(alias("listenable", "CuratorCacheListener", "getListenable"))]
     pub fn changes(&self) -> CacheChanges {
         let watcher = self.cache.watcher().clone();
@@ -334,8 +335,8 @@ impl CacheSnapshot {
 
 /// An event reported by a [`CuratorCache`].
 ///
-/// When a stream picks up several changes at once, it reports the deletions first, children before
-/// parents. Creations and updates follow in the order in which they happened.
+/// When several changes are pending, a stream reports the deletions first, with children before
+/// their parents. Creations and updates follow in the order in which they happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CacheChange {
     /// A node was created, or recreated after a deletion.
@@ -369,7 +370,7 @@ pub enum CacheChange {
 /// A stream of changes to a [`CuratorCache`].
 ///
 /// Created by [`CuratorCache::changes`]. The stream does not keep the cache alive, and ends when
-/// the cache stops. If the client was closed, the last item is an error that reports this.
+/// the cache stops. If the cache stopped because the client was closed, the last item is an error.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct CacheChanges {
@@ -404,7 +405,7 @@ impl ChangeBuffer {
     }
 }
 
-/// The cache state already reported by a stream.
+/// The state of a change stream, including the tree that it last reported.
 #[derive(Debug)]
 struct Subscriber {
     watcher: TreeCacheWatcher,

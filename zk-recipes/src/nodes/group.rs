@@ -57,7 +57,7 @@ impl Member {
     fn new(id: &str, node: &NodeData) -> Self {
         Self {
             id: id.to_owned(),
-            // Copy the data to avoid pinning the receive buffer.
+            // Copy the data so that it does not keep the whole receive buffer alive.
             data: Bytes::copy_from_slice(&node.data),
             session: node.stat.ephemeral_owner,
         }
@@ -182,7 +182,7 @@ async fn next_change(
     })
 }
 
-/// A membership in a [`Group`], visible to other clients for as long as this process keeps it.
+/// A handle that keeps this process registered as a member of a [`Group`] until it is dropped.
 ///
 /// The node layout is compatible with Curator's `GroupMember`.
 ///
@@ -202,12 +202,12 @@ async fn next_change(
 /// # Ok(()) }
 /// ```
 ///
-/// The member's node is maintained like a [`PersistentNode`](crate::PersistentNode), so other
-/// clients see no gap when the connection is lost or the process restarts. If two live clients join
-/// with the same id, the later one becomes the member.
+/// The member's node behaves like a [`PersistentNode`](crate::PersistentNode), so other clients do
+/// not see the member disappear when the connection is lost or the process restarts. If two live
+/// clients join with the same id, the client that joined later becomes the member.
 ///
-/// Dropping this value leaves the group in the background. It holds a client handle, which keeps
-/// the client open.
+/// Dropping this value leaves the group in the background. The value holds a client handle, which
+/// keeps the client open.
 #[derive(Debug)]
 #[must_use = "the member leaves the group when it is dropped"]
 pub struct GroupMember {

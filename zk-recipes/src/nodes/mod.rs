@@ -1,4 +1,4 @@
-//! Recipes that maintain, watch and cache nodes.
+//! Recipes that keep nodes alive, watch them or cache them.
 
 mod curator_cache;
 mod group;

@@ -30,10 +30,10 @@ use crate::kit::stream::{Unfold, stream};
 /// # Ok(()) }
 /// ```
 ///
-/// Other clients see no gap. A connection loss does not affect the node, and a node left by an
-/// earlier session or a previous process is replaced in a single transaction. If two live clients
-/// use the same path, the one that started later owns the node. The other takes it back once the
-/// later one is gone.
+/// A connection loss does not affect the node. A node left by an earlier session or a previous
+/// process is replaced in a single transaction, so other clients never see it missing. If two live
+/// clients use the same path, the client that started later owns the node. The earlier client
+/// recreates its own node once the later client's node is gone.
 ///
 /// Data written by other clients is kept until the node has to be recreated. Missing parents are
 /// created as container nodes. Each instance needs a unique path; to register several similar
@@ -41,15 +41,16 @@ use crate::kit::stream::{Unfold, stream};
 ///
 /// # Replaced nodes
 ///
-/// Writes and deletes apply only to the node that this instance last saw. When another instance of
-/// this crate replaces an ephemeral node, it gives the new node a different version, so any
-/// in-flight request from the previous owner fails. Curator's layout does not allow a stronger
-/// fence: such a request can still hit a node with the same version that Curator or an operator has
-/// created, or that has been replaced or written again. The same applies to a
+/// Writes and deletes apply only to the node that this instance last saw. When another
+/// `PersistentNode` replaces an ephemeral node, it gives the new node a different version, so any
+/// in-flight request from the previous owner fails. This protection has a limit, because Curator's
+/// layout allows only a version check. A stale request still succeeds if the new node happens to
+/// have the expected version. That can happen if Curator or an operator created the node, or if the
+/// node has since been replaced or written again. The same limit applies to a
 /// [`GroupMember`](crate::GroupMember), a TTL node and a service registration.
 ///
-/// Dropping this value deletes the node in the background. It holds a client handle, which keeps
-/// the client open.
+/// Dropping this value deletes the node in the background. The value holds a client handle, which
+/// keeps the client open.
 #[derive(Debug)]
 #[must_use = "the node is deleted when this value is dropped"]
 #[doc(alias = "PersistentEphemeralNode")]
@@ -113,7 +114,8 @@ impl PersistentNode {
 
     /// Returns an independent stream of state changes, starting with the current state.
     ///
-    /// A recreated node counts as a new state, so the reader notices every loss of the node.
+    /// Recreating the node counts as a state change, so even a slow reader can tell that the node
+    /// was lost.
     #[doc(alias("PersistentNodeListener", "nodeCreated"))]
     pub fn state_changes(&self) -> NodeStateChanges {
         NodeStateChanges::new(self.node.watcher())
@@ -128,7 +130,7 @@ impl PersistentNode {
     ///   the path.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     ///
-    /// Except after `Closed`, the create is still retried in the background.
+    /// After any error other than `Closed`, the create is still retried in the background.
     ///
     /// # Cancellation
     ///
@@ -140,8 +142,8 @@ impl PersistentNode {
 
     /// Updates the node's data in place and waits for the write to complete.
     ///
-    /// The new data is also used whenever the node is recreated. If this method fails, the previous
-    /// data is used instead.
+    /// The new data is also used whenever the node is recreated. If this method fails, the node is
+    /// recreated with the previous data instead.
     ///
     /// # Errors
     ///
@@ -220,7 +222,7 @@ pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPath
     validate_path(&child_path(parent, name))
 }
 
-/// A stream of the states of a maintained node.
+/// A stream of [`NodeState`] changes for a [`PersistentNode`] or a similar recipe.
 ///
 /// The stream yields the current state first and ends with [`Closed`](NodeState::Closed). States
 /// that are superseded before the next poll are skipped.

@@ -8,10 +8,10 @@ use super::persistent_node::{NodeStateChanges, validate_path};
 use crate::error::Error;
 use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
 
-/// A node that survives session expiry and is deleted by the server some time after its process
-/// exits.
+/// A TTL node that is kept alive for as long as this process runs.
 ///
-/// Unlike an ephemeral node, it can have children.
+/// The server deletes the node some time after the process exits. Unlike an ephemeral node, it
+/// survives session expiry and can have children.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

@@ -11,13 +11,14 @@ use crate::error::Error;
 use crate::kit::client_views::with_unlimited_retry;
 use crate::kit::persistent_watch::{DEFAULT_BUFFER_EVENTS, ManagedWatch, WatchScope};
 
-/// A stream of watch events for a node or subtree that survives connection loss and session expiry.
+/// A stream of watch events for a node or subtree.
 ///
-/// The watch is registered again on every new connection and session.
+/// The stream survives connection loss and session expiry, because the watch is registered again on
+/// every new connection and session.
 ///
 /// The stream yields a [`Gap`](zk_client::EventKind::Gap) whenever events may have been missed:
-/// after a connection loss, in a new session, or when the event buffer overflows. To never miss the
-/// latest state, read the watched nodes once at the start and again after each gap.
+/// after a connection loss, in a new session, or when the event buffer overflows. To stay up to
+/// date, read the watched nodes once at the start and again after each `Gap` event.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

@@ -28,7 +28,7 @@ impl BackgroundAcks {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. `ack` is dropped without being started.
+    /// Cancel safe. If the future is dropped, `ack` is never started.
     pub(super) async fn spawn(
         &self,
         client: &Client,

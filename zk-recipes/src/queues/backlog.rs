@@ -5,11 +5,12 @@
 //!
 //! Invariants:
 //!
-//! * Each item has at most one claim attempt in flight, and is not retried while this consumer
-//!   holds it.
+//! * Each item has at most one claim attempt in flight, and no new attempt is made while this
+//!   consumer holds the claim.
 //! * An item claimed by another consumer is retried only after that claim is gone.
 //! * Without contention, items are claimed in queue order. Under contention, a consumer starts at a
-//!   random offset among items of equal rank, so that consumers do not all race for the same items.
+//!   random offset among items of equal priority, so that consumers do not all race for the same
+//!   items.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,13 +19,13 @@ use super::names::{ItemKey, Kind};
 
 /// The upper bound on the random offset into the queue that is used under contention.
 const MAX_SPREAD: usize = 1024;
-/// How long this consumer leaves an item to other consumers after releasing it. Doubles with each
-/// release, up to [`MAX_BACKOFF`].
+/// How long this consumer waits before it claims an item again after releasing it. The delay
+/// doubles with each release, up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The longest sleep while waiting for a delayed item, because the wall clock may be adjusted in
-/// the meantime.
+/// The maximum time to sleep while waiting for a delayed item. The sleep is capped because the wall
+/// clock may be adjusted in the meantime.
 const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The current time on both the wall clock and the monotonic clock.
@@ -55,7 +56,7 @@ pub(super) struct Backlog {
     available: BTreeSet<ItemKey>,
     claimed: BTreeMap<ItemKey, Owner>,
     backoffs: BTreeMap<ItemKey, Backoff>,
-    /// The number of leading items from which the starting point is chosen at random.
+    /// The range of the random offset. Claim attempts start at one of the first `spread` items.
     spread: usize,
 }
 
@@ -72,7 +73,7 @@ impl Backlog {
 
     /// Updates the backlog from a full listing of the queue's children.
     ///
-    /// Returns the name of one child that is not a queue item, if there is any.
+    /// If any children are not queue items, returns the name of one of them.
     pub(super) fn on_listed(&mut self, names: &[String]) -> Option<String> {
         let mut non_item = None;
         let mut all = BTreeSet::new();
@@ -133,8 +134,8 @@ impl Backlog {
         let Some(first) = ready.first() else {
             return Vec::new();
         };
-        // The offset must not skip a higher-priority item. Delayed items that are due all count as
-        // equal.
+        // The offset must not skip a higher-priority item. In a delay queue, all due items have the
+        // same priority.
         let same_rank = ready.iter().take(offset + 1);
         let same_rank =
             same_rank.take_while(|key| self.kind == Kind::Delay || key.rank == first.rank);
@@ -153,7 +154,8 @@ impl Backlog {
         self.claimed.insert(key, Owner::OtherConsumer);
     }
 
-    /// Adapts the spread to the claim results for a batch from [`reserve`](Self::reserve).
+    /// Widens the range of the random offset if a batch from [`reserve`](Self::reserve) met
+    /// contention, and narrows it if the batch was claimed without contention.
     pub(super) fn adjust_spread(&mut self, won: usize, contended: usize) {
         if contended > 0 {
             self.spread = (self.spread * 2).min(MAX_SPREAD);
@@ -162,12 +164,12 @@ impl Backlog {
         }
     }
 
-    /// Makes an item that this consumer has released available again.
+    /// Marks an item as available again after this consumer has released it.
     ///
-    /// If the item was delivered, it may be impossible to process, so this consumer backs off and
-    /// leaves it to others for a while.
+    /// If the item was delivered, the application may be unable to process it. This consumer
+    /// therefore backs off, which gives other consumers a chance to claim the item.
     pub(super) fn on_released(&mut self, key: ItemKey, was_delivered: bool, now: Now) {
-        // The item was deleted in the meantime, and that event arrived first.
+        // The item has been deleted, and its deletion event arrived before this release.
         if self.claimed.remove(&key).is_none() {
             return;
         }
@@ -192,7 +194,8 @@ impl Backlog {
             .any(|owner| *owner == Owner::OtherConsumer)
     }
 
-    /// Makes items available again if another consumer's claim on them is missing from `names`.
+    /// Updates the backlog from a listing of the claim nodes. An item that another consumer had
+    /// claimed becomes available again if its claim is not in `names`.
     pub(super) fn on_claims_listed(&mut self, names: &[String]) {
         let claims: BTreeSet<_> = names.iter().map(String::as_str).collect();
         let (available, claimed) = (&mut self.available, &mut self.claimed);
@@ -205,8 +208,8 @@ impl Backlog {
         });
     }
 
-    /// Returns how long to wait before checking for a delayed item that is due or an expired
-    /// backoff.
+    /// Returns how long to wait before checking whether a delayed item has become due or a backoff
+    /// has expired.
     pub(super) fn next_available_in(&self, now: Now) -> Option<Duration> {
         let mut delayed = self.available.iter();
         let next_due = match self.kind {
@@ -286,7 +289,8 @@ mod tests {
         assert_eq!(backlog.reserve(2, at(0), 0), []);
         backlog.on_claims_listed(&names([1]));
         assert_eq!(key_names(&backlog.reserve(2, at(0), 0)), [name(2)]);
-        // A stale listing that lacks this consumer's own claim must not release that item.
+        // A stale listing that lacks this consumer's own claim must not make the claimed item
+        // available.
         backlog.on_claims_listed(&[]);
         assert_eq!(key_names(&backlog.reserve(2, at(0), 0)), [name(1)]);
         assert!(!backlog.has_foreign_claims());

@@ -55,7 +55,7 @@ pub struct QueueBuilder<Q> {
 
 #[expect(
     private_bounds,
-    reason = "the bound is sealed to this crate's queue types"
+    reason = "the trait is private so that only this crate's queue types can implement it"
 )]
 impl<Q: Queue> QueueBuilder<Q> {
     pub(super) fn new(client: &Client, path: &str) -> Self {
@@ -76,8 +76,9 @@ impl<Q: Queue> QueueBuilder<Q> {
     /// take items that other consumers are processing.
     ///
     /// Curator's consumers look for items only when the queue changes. Releasing an item does not
-    /// change the queue, so a released item waits for a consumer from this crate or for the next
-    /// change. A [requeued](super::Delivery::requeue) item is noticed by all consumers.
+    /// change the queue, so they do not notice a released item until the next change. Consumers
+    /// from this crate do notice it. A [requeued](super::Delivery::requeue) item is noticed by all
+    /// consumers.
     #[doc(alias = "lockPath")]
     pub fn lock_path(mut self, path: impl Into<String>) -> Self {
         self.lock_path = Some(path.into());
@@ -126,11 +127,13 @@ impl<Q: Queue> QueueBuilder<Q> {
                 path => format!("{path}{suffix}"),
             }))
         };
-        // Validate this path first, so that an error names it rather than a derived path.
+        // Validate the queue path first, so that an error names the path that the caller passed
+        // rather than a default derived from it.
         let path = parse_path(self.path.clone())?;
         let lock_path = path_or_sibling(self.lock_path, "-locks")?;
         let dead_letter_path = path_or_sibling(self.dead_letter_path, "-aside")?;
-        // Otherwise an item would be its own claim, or would be dead-lettered in an endless loop.
+        // If two paths were equal, an item and its claim could be the same node, or an item could
+        // be dead-lettered in an endless loop.
         if path == lock_path || path == dead_letter_path || lock_path == dead_letter_path {
             let message = "the queue path, lock path and dead-letter path must all be different";
             return Err(Error::new(self.path, ErrorKind::InvalidArgument(message)));

@@ -1,8 +1,8 @@
 //! Claiming, acknowledging, moving and releasing queue items.
 //!
-//! A node can hold several items, which are delivered individually under one claim. Finishing an
-//! item removes it from the node, and finishing the last one deletes the node. See the [parent
-//! module](super) for the invariants.
+//! A node can hold several items, which are delivered individually under one claim. An item is
+//! *finished* when it is acknowledged or moved, which removes it from the node. Finishing the last
+//! item deletes the node. See the [parent module](super) for the invariants.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -64,13 +64,12 @@ pub(super) enum ClaimResult {
     NoWaiter(ItemKey),
     /// The item no longer exists.
     Gone(ItemKey),
-    /// The node cannot be delivered by this consumer. Contains the errors to report instead of its
-    /// items.
+    /// This consumer cannot deliver the node's items. Contains the errors to report instead.
     Invalid(ItemKey, Vec<Error>),
 }
 
 impl Claimer {
-    /// Claims an item in `session` and reads it.
+    /// Claims an item in `session`, then reads the item's data.
     pub(super) async fn claim(
         self,
         key: ItemKey,
@@ -100,7 +99,8 @@ impl Claimer {
                     }
                     Err(error) => return Err(error.into()),
                 },
-                // The reply was lost. If the claim was created, it ends with the session.
+                // The session ended before the reply arrived. If the claim was created, the server
+                // deletes it along with the session.
                 Err(CreateError::Failed(_)) if connection.state().session() != Some(session) => {
                     return Err(connection.state().into());
                 }
@@ -122,8 +122,8 @@ impl Claimer {
             was_delivered: AtomicBool::new(false),
             node: Mutex::default(),
         };
-        // If the connection was lost, retries may have ordered the read before the claim, and the
-        // previous holder may have finished the item in between. Read it again.
+        // After a connection loss, the read may have run before the retried create of the claim.
+        // The previous holder may have finished the item in between, so read the item again.
         if !connection.has_stayed_connected(session) {
             read = client.get_data(&item_path).send().await;
         }
@@ -132,7 +132,7 @@ impl Claimer {
             Err(error) if error.is_no_node() => return Ok(ClaimResult::Gone(claim.key.clone())),
             Err(error) => return on_read_error(claim.key.clone(), &item_path, error),
         };
-        // Copy the data to avoid pinning the receive buffer.
+        // Copy the data so that it does not keep the whole receive buffer alive.
         claim
             .into_deliveries(Bytes::copy_from_slice(&node.data), &node.stat)
             .await
@@ -207,8 +207,8 @@ impl Claimer {
 
 /// Handles a failure to read an item.
 ///
-/// `NoAuth` affects only this item, whose ACL may exclude this consumer but admit others, so it
-/// does not stop the consumer.
+/// `NoAuth` does not stop the consumer, because it affects only this item. The item's ACL may still
+/// allow other consumers to read it.
 fn on_read_error(
     key: ItemKey,
     item_path: &str,
@@ -259,7 +259,7 @@ pub(super) async fn take_item(
         if !error.is_no_node() {
             return Err(error.into());
         }
-        // `NoNode` can refer to either the item or the parent of the commit markers.
+        // `NoNode` means that either the item or the parent node of the commit markers is missing.
         if store.client.exists(item_path).send().await?.is_none() {
             return Ok(TakeResult::Gone);
         }
@@ -284,7 +284,7 @@ pub(super) struct Claim {
     /// Whether any item in the node was delivered to the application.
     pub(super) was_delivered: AtomicBool,
     node: Mutex<ItemNode>,
-    /// `None` in at-most-once mode.
+    /// Keeps the quorum heartbeat running while the claim exists. `None` in at-most-once mode.
     _heartbeat: Option<QuorumHeartbeat>,
 }
 
@@ -293,7 +293,7 @@ pub(super) struct Claim {
 struct ItemNode {
     czxid: Zxid,
     version: i32,
-    /// The version of the claim's token node, which equals the number of finished items.
+    /// The version of the claim's token node. It is incremented each time an item is finished.
     token_version: i32,
     /// The unfinished items, each with its original index in the node.
     items: Vec<(usize, Bytes)>,
@@ -351,7 +351,8 @@ impl Claim {
 
     /// Permanently removes the item at `index` from the queue.
     ///
-    /// If `move_to` is set, the same transaction creates a node with that data under that path.
+    /// If `move_to` is `Some((path, data))`, the same transaction creates a node containing `data`
+    /// under `path`.
     pub(super) async fn finish(
         &self,
         index: usize,
@@ -371,8 +372,9 @@ impl Claim {
             .expect("the item was read from this path, so it is valid");
         let version = node.version;
         let client = store.client.with_session(self.session);
-        // Item names restart when the queue is deleted and created again. A multi cannot check a
-        // czxid, so this has to be a separate read.
+        // Item names are reused if the queue is deleted and recreated, so compare the czxid to
+        // verify that this is the same node. A multi cannot check a czxid, so this needs a separate
+        // read.
         match client.exists(&item_path).send().await {
             Ok(Some(stat)) if (stat.czxid, stat.version) == (node.czxid, version) => {}
             Ok(_) => {
@@ -398,8 +400,8 @@ impl Claim {
                 multi.set_data(&item_path, data).version(version);
             }
         };
-        // The claim's absence would prove nothing: another client may have deleted only the claim,
-        // in which case the item is redelivered.
+        // If the reply is lost, a missing claim does not prove that the multi committed. Another
+        // client may have deleted only the claim, in which case the item is redelivered.
         let proof = if remaining.is_empty() {
             CommitProof::Deletes(&item_path, node.czxid)
         } else {
@@ -416,7 +418,9 @@ impl Claim {
         }
         match result {
             Ok(zxid) => {
-                // Without a reply, another client may have deleted the item and left our claim.
+                // If the reply was lost (`zxid` is `None`), another client may have deleted the
+                // item instead. Our claim would then still exist, so leave it to be released on
+                // drop.
                 if remaining.is_empty() && zxid.is_some() {
                     self.state.send_replace(HoldState::Released);
                 }
@@ -443,7 +447,8 @@ impl Claim {
         .with_hint(REDELIVERY_HINT)
     }
 
-    /// Puts an item that has already been deleted from its queue into the queue at `path`.
+    /// Adds an item to the queue at `path`. The item must already have been deleted from its
+    /// original queue.
     async fn put_removed(&self, path: &ZPathBuf, data: Bytes) -> Result<(), Error> {
         let store = &self.claimer.store;
         if *path == store.path {

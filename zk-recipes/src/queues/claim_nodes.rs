@@ -1,15 +1,16 @@
 //! The nodes of a claim, and the multis that create, check and delete them.
 //!
-//! Curator's claim is the ephemeral node `<lock path>/<item>`. Every consumer of the item uses that
-//! name, and a multi can check only a path and a version. Two additions, which Curator ignores,
-//! identify a claim atomically:
+//! Curator's claim is the ephemeral node `<lock path>/<item>`. Every consumer uses the same path
+//! for a given item, and a multi can check only a path and a version, so this node alone does not
+//! show who owns the claim. This crate adds two things that let a multi check ownership. Curator
+//! ignores both:
 //!
 //! * Our claims have version 1. Curator's always have version 0.
 //! * Each claim has a *token*, the ephemeral node `<lock path>/owner-<item>/<uuid>`. A consumer
-//!   creates the token's parent together with the claim, so it first has to delete the token of
-//!   any previous owner.
+//!   creates the token's parent together with the claim, so it first has to delete the token of any
+//!   previous owner.
 //!
-//! So while the token exists, a claim with version 1 is the one that was created with it.
+//! As a result, if our token exists and the claim has version 1, the claim is still ours.
 
 use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, ErrorCode, Multi, MultiError, Outcome};
@@ -25,7 +26,8 @@ const CLAIM_VERSION: i32 = 1;
 #[derive(Clone, Debug)]
 pub(super) struct ClaimNodes {
     pub(super) claim: ZPathBuf,
-    /// The token's parent. A container, so that it disappears after a crash.
+    /// The token's parent. It is a container node, so the server removes it if the consumer
+    /// crashes.
     owner: ZPathBuf,
     pub(super) token: ZPathBuf,
 }
@@ -86,8 +88,8 @@ impl ClaimNodes {
             Err(failed) => match (failed.failed_index(), failed.code()) {
                 (Some(0), Some(ErrorCode::NODE_EXISTS)) => Ok(None),
                 (Some(0), Some(ErrorCode::NO_NODE)) => Err(CreateError::NoLockPath),
-                // The previous owner's ACL protects its nodes. They disappear when its session
-                // ends.
+                // The previous owner's ACL does not let us delete its nodes. Treat the item as
+                // claimed until that owner's session ends and the nodes disappear.
                 (Some(2..), Some(ErrorCode::NO_AUTH)) if stale.is_some() => Ok(None),
                 (Some(2..), _) if is_conflict(&failed) => Err(CreateError::StaleOwner),
                 _ => Err(CreateError::Failed(failed.into())),
@@ -107,7 +109,8 @@ impl ClaimNodes {
         }
     }
 
-    /// Returns the nodes and versions that exist only while this claim is valid.
+    /// Returns the paths and versions that a multi must check to verify that this claim is still
+    /// valid.
     pub(super) fn fence_checks(&self) -> Vec<(ZPathBuf, i32)> {
         vec![
             (self.claim.clone(), CLAIM_VERSION),
@@ -115,13 +118,14 @@ impl ClaimNodes {
         ]
     }
 
-    /// Adds operations that fail unless this claim is valid, and increment the token's version.
+    /// Adds operations that increment the token's version. They fail if this claim is no longer
+    /// valid.
     pub(super) fn add_touch_ops(&self, multi: &mut Multi<'_>) {
         multi.check(&self.claim).version(CLAIM_VERSION);
         multi.set_data(&self.token, "");
     }
 
-    /// Adds operations that delete the nodes, and fail unless this claim is valid.
+    /// Adds operations that delete the claim's nodes. They fail if this claim is no longer valid.
     pub(super) fn add_delete_ops(&self, multi: &mut Multi<'_>) {
         self.add_delete_existing_ops(multi, Existing::ALL);
     }
@@ -132,7 +136,7 @@ impl ClaimNodes {
         } else if !existing.owner {
             multi.create(&self.owner, "");
         }
-        // Fails if another consumer has a token.
+        // This delete fails with `NotEmpty` if another consumer has created a token.
         multi.delete(&self.owner);
         if let Some(version) = existing.claim {
             multi.delete(&self.claim).version(version);

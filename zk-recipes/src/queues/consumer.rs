@@ -28,9 +28,9 @@ use crate::kit::children::child_path;
 use crate::kit::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::persistent_watch::{ManagedWatch, WatchScope};
 
-/// How often to check whether other consumers have released their claims or died.
+/// How often to check whether other consumers' claims are gone, after a release or a crash.
 ///
-/// Polling is used because a watch would notify every consumer of every other consumer's claims.
+/// Polling is used because a watch would send every consumer an event for every claim in the queue.
 const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A stream that yields a queue's items as they become available.
@@ -69,9 +69,9 @@ const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// # Concurrency
 ///
 /// To process several items concurrently, request the next item before acknowledging the previous
-/// one. If items take at most a few milliseconds to process, the consumer prefetches some to hide
-/// the server's latency. Prefetched items that are not requested within one second are released,
-/// except by an [at-most-once](super::DistributedQueue::consume_at_most_once) consumer.
+/// one. If items take at most a few milliseconds to process, the consumer prefetches further items
+/// to hide the server's latency. Prefetched items that are not requested within one second are
+/// released, except by an [at-most-once](super::DistributedQueue::consume_at_most_once) consumer.
 ///
 /// A single consumer receives items in queue order. When several consumers compete for the same
 /// queue, each starts at a small random offset so that they do not all race for the first item. The
@@ -81,8 +81,8 @@ const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// Dropping the consumer releases the items that it has not delivered, and does not affect existing
 /// deliveries. An at-most-once consumer has to requeue its undelivered items in the background,
-/// which fails if the client is closed first, so shut it down with [`close`](Self::close). Errors
-/// that were never returned are reported as [background
+/// which fails if the client is closed first. Shut such a consumer down with [`close`](Self::close)
+/// instead of dropping it. Errors that were never returned are reported as [background
 /// errors](zk_client::Client::background_errors).
 #[derive(Debug)]
 #[must_use = "the consumer stops when it is dropped"]
@@ -129,9 +129,10 @@ impl QueueConsumer {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. An at-most-once consumer starts a delete only while a call is waiting, so a
-    /// future that is polled once and dropped never causes one. If the call is canceled during the
-    /// delete, the item goes to the next call or to [`close`](Self::close).
+    /// Cancel safe. An at-most-once consumer deletes an item from the queue only while a call to
+    /// this method is waiting, so polling the future once and dropping it never deletes an item. If
+    /// the call is canceled while the delete is in flight, the item is returned by the next call or
+    /// by [`close`](Self::close).
     pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
         let _waiter = self.at_most_once.then(|| WaiterGuard(&self.buffer));
         std::future::poll_fn(|cx| self.poll(cx)).await
@@ -188,15 +189,16 @@ struct ConsumerTask {
     claimer: Claimer,
     release_rx: mpsc::UnboundedReceiver<ClaimRelease>,
     at_most_once: bool,
-    /// Set after a gap in the watch events, until the queue's children have been listed again.
+    /// Set when watch events may have been missed. Cleared once the queue's children have been
+    /// listed again.
     needs_listing: bool,
     last_claims_poll: Instant,
     has_warned: bool,
 }
 
 impl ConsumerTask {
-    /// Runs the consumer, then releases its remaining claims. `exit_guard` wakes the consumer even
-    /// if the task is aborted.
+    /// Runs the consumer, then releases its remaining claims. `exit_guard` wakes a pending `next`
+    /// call even if this task is aborted.
     async fn run(mut self, exit_guard: TaskExitGuard) {
         if let Err(error) = self.run_loop().await
             && !(matches!(error, AttemptError::Closed) && self.buffer.state().is_closed)
@@ -274,12 +276,14 @@ impl ConsumerTask {
                 self.poll_claims().await?;
             }
             let exhausted_at = self.fill_buffer().await?;
-            // After `fill_buffer`, so that the timer covers what it prefetched.
+            // Call this after `fill_buffer`, so that the idle timer includes the items just
+            // prefetched.
             let next_idle_check = release_idle(&buffer, self.at_most_once);
             let should_poll_claims = has_demand && self.backlog.has_foreign_claims();
             let next_claims_poll = should_poll_claims
                 .then(|| CLAIMS_POLL_INTERVAL.saturating_sub(self.last_claims_poll.elapsed()));
-            // Measured from the same instant, or an item that became due since would get no timer.
+            // Use the time at which `fill_buffer` ran out of items. With the current time, no timer
+            // would be set for an item that became due in between.
             let next_available = exhausted_at.and_then(|now| self.backlog.next_available_in(now));
             wait = [next_idle_check, next_claims_poll, next_available]
                 .into_iter()
@@ -317,7 +321,8 @@ impl ConsumerTask {
         }
     }
 
-    /// Releases `first` and all other pending claims, pipelined into one round trip.
+    /// Releases `first` and all other claims that are waiting to be released. The requests are
+    /// pipelined, so they take one round trip.
     async fn release_claims(&mut self, first: ClaimRelease) {
         let mut in_flight = JoinSet::new();
         let mut next = Some(first);
@@ -347,7 +352,7 @@ impl ConsumerTask {
             tracing::warn!(
                 path = %store.path,
                 child,
-                "ignoring a child of the queue that is not a queue item"
+                "ignoring a node under the queue path because its name is not a valid item name"
             );
         }
         Ok(())
@@ -361,10 +366,9 @@ impl ConsumerTask {
         Ok(())
     }
 
-    /// Claims items until the buffer's demand is met.
+    /// Claims items until the prefetch buffer has as many as it needs.
     ///
-    /// If the backlog runs out first, returns the time at which it was found to have no available
-    /// item.
+    /// If the backlog runs out of available items first, returns the time of that check.
     async fn fill_buffer(&mut self) -> Result<Option<Now>, AttemptError> {
         loop {
             let now = self.buffer.now();
@@ -446,8 +450,8 @@ impl ConsumerTask {
                     let now = self.now();
                     self.backlog.on_released(key, false, now);
                 }
-                // Let the other attempts finish. A claim whose reply is ignored would leak until
-                // the session ends.
+                // Let the other attempts finish before failing. Abandoning an attempt could leak
+                // its claim until the session ends.
                 Err(error) => failure = Some(error),
             }
         }
@@ -459,7 +463,8 @@ impl ConsumerTask {
 /// Releases prefetched items that have been idle too long, and returns the time until the next
 /// check.
 fn release_idle(buffer: &PrefetchBuffer, at_most_once: bool) -> Option<Duration> {
-    // An item that was already deleted from the queue would lose its position if it were put back.
+    // An at-most-once consumer keeps its buffered items. They have already been deleted from the
+    // queue, so putting them back would lose their position.
     if at_most_once {
         None
     } else {

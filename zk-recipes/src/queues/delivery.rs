@@ -52,14 +52,16 @@ const MOVE_FAILED_MESSAGE: &str =
 ///
 /// # Lost claims
 ///
-/// The claim on an item is lost when its session ends or an operator deletes it. After that,
-/// acknowledging, moving or dropping this delivery affects neither the item nor the next consumer's
-/// claim. Curator's consumers have no such fence: a stale one can delete both.
+/// A consumer reserves an item by creating an ephemeral node, called the *claim*. The claim is lost
+/// when the consumer's session ends or an operator deletes that node. After that, acknowledging,
+/// moving or dropping this delivery has no effect on the item or on the next consumer's claim.
+/// Curator has no such protection: a Curator consumer that has lost its claim can still delete the
+/// item and the new claim.
 ///
-/// If a queue's path is deleted while consumers are running and its lock path remains, new items
-/// reuse the names of old ones. Curator's layout allows no atomic check for this. An ack reads the
-/// item first, but it still deletes a new item that replaces the old one between that read and the
-/// delete.
+/// Deleting a queue's path while consumers are running is a special case. If the lock path remains,
+/// old claims still exist while new items reuse the names of old items. An ack reads the item first
+/// to detect this, but Curator's layout does not allow an atomic check. If a new item replaces the
+/// old one between the read and the delete, the ack deletes the new item.
 #[must_use = "a dropped item is redelivered, or lost if it came from an at-most-once consumer"]
 pub struct Delivery {
     pub(super) claim: Arc<Claim>,
@@ -68,13 +70,13 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// Returns the delivery order: the node's position in the queue, then the item's index in the
-    /// node.
+    /// Returns the key that determines delivery order: the node's position in the queue, then the
+    /// item's index in the node.
     pub(super) fn sort_key(&self) -> (ItemKey, usize) {
         (self.claim.key.clone(), self.index)
     }
 
-    /// Returns `true` if the item has a claim whose session has ended.
+    /// Returns `true` if the item was claimed in a session that has since ended.
     pub(super) fn has_session_ended(&self) -> bool {
         self.claim.is_at_least_once() && self.claim.has_session_ended()
     }
@@ -88,8 +90,8 @@ impl Delivery {
         !self.claim.is_at_least_once()
     }
 
-    /// Releases an item that was never delivered. If it was already deleted, requeues it at the
-    /// end.
+    /// Releases an item that was never delivered. If the item was already deleted from the queue,
+    /// puts it back at the end.
     pub(super) async fn release_undelivered(self) {
         let client = self.claim.claimer.store.client.clone();
         if self.is_removed()
@@ -152,7 +154,8 @@ impl Delivery {
     /// Returns a watcher for the claim, for use by other tasks or by blocking code.
     ///
     /// Returns `None` for an [at-most-once](super::DistributedQueue::consume_at_most_once)
-    /// consumer. If an operator deletes the claim, this is not detected until [`ack`](Self::ack).
+    /// consumer. The watcher does not notice if an operator deletes the claim; the loss is detected
+    /// only by [`ack`](Self::ack).
     ///
     /// The watcher's [`fenced_multi`](GuardWatcher::fenced_multi) starts with two check operations
     /// and commits only while this exact claim exists. Otherwise it fails with `NoNode`,
@@ -168,7 +171,7 @@ impl Delivery {
     /// # Errors
     ///
     /// * [`Lost`](crate::ErrorKind::Lost) if the session had already ended or another client
-    ///   deleted the item. The item may be redelivered, or may have been already.
+    ///   deleted the item. The item may be redelivered, or may already have been redelivered.
     /// * [`Request`](crate::ErrorKind::Request) if the server rejects the request, or if the
     ///   session ended while it was in flight. In the latter case it is unknown whether the item
     ///   will be redelivered.
@@ -183,10 +186,10 @@ impl Delivery {
 
     /// Like [`ack`](Self::ack), but does not wait for the server's reply.
     ///
-    /// This lets the caller start on the next item right away. It waits only if 256 background acks
-    /// are already in flight. The queue's [`flush`](super::DistributedQueue::flush) method waits
-    /// for all of them and reports failures, which are also logged. Items whose acks are still in
-    /// flight when the process exits may be redelivered.
+    /// This lets the caller start on the next item right away. This method waits only if 256
+    /// background acks are already in flight. The queue's [`flush`](super::DistributedQueue::flush)
+    /// method waits for all background acks and reports failures, which are also logged. Items
+    /// whose acks are still in flight when the process exits may be redelivered.
     ///
     /// # Cancellation
     ///
@@ -206,7 +209,7 @@ impl Delivery {
     /// Atomically releases the item and moves it to the end of the queue.
     ///
     /// The item keeps its id, priority or due time, and is placed after all other items with the
-    /// same value.
+    /// same priority or due time.
     ///
     /// # Errors
     ///

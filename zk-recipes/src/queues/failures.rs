@@ -1,7 +1,8 @@
 //! Error reporting for background puts and acks.
 //!
-//! As with `fsync` errors on Linux, every queue handle that exists at the time of a failure reports
-//! it once. A handle that is created later reports it only if no other handle has done so yet.
+//! As with `fsync` errors on Linux, a failure is reported once by every queue handle that existed
+//! when it occurred. A handle that is created later reports the failure only if no other handle has
+//! reported it yet.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard};
@@ -17,7 +18,7 @@ pub(super) struct Failures(Arc<Mutex<State>>);
 struct State {
     count: u64,
     latest: Option<Error>,
-    /// The highest count that any handle has reported.
+    /// The value of `count` when any handle last reported. New handles start from this value.
     reported: u64,
 }
 
@@ -40,7 +41,8 @@ impl Failures {
     }
 }
 
-/// The number of failures reported by a handle. Each clone keeps a separate count.
+/// A cursor that tracks how many failures one queue handle has reported. Each clone keeps a
+/// separate count.
 #[derive(Debug)]
 pub(super) struct FailureCursor {
     failures: Failures,
@@ -54,10 +56,11 @@ impl Clone for FailureCursor {
 }
 
 impl FailureCursor {
-    /// Waits for `flushed`, then returns the latest failure that this handle had not reported when
-    /// the wait began.
+    /// Waits for `flushed`, then returns the latest failure unless this handle has already reported
+    /// it.
     ///
-    /// Concurrent calls therefore all report the failure, and a canceled call does not consume it.
+    /// Only reports made before the wait began count, so concurrent calls all return the failure. A
+    /// canceled call does not mark the failure as reported.
     pub(super) async fn report_after(
         &self,
         flushed: impl Future<Output = Result<(), Error>>,

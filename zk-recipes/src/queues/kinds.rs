@@ -56,7 +56,8 @@ macro_rules! queue {
             ///
             /// # Panics
             ///
-            /// Panics if called outside a tokio runtime with the timer enabled.
+            /// Panics if called outside a tokio runtime, or if the runtime's time driver is
+            /// disabled.
             #[doc(alias = "buildQueue")]
             pub fn consume(&self) -> QueueConsumer {
                 QueueConsumer::start(&self.shared.store, false)
@@ -68,12 +69,13 @@ macro_rules! queue {
             /// processing fails or the process dies. Curator behaves this way when no `lockPath` is
             /// set. All consumers of a queue must use the same delivery mode.
             ///
-            /// Shut the consumer down with [`close`](QueueConsumer::close), which returns the items
-            /// that it has removed but not delivered.
+            /// Stop the consumer with [`close`](QueueConsumer::close), which returns any items that
+            /// were removed from the queue but not yet delivered.
             ///
             /// # Panics
             ///
-            /// Panics if called outside a tokio runtime with the timer enabled.
+            /// Panics if called outside a tokio runtime, or if the runtime's time driver is
+            /// disabled.
             pub fn consume_at_most_once(&self) -> QueueConsumer {
                 QueueConsumer::start(&self.shared.store, true)
             }
@@ -97,7 +99,7 @@ macro_rules! queue {
             /// Returns up to `count` items from the front of the queue, in order, without removing
             /// them.
             ///
-            /// Each item costs one request. Unreadable nodes are skipped.
+            /// Sends one request per item. Unreadable nodes are skipped.
             ///
             /// # Errors
             ///
@@ -139,19 +141,22 @@ macro_rules! queue {
 
             /// Waits for all pending background puts and acks to complete.
             ///
-            /// This covers the [puts](Put::in_background) of this handle and its clones, and the
-            /// [acks](crate::Delivery::ack_in_background) of their consumers.
+            /// This includes the [puts](Put::in_background) made through this handle or its clones,
+            /// and the [acks](crate::Delivery::ack_in_background) made by any consumer started from
+            /// those handles.
             ///
             /// # Errors
             ///
-            /// Returns the latest failure that this handle has not reported yet. The items of a
-            /// failed put are lost, and those of a failed ack are redelivered. Every failure is
-            /// also reported as a [background error](Client::background_errors).
+            /// Returns the latest failure that this handle has not reported yet. If a put fails,
+            /// its items are lost. If an ack fails, the item is redelivered. Every failure is also
+            /// reported as a [background error](Client::background_errors).
             ///
-            /// Each clone reports a failure once, regardless of which clone caused it, and so does
-            /// each concurrent call on one handle. Give each task a separate clone, and flush the
-            /// clone that the task used for its puts. A new clone reports an earlier failure only
-            /// if no other handle has reported it.
+            /// A failure is reported once by every clone, regardless of which clone caused it.
+            /// Concurrent calls on the same handle all report the failure. A new clone reports an
+            /// earlier failure only if no other handle has reported it yet.
+            ///
+            /// Give each task a separate clone, and use that clone for both the task's puts and its
+            /// flushes.
             ///
             /// # Cancellation
             ///
@@ -267,7 +272,7 @@ impl DistributedPriorityQueue {
     }
 }
 
-/// A distributed work queue that holds each item back until its due time.
+/// A distributed work queue that does not deliver an item until the item's due time.
 ///
 /// The node layout is compatible with Curator's `DistributedDelayQueue`.
 ///
@@ -309,7 +314,7 @@ impl DistributedDelayQueue {
         self.put_all([item], delay)
     }
 
-    /// Adds several items in one transaction, all of which become available after `delay`.
+    /// Adds several items in one transaction. The items become available after `delay`.
     #[doc(alias = "putMulti")]
     pub fn put_all(
         &self,

@@ -11,8 +11,8 @@
 //! | [`prefetch`] | Decides how many items to prefetch | no |
 //! | [`reorder`] | Restores queue order among concurrently claimed items | no |
 //! | [`claim`] | Claims, acknowledges and moves items | yes |
-//! | [`claim_nodes`] | Fences a claim against later claims on the same item | yes |
-//! | [`failures`] | Tracks which `flush` reports a background failure | no |
+//! | [`claim_nodes`] | Keeps a stale claim from affecting a later claim on the same item | yes |
+//! | [`failures`] | Records background failures for `flush` to report | no |
 //! | [`removal`] | Recovers the item of a canceled `take` | yes |
 //! | [`consumer`] | Runs the consumer's event loop | yes |
 //! | [`store`] | Enforces capacity and puts each item exactly once | yes |
@@ -28,15 +28,15 @@
 //! * An item is delivered only if it was read after its claim was created, on the same connection.
 //! * Every request that modifies an item is sent in the session that owns the claim.
 //! * Every multi that acknowledges, moves or releases an item is [fenced](claim_nodes): it fails if
-//!   another consumer's claim has replaced the original one.
+//!   this consumer's claim has been replaced by another consumer's.
 //! * Every consumer discovers an unclaimed item within [one second](consumer), even if it missed an
 //!   event.
 //!
 //! # Cost of a put
 //!
-//! Item names cannot identify their producer, because Curator's consumers would not accept such
-//! names. Each put therefore writes a [commit marker](crate::kit::commit_marker) in the same
-//! transaction, which lets the producer distinguish a lost reply from a lost request.
+//! An item's name cannot include a producer id, because Curator's consumers would not accept such a
+//! name. Each put therefore writes a [commit marker](crate::kit::commit_marker) in the same
+//! transaction, which lets the producer find out whether the put committed if no reply arrives.
 
 mod acks;
 mod backlog;

@@ -1,4 +1,4 @@
-//! Adaptive sizing of a consumer's prefetch.
+//! Adaptive control of how many items a consumer prefetches.
 //!
 //! When items are processed quickly, prefetching hides the round trip to the server. When
 //! processing is slow, nothing is prefetched, so that a busy consumer does not withhold items from
@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-/// The prefetch is sized to cover about this much processing time.
+/// The target amount of prefetched work. A consumer prefetches about as many items as it can
+/// process in this time.
 const PREFETCH_WINDOW: Duration = Duration::from_millis(20);
 const MAX_PREFETCH_ITEMS: usize = 64;
 
@@ -15,19 +16,21 @@ const MAX_PREFETCH_ITEMS: usize = 64;
 pub(super) struct PrefetchEstimator {
     /// When the last item was delivered. Cleared when the next item is requested.
     delivered_at: Option<Duration>,
-    /// An exponentially weighted moving average, or `None` before the first sample.
+    /// An exponentially weighted moving average of the processing time per item, or `None` before
+    /// the first sample.
     mean_processing_time: Option<Duration>,
 }
 
 impl PrefetchEstimator {
-    /// Records a request for the next item, which ends the processing time of the previous one.
+    /// Records that the application requested the next item, and so has finished processing the
+    /// previous item.
     pub(super) fn on_requested(&mut self, now: Duration) {
         let Some(delivered_at) = self.delivered_at.take() else {
             return;
         };
         let elapsed = now.saturating_sub(delivered_at);
-        // Adopt a slow sample immediately, so that prefetched items are not withheld from other
-        // consumers.
+        // A sample that is slower than the average replaces the average outright, so that a slow
+        // consumer quickly stops prefetching items that other consumers could process.
         self.mean_processing_time = Some(match self.mean_processing_time {
             Some(mean) if elapsed < mean => (mean * 3 + elapsed) / 4,
             _ => elapsed,

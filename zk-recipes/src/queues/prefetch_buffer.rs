@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::kit::attempt_error::AttemptError;
 use crate::sync::Mutex;
 
-/// How long prefetched items may go unrequested before they are released.
+/// How long the consumer can be idle before its prefetched items are released to other consumers.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state shared between a consumer and its background task.
@@ -24,7 +24,8 @@ pub(super) struct PrefetchBuffer {
     started: Instant,
     state: Mutex<State>,
     pub(super) wake_task: Notify,
-    /// Notified when the consumer is closed, to interrupt the task's unbounded waits.
+    /// Notified when the consumer is closed, to interrupt any wait in the background task that has
+    /// no timeout.
     closed: Notify,
     /// Notified when a caller starts to wait, and when the consumer is closed.
     polled: Notify,
@@ -45,7 +46,7 @@ pub(super) struct State {
     pub(super) is_closed: bool,
     /// Whether the `QueueConsumer` has been dropped.
     pub(super) is_dropped: bool,
-    /// Whether the task has left its claim loop, so that no more items will arrive.
+    /// Whether the background task has stopped claiming items, in which case no more will arrive.
     has_task_exited: bool,
 }
 
@@ -68,8 +69,8 @@ impl PrefetchBuffer {
         self.polled.notify_waiters();
     }
 
-    /// Waits for the task to stop, then takes the errors and the items that were already deleted
-    /// from the queue.
+    /// Waits for the background task to stop, then returns any pending errors and any buffered
+    /// items that were already deleted from the queue.
     pub(super) fn poll_leftovers(&self, cx: &Context<'_>) -> Poll<Vec<Result<Delivery, Error>>> {
         let mut state = self.state();
         if !state.has_task_exited {
@@ -78,19 +79,21 @@ impl PrefetchBuffer {
         }
         let errors = std::mem::take(&mut state.errors).into_iter().map(Err);
         drop(state);
-        // Dropping the other items releases their claims.
+        // Items that are still in the queue are dropped here, which releases their claims.
         let removed = self.drain().into_iter().filter(Delivery::is_removed);
         Poll::Ready(errors.chain(removed.map(Ok)).collect())
     }
 
-    /// Checks that a caller is still waiting, by waking it and waiting for it to poll again.
+    /// Returns `true` if a caller is still waiting for an item.
     ///
-    /// A stream has no other way to detect that a call was canceled.
+    /// This wakes the caller and checks whether it polls again, because a stream has no other way
+    /// to detect that a call was canceled.
     pub(super) async fn has_waiting_caller(&self) -> bool {
         let polled = self.polled.notified();
         self.state().wake();
         if !self.state().is_closed {
-            // After a timeout, the state below shows that no caller is waiting.
+            // The timeout error can be ignored: if the caller never polls again, `waiter` stays
+            // `None`.
             let _ = tokio::time::timeout(IDLE_TIMEOUT, polled).await;
         }
         let state = self.state();
@@ -182,16 +185,17 @@ impl PrefetchBuffer {
         state.wake();
     }
 
-    /// Releases all buffered items after [`IDLE_TIMEOUT`] of inactivity, and returns the time until
-    /// the next check.
+    /// Releases all buffered items if the consumer has been idle for [`IDLE_TIMEOUT`].
+    ///
+    /// Returns the time until the next check, or `None` if no items remain in the buffer.
     pub(super) fn release_idle(&self) -> Option<Duration> {
         let now = self.now();
         let state = self.state();
         if state.ready.is_empty() {
             return None;
         }
-        // Count from the last push too, so that a caller that has been waiting a long time gets a
-        // chance to receive a newly added item.
+        // A push also resets the idle time. Otherwise a new item could be released before a caller
+        // that has been waiting for a long time can receive it.
         let idle = now.saturating_sub(state.last_poll.max(state.last_push));
         drop(state);
         let remaining = IDLE_TIMEOUT.saturating_sub(idle);
@@ -217,7 +221,8 @@ impl State {
         }
     }
 
-    /// Returns `true` if the last poll was recent enough that another is likely.
+    /// Returns `true` if the consumer was polled within [`IDLE_TIMEOUT`], and so is likely to be
+    /// polled again.
     fn is_recently_polled(&self, now: Duration) -> bool {
         now.saturating_sub(self.last_poll) < IDLE_TIMEOUT
     }
@@ -239,7 +244,8 @@ impl State {
     }
 }
 
-/// A guard that marks the task as exited on drop, including when the runtime shuts down.
+/// A guard that marks the background task as exited when dropped, even if the task is canceled by a
+/// runtime shutdown.
 pub(super) struct TaskExitGuard(pub(super) Arc<PrefetchBuffer>);
 
 impl Drop for TaskExitGuard {

@@ -16,7 +16,7 @@ use crate::kit::node::MAX_DATA_BYTES;
 
 /// The capacity of the buffer for background puts.
 const MAX_BUFFERED_BYTES: u32 = 8 << 20;
-/// The limit on items per transaction when batching background puts.
+/// The maximum number of items when background puts are batched into one transaction.
 const MAX_BATCH_ITEMS: usize = 256;
 
 /// A request to add items to a queue, returned by the `put` methods.
@@ -64,8 +64,8 @@ impl<'q> Put<'q> {
     ///   items exceed the size limit or the queue's capacity. No request was sent.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if the server rejects the items, or if the session ended
-    ///   while the request was in flight. The latter is the only case in which it is unknown
-    ///   whether the items were added; see [`outcome`](zk_client::Error::outcome).
+    ///   while the request was in flight. If the session ended, the items may or may not have been
+    ///   added. No other error leaves this unknown; see [`outcome`](zk_client::Error::outcome).
     ///
     /// # Cancellation
     ///
@@ -173,7 +173,8 @@ impl Shared {
             .map_err(|_| self.closed_error())
     }
 
-    /// Waits for all background puts and acks. Their errors are in `ItemStore::failures`.
+    /// Waits for all background puts and acks to complete. Their errors are recorded in
+    /// `ItemStore::failures`, not returned.
     pub(super) async fn flush(&self) -> Result<(), Error> {
         if let Some(background) = self.background.get() {
             let (reply, done) = oneshot::channel();
@@ -208,8 +209,8 @@ async fn run_background_puts(
             }
             Command::Put(first, permit) => (first, permit),
         };
-        // Wait for capacity for the first put only, then add as many as fit. The queue may never
-        // have room for all buffered puts at once.
+        // Wait only until the queue has room for the first put, then batch as many further puts as
+        // fit. The queue might never have room for all buffered puts at once.
         let capacity = store.wait_for_capacity(first.len()).await;
         let mut batch = Batch::new(&store, first);
         let mut permits = vec![permit];

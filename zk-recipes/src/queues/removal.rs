@@ -1,7 +1,8 @@
 //! Cancel-safe removal of items from a `SimpleDistributedQueue`.
 //!
-//! The delete runs in a task. Its item goes to the caller, or to the next call if the caller is
-//! canceled, or back into the queue if the queue's last handle is dropped.
+//! Each delete runs in a spawned task, which normally hands the removed item to the caller. If the
+//! call was canceled, the next call receives the item instead. If the queue's last handle is
+//! dropped first, the task puts the item back in the queue.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use crate::sync::Mutex;
 /// The removed item, or `None` if another client removed it first.
 type RemovalResult = Result<Option<Bytes>, Error>;
 
-/// The receiver for a removal's result. The side that takes the result out of the mutex must handle
-/// it.
+/// The receiver for a removal's result. Either a caller or the removal task takes the result out of
+/// the mutex, and is then responsible for the item.
 type Receiver = watch::Receiver<Mutex<Option<RemovalResult>>>;
 
 /// The removals abandoned by canceled calls, oldest first.
@@ -60,7 +61,8 @@ impl Removals {
             if let Some(result) = unclaimed
                 && let Err(error) = put_back(&store, result).await
             {
-                let context = "failed to recover the queue item of a canceled take; it may be lost";
+                let context = "failed to recover a queue item after a take was canceled; the item \
+                    may be lost";
                 store.client.report_background_error(context, error);
             }
         });
@@ -87,7 +89,7 @@ impl Removal<'_> {
             .receiver
             .as_mut()
             .expect("the receiver is present until `finish` or `drop` takes it");
-        // An error means that the task's runtime has shut down, and there is no outcome.
+        // This fails only if the task's runtime shut down before the task produced a result.
         let _ = receiver.changed().await;
         let result = receiver.borrow().lock().take();
         self.receiver = None;

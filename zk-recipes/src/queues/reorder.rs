@@ -22,8 +22,10 @@ impl<T> ReorderBuffer<T> {
         }
     }
 
-    /// Records the items from a completed attempt, and returns those that no earlier attempt still
-    /// blocks.
+    /// Records the items from a completed attempt, and returns the items that are now ready for
+    /// delivery.
+    ///
+    /// An attempt's items are ready once all earlier attempts have completed.
     pub(super) fn complete(&mut self, key: &ItemKey, items: Vec<T>) -> Vec<T> {
         if let Some(attempt) = self.attempts.get_mut(key) {
             *attempt = Some(items);

@@ -1,8 +1,9 @@
-//! `QueueSharder`: a queue split into shards, for more items than a single path can hold.
+//! `QueueSharder`: a queue split into shards, so that it can hold more items than fit under a
+//! single node.
 //!
 //! Each child of the path is a separate queue, called a *shard*. A background task tracks the
-//! shards and periodically counts their items. The sharders of a path elect a leader, which creates
-//! a new shard when all shards are full.
+//! shards and periodically counts their items. All sharders that use the same path elect a leader,
+//! which creates a new shard when all shards are full.
 
 use std::fmt;
 use std::pin::Pin;
@@ -49,13 +50,15 @@ use crate::leader::LeaderLatch;
 /// # Ok(()) }
 /// ```
 ///
-/// Every child of the path is a shard, unless the leader, lock or dead-letter path is at or below
-/// that child. Items are not ordered across shards. To share the queue, Java programs must use
-/// `<path>-locks/<shard>` as each queue's `lockPath` and `<path>-leader` as the leader path, or the
-/// paths set on the [builder](Self::builder).
+/// Every child of the path is a shard, except for a child that is or contains the leader, lock or
+/// dead-letter path. Items are not ordered across shards.
 ///
-/// Clones share one background task, which stops when the last clone is dropped. Existing consumers
-/// and queues keep working.
+/// Java programs that share the queue must use the same lock and leader paths. Unless changed on
+/// the [builder](Self::builder), each shard's `lockPath` is `<path>-locks/<shard>`, and the leader
+/// path is `<path>-leader`.
+///
+/// Clones share one background task, which stops when the last clone is dropped. Consumers and
+/// queues obtained from the sharder keep working after that.
 pub struct QueueSharder<Q> {
     shared: Arc<SharderInner<Q>>,
 }
@@ -151,7 +154,7 @@ impl<Q: Queue> QueueSharder<Q> {
             None => Err(shards
                 .error
                 .clone()
-                .expect("`wait_for` returned, so an empty shard list comes with an error")),
+                .expect("an error is always set if the shard list is empty after `wait_for`")),
         }
     }
 
@@ -170,7 +173,7 @@ impl<Q: Queue> QueueSharder<Q> {
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with the time driver enabled.
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn consume(&self) -> ShardedConsumer<Q> {
         let mut shards = self.shared.shards.clone();
         shards.mark_changed();
@@ -183,7 +186,7 @@ impl<Q: Queue> QueueSharder<Q> {
     }
 }
 
-/// Picks a shard below `threshold`, or any shard if all are full.
+/// Picks a shard that has fewer than `threshold` items, or any shard if all are full.
 fn choose<Q>(shards: &[Shard<Q>], threshold: u32, random: usize) -> Option<&Shard<Q>> {
     let non_full: Vec<_> = shards
         .iter()
@@ -261,7 +264,7 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with the time driver enabled.
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn start(self) -> Result<QueueSharder<Q>, Error> {
         let path = ZPathBuf::new(&self.path);
         let path = path.map_err(|error| Error::new(&*self.path, ErrorKind::BadPath(error)))?;
@@ -386,7 +389,7 @@ impl<Q: Queue> SharderTask<Q> {
                     path = %self.path,
                     shards = shards.len(),
                     threshold = self.options.threshold,
-                    "all queue shards are full; cannot add another because max_queues is reached"
+                    "all queue shards are full, and the max_queues limit prevents adding another"
                 );
             }
         }
@@ -398,7 +401,10 @@ impl<Q: Queue> SharderTask<Q> {
         Ok(changed)
     }
 
-    /// Returns `true` unless the lock, leader or dead-letter path is at or below the child `name`.
+    /// Returns `true` if the child `name` is a shard.
+    ///
+    /// A child is not a shard if it is the lock, leader or dead-letter path, or an ancestor of one
+    /// of those paths.
     fn is_shard(&self, name: &str) -> bool {
         let shard = child_path(self.path.as_path(), name);
         let is_ancestor_or_self = |path: &str| {
@@ -423,7 +429,8 @@ fn dead_letter_path(path: &ZPathBuf) -> String {
     format!("{path}-aside")
 }
 
-/// A future that resolves when the shards change, or to `None` once the task has stopped.
+/// A future that resolves when the shards change. Its output is `None` if the background task has
+/// stopped.
 type ShardsChanged<Q> = Pin<Box<dyn Future<Output = Option<watch::Receiver<Shards<Q>>>> + Send>>;
 
 fn wait_changed<Q: Queue>(mut shards: watch::Receiver<Shards<Q>>) -> ShardsChanged<Q> {
@@ -493,7 +500,8 @@ impl<Q: Queue> ShardedConsumer<Q> {
                 Poll::Ready(Some(item)) => return Poll::Ready(Some(item)),
                 Poll::Ready(None) => {
                     drop(self.consumers.remove(index));
-                    // The indices have shifted, and every remaining consumer needs the waker.
+                    // The removal shifted the indices, so start over to make sure that every
+                    // remaining consumer registers the waker.
                     polled = 0;
                 }
                 Poll::Pending => polled += 1,

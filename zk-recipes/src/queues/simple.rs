@@ -48,7 +48,8 @@ use crate::kit::wait_until;
 #[doc(alias = "Queue")]
 pub struct SimpleDistributedQueue {
     shared: Arc<Shared>,
-    /// Items from the last listing that have not been tried yet. Any other item sorts after these.
+    /// The keys from the last listing that no take has tried to remove yet. Items added since that
+    /// listing sort after these keys.
     cached_keys: Arc<Mutex<BTreeSet<ItemKey>>>,
     removals: Arc<Removals>,
     failures: FailureCursor,
@@ -117,9 +118,10 @@ impl SimpleDistributedQueue {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. A delete that has started runs to completion, and its item or error goes to the
-    /// next call on this queue or a clone, or to [`take_cancelled`](Self::take_cancelled). If all
-    /// clones are dropped first, a background task puts the item back at the end of the queue.
+    /// Cancel safe. A delete that has already started runs to completion. The removed item, or the
+    /// error, is then returned by the next take on this queue or a clone, or by
+    /// [`take_cancelled`](Self::take_cancelled). If all clones are dropped first, a background task
+    /// puts the item back at the end of the queue.
     pub async fn take(&self) -> Result<Bytes, Error> {
         let taken = self.take_with(&WaitTimeout::default()).await?;
         Ok(taken.expect("a take without a timeout returns an item or an error"))
@@ -155,8 +157,8 @@ impl SimpleDistributedQueue {
         self.take_timeout(Duration::ZERO).await
     }
 
-    /// Returns the next item removed by a canceled [`take`](Self::take), or `None` if there is
-    /// none.
+    /// Returns an item that a canceled [`take`](Self::take) removed from the queue, or `None` if
+    /// there is no such item.
     ///
     /// Waits for a delete that is in flight, but never starts a new one. Before closing the client,
     /// call this until it returns `None`.
@@ -179,13 +181,13 @@ impl SimpleDistributedQueue {
 
     /// Starts a consumer that removes each item from the queue before delivering it.
     ///
-    /// Stop the consumer with [`close`](QueueConsumer::close).
-    /// [`Delivery::requeue`](super::Delivery::requeue) puts an item back at the end of the queue,
-    /// and acknowledging an item has no effect.
+    /// Stop the consumer with [`close`](QueueConsumer::close). Acknowledging an item has no effect,
+    /// but [`Delivery::requeue`](super::Delivery::requeue) puts the item back at the end of the
+    /// queue.
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with the time driver enabled.
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn consume_at_most_once(&self) -> QueueConsumer {
         QueueConsumer::start(&self.shared.store, true)
     }
@@ -254,9 +256,12 @@ impl SimpleDistributedQueue {
     /// Returns the latest failure that this handle has not reported yet. The items of a failed put
     /// are lost. Every failure is also reported as a [background error](Client::background_errors).
     ///
-    /// Each clone reports a failure once, regardless of which clone caused it, and so do concurrent
-    /// calls on one handle. Give each task its own clone, and use that clone for both putting and
-    /// flushing. A new clone reports an earlier failure only if no other handle has reported it.
+    /// A failure is reported once by every clone, regardless of which clone caused it. Concurrent
+    /// calls on the same handle all report the failure. A new clone reports an earlier failure only
+    /// if no other handle has reported it yet.
+    ///
+    /// Give each task a separate clone, and use that clone for both the task's puts and its
+    /// flushes.
     ///
     /// # Cancellation
     ///
@@ -272,7 +277,8 @@ impl SimpleDistributedQueue {
     async fn take_with(&self, deadline: &WaitTimeout) -> Result<Option<Bytes>, Error> {
         let store = &self.shared.store;
         loop {
-            // Create the future before checking, so that a later cancellation is not missed.
+            // Register for the notification first, so that a take that is canceled after the check
+            // below is not missed.
             let abandoned = self.removals.added.notified();
             let cancelled =
                 deadline.run(ConnectionMonitor::new(&store.client), self.take_cancelled());
@@ -347,7 +353,8 @@ impl SimpleDistributedQueue {
     }
 }
 
-/// A guard that returns a key to the cache on drop, unless the key was cleared first.
+/// A guard that puts a key back in the cache when dropped, unless the guard's key has been set to
+/// `None`.
 struct RestoreKeyGuard<'q>(&'q SimpleDistributedQueue, Option<ItemKey>);
 
 impl Drop for RestoreKeyGuard<'_> {

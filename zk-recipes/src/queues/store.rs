@@ -38,9 +38,9 @@ pub(super) struct NewItem {
 /// The queue state shared by producers and consumers.
 #[derive(Debug)]
 pub(super) struct ItemStore {
-    /// The client for puts and takes. Retries until a connection is available.
+    /// The client for puts and takes. It retries requests indefinitely while disconnected.
     pub(super) client: Client,
-    /// The client for read-only queries. Retries for a limited time.
+    /// The client for read-only queries. It retries requests only for a limited time.
     pub(super) query_client: Client,
     pub(super) kind: Kind,
     pub(super) path: ZPathBuf,
@@ -101,8 +101,8 @@ impl ItemStore {
     }
 
     pub(super) fn check_limits(&self, items: &[NewItem]) -> Result<(), Error> {
-        // Each item must also fit into the multis that claim and requeue it, which contain its path
-        // up to six times.
+        // Each item must also fit into the multis that later claim or requeue it. Such a multi
+        // contains the item's path up to six times.
         let requeue_size = |item: &NewItem| {
             let name = self.path.as_str().len() + item.name.len();
             self.request_size(std::slice::from_ref(item)) + 5 * name
@@ -225,8 +225,9 @@ impl ItemStore {
                 child_path(self.lock_path.as_path(), &key.name),
             );
             let was_removed = loop {
-                // Creating the claim fails if a consumer holds one. The same multi deletes it
-                // again, so it is never visible.
+                // Claim the item as part of the multi, so that the removal fails if a consumer has
+                // already claimed it. The same multi deletes the claim node, so other clients never
+                // see that node.
                 let commit = self.commit_markers.commit(|multi| {
                     let _ = multi
                         .create(claim_path.as_str(), Bytes::new())
@@ -300,7 +301,7 @@ pub(super) async fn create_path(client: &Client, path: &ZPathBuf) -> Result<(), 
     }
 }
 
-/// An item that was read from a queue without being taken.
+/// An item that was read from a queue without being removed or claimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueuedItem {

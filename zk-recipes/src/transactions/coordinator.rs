@@ -60,13 +60,13 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// [finished](Transaction::finish), whether or not it has been decided.
 ///
 /// Only one process at a time may coordinate on a path, so replicas should elect a leader or use
-/// separate paths. The newest coordinator takes over, and earlier ones can no longer start
-/// transactions. The nodes are created with this client's ACL, which must grant the participants
-/// all permissions.
+/// separate paths. When a new coordinator takes over a path, earlier coordinators can no longer
+/// start transactions there. The nodes are created with this client's ACL, which must grant the
+/// participants all permissions.
 ///
 /// Coordinators are fenced by the version of `<path>/transactions`. Deleting that node resets the
 /// version and can let a replaced coordinator start transactions again, so stop all coordinators
-/// first.
+/// before deleting it.
 #[derive(Clone, Debug)]
 #[doc(alias = "two-phase commit")]
 pub struct TransactionCoordinator {
@@ -74,9 +74,10 @@ pub struct TransactionCoordinator {
     term: Term,
 }
 
-/// The coordinator's term; see [`TransactionStore::start_term`].
+/// The coordinator's term, which is the version of `<path>/transactions` that it wrote when it took
+/// over. See [`TransactionStore::start_term`].
 ///
-/// `None` before the first request, and after `<path>/transactions` is found to have been deleted.
+/// This is `None` before the first request, and is reset to `None` if that node is deleted.
 type Term = Arc<Mutex<Option<i32>>>;
 
 /// A builder for a [`Transaction`], returned by [`TransactionCoordinator::begin`].
@@ -136,9 +137,9 @@ impl TransactionCoordinator {
 
     /// Looks up an unfinished transaction by id.
     ///
-    /// Returns `None` if the transaction was never started or is already finished. In that case, a
-    /// delayed request from an earlier coordinator cannot start it later. While the client is
-    /// disconnected, this waits for it to reconnect.
+    /// Returns `None` if the transaction was never started or is already finished. Once this method
+    /// has returned `None`, a delayed request from an earlier coordinator can no longer start the
+    /// transaction. If the client is disconnected, this method waits until it reconnects.
     ///
     /// # Errors
     ///
@@ -159,8 +160,8 @@ impl TransactionCoordinator {
 
     /// Returns all unfinished transactions, ordered by id.
     ///
-    /// Call this after a restart to find the transactions to resume. While the client is
-    /// disconnected, this waits for it to reconnect.
+    /// Call this after a restart to find the transactions to resume. If the client is disconnected,
+    /// this method waits until it reconnects.
     ///
     /// # Errors
     ///
@@ -210,7 +211,7 @@ impl TransactionBuilder {
 
     /// Starts the transaction and requests a vote from each participant.
     ///
-    /// While the client is disconnected, this waits for it to reconnect.
+    /// If the client is disconnected, this method waits until it reconnects.
     ///
     /// # Errors
     ///
@@ -262,8 +263,8 @@ impl TransactionBuilder {
             if matches!(created, Ok(true)) {
                 break;
             }
-            // A clone may have started a new term in the meantime. That is not a takeover by
-            // another coordinator, so retry.
+            // The term may be stale only because a clone of this coordinator has started a new
+            // term. In that case no other coordinator has taken over, so retry.
             let mut current = self.term.lock().await;
             match created {
                 Ok(_) if *current == Some(term) => *current = None,

@@ -1,7 +1,7 @@
 //! Model check of two-phase commit with one coordinator and two participants.
 //!
-//! Explores every interleaving of their requests. A process can crash before or after any request
-//! or while it is in flight, lose a reply, or time out.
+//! Explores every interleaving of their requests. A process can lose a reply, time out, or crash. A
+//! crash can happen before, during or after any request.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -17,18 +17,19 @@ const NAMES: [&str; 2] = ["a", "b"];
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum ProcessState {
     Start,
-    /// The coordinator started this term and found no record, so it creates the transaction next.
+    /// The coordinator has started this term and found no record. Its next step is to create the
+    /// transaction.
     Begin(u32),
     /// About to read the record in order to apply this event.
     Read(Event<'static>),
     /// About to write the updated record, conditional on this version.
     Write(Event<'static>, Record, u32),
-    /// The process has stored the decision and deletes its node next.
+    /// The process has stored the decision. Its next step is to delete its node.
     Delete,
     Done,
 }
 
-/// A process. `prepared` and `decision` are durable and survive a crash.
+/// A coordinator or participant. `prepared` and `decision` are durable and survive a crash.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Process {
     state: ProcessState,
@@ -126,8 +127,8 @@ impl World {
             ProcessState::Done => return Vec::new(),
             ProcessState::Start => match process_id {
                 None => match &self.record {
-                    // The coordinator stored the decision, but crashed before it saw the delete
-                    // succeed.
+                    // The coordinator stored the decision and deleted the record, but crashed
+                    // before it received the reply to the delete.
                     None if process.decision.is_some() => {
                         return vec![with_state(ProcessState::Done)];
                     }

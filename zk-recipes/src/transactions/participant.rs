@@ -55,27 +55,28 @@ use crate::kit::stream::{Unfold, stream};
 ///
 /// # Participant responsibilities
 ///
-/// * **Persist before voting yes.** Store everything needed to make the change on disk or in a
-///   database, so that it can be made after a crash, whatever happens in between. A yes vote is
-///   final, because the other participants rely on it. If a vote is requested again after a crash,
-///   vote yes for anything already prepared, since the first vote may still be in flight.
+/// * **Persist before voting yes.** Save everything needed to make the change to disk or to a
+///   database. The participant must be able to make the change even after a crash, regardless of
+///   what else has happened since the vote. A yes vote is final, because the other participants
+///   rely on it. If a vote is requested again after a crash, vote yes for anything already
+///   prepared, since the first vote may still be in flight.
 /// * **Apply decisions idempotently.** A decision is delivered again if the process crashes before
 ///   [`mark_applied`](DecidedTransaction::mark_applied) completes. A participant can also receive
-///   an abort for a transaction that it never saw or voted against.
-/// * **Restart after a crash.** Prepared changes stay prepared until the participant returns, and
+///   an abort for a transaction that it voted against, or one that it has never seen.
+/// * **Restart after a crash.** Prepared changes stay prepared until the participant restarts, and
 ///   the other participants do not wait for it. A permanently retired participant leaves one node
 ///   per transaction under `<path>/participants/<name>`, which an operator can delete.
 ///
-/// After a restart, the stream yields all outstanding tasks: vote requests that have no vote yet,
-/// and decisions that were not marked as applied. A transaction that the participant has already
-/// voted on reappears once it is decided. Only one process at a time may act as a given
+/// After a restart, the stream yields all outstanding tasks: vote requests that the participant has
+/// not voted on, and decisions that were not marked as applied. A transaction that the participant
+/// has already voted on reappears once it is decided. Only one process at a time may act as a given
 /// participant, so replicas should elect a leader.
 ///
 /// A transaction can abort while it is still being prepared. If you process tasks concurrently,
 /// finish preparing a transaction before applying its decision.
 ///
-/// The stream aborts transactions whose votes do not arrive in time, but only while it is being
-/// polled. It ends after yielding an error.
+/// The stream aborts transactions whose votes do not arrive in time, but only while the stream is
+/// being polled. The stream ends after yielding an error.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct TransactionParticipant {
@@ -107,7 +108,8 @@ pub struct VoteRequest {
 
 /// A committed or aborted transaction for the participant to apply.
 ///
-/// It is delivered again after a restart unless it was [marked as applied](Self::mark_applied).
+/// The decision is delivered again after a restart unless it was [marked as
+/// applied](Self::mark_applied).
 #[derive(Clone, Debug)]
 #[must_use = "the decision stays pending until `mark_applied` is called"]
 pub struct DecidedTransaction {
@@ -330,8 +332,10 @@ impl TaskSource {
             else {
                 // This participant will not vote, so the transaction aborts on timeout.
                 tracing::warn!(
-                    path = %self.listing.path(), node = %name,
-                    "skipping participant node that does not hold a supported transaction record"
+                    path = %self.listing.path(),
+                    node = %name,
+                    "skipping a node in the participant's inbox: invalid or unsupported \
+                     transaction record"
                 );
                 continue;
             };
@@ -382,8 +386,9 @@ impl TaskSource {
             // it.
             return Ok(());
         }
-        // The record is gone. A coordinator deletes it only after the decision has been written to
-        // this copy, so an undecided copy means that the record was deleted externally.
+        // The record is gone. The coordinator deletes the record only after the decision has been
+        // written to this participant's copy. If the copy is still undecided, the record must have
+        // been deleted externally.
         let copy_path = self.store.copy_path(&self.name, key);
         let is_undecided = match self.store.client.get_data(&copy_path).send().await {
             Ok(node) => {

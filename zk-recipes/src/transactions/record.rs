@@ -12,8 +12,8 @@
 //! The first line gives the format version, `mark` is the nonce, and `time limit` is the voting
 //! timeout. Next comes one line per participant, starting with `asked`, `yes` or `no`. Once the
 //! transaction is decided, the last line is `commit`, `abort: <reason>` after a no vote, or a bare
-//! `abort` after a timeout. A participant's copy continues with an empty line and that
-//! participant's data.
+//! `abort` after a timeout. In a participant's copy, the record is followed by an empty line and
+//! that participant's data.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -108,19 +108,21 @@ pub(super) enum Vote {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Decision {
     Commit,
-    /// Holds the reason given with a no vote, or `None` after a timeout.
+    /// The transaction aborted. Holds the reason given with the no vote, or `None` if the
+    /// transaction timed out.
     Abort(Option<String>),
 }
 
 /// The stored state of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Record {
-    /// Distinguishes this transaction from earlier ones with the same id.
+    /// A random value that distinguishes this transaction from earlier ones with the same id.
     pub(super) nonce: Uuid,
     pub(super) timeout: Duration,
     /// The votes, keyed by participant name. A vote never changes once cast.
     pub(super) votes: BTreeMap<String, Vote>,
-    /// Final once set. No further votes are accepted after that.
+    /// The decision, or `None` while the transaction is undecided. Once set, it never changes and
+    /// no further votes are accepted.
     pub(super) decision: Option<Decision>,
 }
 

@@ -8,7 +8,7 @@ use super::record::{Decision, Record, Vote, sanitize_reason};
 /// An input to a transaction's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Event<'w> {
-    /// A participant's vote: no if `abort_reason` is set, yes otherwise.
+    /// A participant's vote. The vote is no if `abort_reason` is set, and yes otherwise.
     Vote {
         participant: &'w str,
         abort_reason: Option<&'w str>,
@@ -24,7 +24,8 @@ pub(super) enum Transition {
     Write(Record),
     /// Nothing to write: the event was already applied, or the transaction is already decided.
     Unchanged,
-    /// The vote contradicts the participant's earlier yes, or the voter is not a participant.
+    /// The vote is rejected, because the participant has already voted yes and is now voting no, or
+    /// because the voter is not a participant.
     Reject,
 }
 
@@ -55,8 +56,9 @@ impl Record {
                 };
                 match next.votes.get_mut(participant) {
                     Some(cast) if *cast == Vote::Pending && is_undecided => *cast = vote,
-                    // The transaction is already decided. A yes after a no is ignored rather than
-                    // rejected, because no participant relies on a no.
+                    // The transaction is already decided. If a participant votes yes after voting
+                    // no, the new vote is ignored rather than rejected, because no participant
+                    // relies on a no vote.
                     Some(Vote::Pending | Vote::No) => return Transition::Unchanged,
                     Some(Vote::Yes) if vote == Vote::Yes => return Transition::Unchanged,
                     _ => return Transition::Reject,

@@ -18,7 +18,8 @@ use crate::kit::node::MAX_DATA_BYTES;
 
 /// The per-node overhead in a multi, excluding the path and data. Most of it is the ACL.
 const OP_OVERHEAD_BYTES: usize = 200;
-/// Bounds the attempts to re-create inboxes, which the server deletes whenever they are empty.
+/// The maximum number of attempts to start a transaction while an inbox is missing. Inboxes are
+/// container nodes, so the server can delete an empty inbox again right after it is re-created.
 const MAX_BEGIN_ATTEMPTS: usize = 10;
 
 /// The storage for all transactions under one path.
@@ -70,7 +71,8 @@ impl TransactionStore {
         child_path(self.records_path().as_path(), id)
     }
 
-    /// Returns the path of the record's only child. Unlike the record's, this name is never reused.
+    /// Returns the path of the fence node, which is the record's only child. The path contains the
+    /// nonce, so unlike the record's path it is never reused.
     fn fence_path(&self, key: &TransactionKey) -> String {
         format!("{}/{}", self.record_path(&key.id), key.nonce)
     }
@@ -96,12 +98,12 @@ impl TransactionStore {
     /// Starts a new coordinator term, so that in-flight requests from earlier coordinators can no
     /// longer start a transaction.
     ///
-    /// The term is the version of `<path>/transactions`. Unlike the inboxes, that node must
-    /// therefore not be a container.
+    /// The term is the version of `<path>/transactions`. Unlike the inboxes, that node must not be
+    /// a container, because deleting it would reset the version.
     ///
     /// # Cancellation
     ///
-    /// If the future is dropped, earlier terms may or may not have been fenced.
+    /// If the future is dropped, earlier coordinators may or may not have been fenced off.
     pub(super) async fn start_term(&self) -> Result<i32, Error> {
         let path = self.records_path();
         loop {
@@ -299,7 +301,7 @@ impl TransactionStore {
             match results.get(read) {
                 Ok(node) => {
                     // If the copy was overwritten externally, the participant's data is lost, but
-                    // it still receives the decision.
+                    // the participant still receives the decision.
                     let data = Record::parse(&node.data).map(|(_, data)| data);
                     nodes.push((copy, next.encode_with_data(&data.unwrap_or_default())));
                 }

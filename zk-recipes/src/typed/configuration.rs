@@ -1,10 +1,10 @@
 //! `Configuration`: a subtree exposed as a single typed value that stays up to date.
 //!
-//! A tree cache holds the nodes, and a background task deserializes them. The cache may have
-//! applied only part of a multi at any given moment, and the task must never publish such a state.
-//! It therefore takes a snapshot, syncs the cache, and takes another snapshot. If the two match,
-//! the state really existed on the server, because the sync would have delivered the rest of any
-//! partially applied multi.
+//! A tree cache holds the nodes, and a background task deserializes them. At any given moment, the
+//! cache may reflect only part of a multi, and the task must never publish such a state. The task
+//! therefore takes a snapshot, syncs the cache, and takes another snapshot. The sync delivers the
+//! rest of any partially applied multi, so if the two snapshots match, that state really existed on
+//! the server.
 
 use std::sync::Arc;
 
@@ -28,8 +28,9 @@ use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
 const MAX_DEPTH: usize = 127;
-/// The number of identical conflicts after which an update gives up. By then, the cause must be
-/// something that this client cannot see.
+/// The number of consecutive conflicts on the same operations after which an update fails. If
+/// rereading the nodes keeps producing the same operations, the conflict must come from something
+/// that this client cannot see.
 const MAX_IDENTICAL_CONFLICTS: u32 = 3;
 
 /// A shared service configuration, stored as a subtree and exposed as a single value of type `T`.
@@ -83,8 +84,8 @@ const MAX_IDENTICAL_CONFLICTS: u32 = 3;
 /// # Consistency
 ///
 /// Every value reflects a state that existed on the server, so a multi is never partially visible.
-/// Rapid changes are coalesced, and a new value is published only once a server round trip
-/// completes without a further change. This makes the recipe unsuitable for data that is written
+/// Rapid changes are coalesced: a new value is published only after the nodes have stayed unchanged
+/// for one round trip to the server. This makes the recipe unsuitable for data that is written
 /// continuously.
 ///
 /// If the nodes do not deserialize into a `T`, [`get`](Self::get) keeps returning the last valid
@@ -116,10 +117,11 @@ impl<T> Clone for Configuration<T> {
 
 #[derive(Debug)]
 struct Inner {
-    /// Retries until a connection is available.
+    /// The client for writes. It retries requests indefinitely while disconnected.
     client: Client,
     tree_cache: TreeCache,
-    /// The markers are created under the configuration's root node.
+    /// The commit markers that show whether a write was applied after a lost reply. They are
+    /// children of the configuration's root node.
     commit_markers: CommitMarkers,
     task: AbortHandle,
 }
@@ -135,7 +137,7 @@ impl Drop for Inner {
 struct Published<T> {
     /// The most recent valid value.
     last_good: Option<Arc<T>>,
-    /// The reason that `last_good` is out of date, if it is.
+    /// The error that prevents `last_good` from being updated, if any.
     last_error: Option<Error>,
 }
 
@@ -182,16 +184,16 @@ impl<T> Configuration<T> {
 
     /// Syncs with the server and returns the latest value.
     ///
-    /// The value includes every write that any client completed before this call. A service
-    /// typically calls this once at startup and then uses [`get`](Self::get), which is updated
-    /// before this returns.
+    /// The value includes every write that any client completed before this call. By the time this
+    /// method returns, [`get`](Self::get) has been updated too. A service typically calls this
+    /// method once at startup and uses `get` afterward.
     ///
     /// # Errors
     ///
     /// Returns the same error as [`last_error`](Self::last_error):
     ///
     /// * [`Deserialize`](ErrorKind::Deserialize) if the nodes do not form a valid `T`. The error's
-    ///   path is the node that is invalid or lacks a key.
+    ///   path identifies the node that is invalid or is missing a key.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
@@ -238,7 +240,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with the time driver enabled.
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn start<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         let path = path.into_path();
         let path =
@@ -278,15 +280,15 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///
     /// The new value becomes visible to other clients and to [`get`](Self::get) shortly afterward.
     /// The update is applied exactly once even if the reply is lost, as with a
-    /// [`DistributedAtomicValue`](crate::DistributedAtomicValue#lost-replies). While the client is
-    /// disconnected, this waits for it to reconnect.
+    /// [`DistributedAtomicValue`](crate::DistributedAtomicValue#lost-replies). If the client is
+    /// disconnected, this method waits until it reconnects.
     ///
     /// # Errors
     ///
     /// * [`Deserialize`](ErrorKind::Deserialize) if the current nodes do not form a valid `T`. Fix
     ///   the node named in the error first, for example with a [`Node`](super::Node).
-    /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized as JSON, or
-    ///   could not be deserialized again.
+    /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized as JSON, or if
+    ///   that JSON cannot be deserialized back into a `T`.
     /// * [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if a key is not a valid
     ///   node name.
     /// * [`TooLarge`](ErrorKind::TooLarge) if the changes do not fit into one multi.
@@ -295,14 +297,14 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if a node's version has wrapped to -1, which
     ///   happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails. Its outcome shows whether the update
-    ///   may have been applied.
+    /// * [`Request`](ErrorKind::Request) if a request fails. The error's outcome indicates whether
+    ///   the update may have been applied.
     ///
     /// # Re-created nodes
     ///
-    /// The update restarts if the root node was deleted and re-created. A key's node is checked
-    /// only by its version, so the update does not detect a node that is re-created with the same
-    /// version after this client's last notification.
+    /// The update restarts if the root node was deleted and re-created. For the node of a key, only
+    /// the version is checked. The update therefore cannot detect that such a node was re-created
+    /// with the same version, unless this client has already received the watch event.
     ///
     /// # Cancellation
     ///
@@ -325,7 +327,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
 
     /// Writes the initial value, with one node per key.
     ///
-    /// Returns `false` without writing anything if the configuration already has a key or a value.
+    /// Returns `false` without writing anything if the root node already has keys or data.
     ///
     /// # Errors
     ///
@@ -414,8 +416,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
                         Err(Error::from_write(path, unknown_outcome))
                     });
                 }
-                // The session ended. Retrying is safe because each write invalidates its own
-                // precondition, so the retry can succeed only if the first attempt was not applied.
+                // The session ended, so the outcome is unknown. Retrying is safe: if the first
+                // attempt was applied, it changed the nodes, and the preconditions of the retry
+                // will fail.
                 Err(error) if error.outcome() == Outcome::Unknown => {
                     unknown_outcome.get_or_insert(error);
                 }
@@ -473,7 +476,8 @@ fn closed_error(path: ZPath<'_>) -> Error {
     Error::new(path.as_str(), ErrorKind::Closed)
 }
 
-/// Returns `true` if both trees have the same keys, last written by the same transactions.
+/// Returns `true` if both trees have the same keys and no key was written between the two
+/// snapshots. Ephemeral nodes are ignored.
 fn has_same_keys(a: &Tree, b: &Tree) -> bool {
     let TreeDiff {
         deleted,
@@ -483,7 +487,8 @@ fn has_same_keys(a: &Tree, b: &Tree) -> bool {
     nodes.all(|node| node.stat().ephemeral_owner.0 != 0)
 }
 
-/// Returns a state that existed on the server and includes all writes completed before this call.
+/// Returns a snapshot of the subtree that matches a state that existed on the server. The snapshot
+/// includes all writes completed before this call.
 async fn consistent_snapshot(
     tree_cache: &TreeCache,
     watcher: &mut TreeCacheWatcher,
@@ -499,7 +504,7 @@ async fn consistent_snapshot(
     }
 }
 
-/// Publishes each consistent snapshot as a value until the client is closed.
+/// Deserializes and publishes each consistent snapshot until the client is closed.
 async fn run_publisher<T: DeserializeOwned>(
     tree_cache: TreeCache,
     publisher: watch::Sender<Published<T>>,

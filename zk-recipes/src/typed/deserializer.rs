@@ -1,9 +1,10 @@
 //! A serde deserializer that reads a subtree as a single value.
 //!
-//! * A node with keys as children is a struct or map, and its data is ignored.
-//! * Any other node holds JSON. A node without data is an empty struct.
-//! * Ephemeral nodes are not keys. They belong to running processes, like the commit markers of a
-//!   [`Node`](super::Node).
+//! * A node with non-ephemeral children is read as a struct or map, with one key per child. The
+//!   node's own data is ignored.
+//! * Any other node holds JSON. A node without data is read as an empty struct.
+//! * Ephemeral nodes are not keys, because they belong to running processes. The commit markers of
+//!   a [`Node`](super::Node) are one example.
 //!
 //! Keys that are unknown to the target type are ignored. An error carries the path of the node that
 //! has invalid JSON or lacks a field.
@@ -103,7 +104,8 @@ impl de::Error for DeError {
         }
     }
 
-    /// Reports a missing child node. A field missing from JSON is reported by `serde_json` instead.
+    /// Returns the error for a field that has no child node. For a field that is missing from a
+    /// JSON document, `serde_json` creates the error instead.
     fn missing_field(field: &'static str) -> Self {
         Self {
             suggestion: "create a node for this field, or call initialize() if the configuration \
@@ -236,7 +238,8 @@ impl<'t> Deserializer<'t> for NodeDeserializer<'t> {
     }
 }
 
-/// Map access over the keys of a node, each paired with its path prefix.
+/// A [`MapAccess`] over the keys of a node. `remaining` pairs each child with the prefix needed to
+/// build the child's full path.
 struct KeyAccess<'t> {
     remaining: Box<dyn Iterator<Item = (&'t str, &'t Entry)> + 't>,
     next_value: Option<NodeDeserializer<'t>>,

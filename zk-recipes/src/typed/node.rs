@@ -53,7 +53,7 @@ use crate::values::DistributedAtomicValue;
 #[doc(alias("ModeledFramework", "VersionedModeledFramework", "ModelSpec", "ZNode"))]
 pub struct Node<T, F = Json> {
     value: DistributedAtomicValue,
-    /// Retries until a connection is available.
+    /// A client that retries requests indefinitely while disconnected.
     client: Client,
     format: F,
     value_type: PhantomData<fn() -> T>,
@@ -144,8 +144,8 @@ impl<T, F: Format<T>> Node<T, F> {
     /// Atomically modifies the value and returns the result, or `None` if the node does not exist.
     ///
     /// If another client writes first, `change` is called again with the newer value. If `change`
-    /// leaves the value as it is, nothing is written. While the client is disconnected, this waits
-    /// for it to reconnect.
+    /// leaves the value as it is, nothing is written. If the client is disconnected, this method
+    /// waits until it reconnects.
     ///
     /// # Errors
     ///
@@ -173,14 +173,14 @@ impl<T, F: Format<T>> Node<T, F> {
     ///
     /// * [`Deserialize`](ErrorKind::Deserialize) if the node does not hold a valid `T`. Use
     ///   [`set`](Self::set) to overwrite it.
-    /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized, or could not be
-    ///   deserialized again.
+    /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized, or if the
+    ///   serialized data cannot be deserialized back into a `T`.
     /// * [`TooLarge`](ErrorKind::TooLarge) if the new value exceeds the node size limit.
     /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if the node's version has wrapped to -1,
     ///   which happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails. Its
-    ///   [outcome](DistributedAtomicValue#lost-replies) shows whether the update may have been
+    /// * [`Request`](ErrorKind::Request) if a request fails. The error's
+    ///   [outcome](DistributedAtomicValue#lost-replies) indicates whether the update may have been
     ///   applied.
     ///
     /// # Cancellation

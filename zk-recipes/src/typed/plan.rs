@@ -5,8 +5,8 @@
 //! single node. Keys that are unknown to the application's type are preserved, because a newer
 //! version of the application may need them.
 //!
-//! Every other key that was read gets a version check, so that an update is never based on stale
-//! data.
+//! Keys that were read but not changed get a version check, so that an update is never based on
+//! stale data.
 
 use std::collections::BTreeSet;
 
@@ -66,13 +66,14 @@ impl Op {
 ///
 /// # Errors
 ///
-/// Fails if a key is not a valid node name or collides with an ephemeral node, or with
+/// Fails if a key is not a valid node name or has the same name as an ephemeral node. Returns
 /// [`VersionWrapped`](ErrorKind::VersionWrapped) if a node to be written has version -1.
 pub(super) fn plan(tree: &Tree, old: Option<&Value>, new: &Value) -> Result<Vec<Op>, Error> {
     let mut planner = Planner(Vec::new());
     let path = tree.path();
     match (tree.root(), new) {
-        // A new root gets one child per key instead of a single JSON document.
+        // If the root node does not exist yet, create one child per key instead of a single JSON
+        // document.
         (None, Value::Object(keys)) => {
             planner.add(&path, OpKind::Create(String::new()));
             for (name, value) in keys {
@@ -95,14 +96,16 @@ fn key_path(parent: &str, name: &str) -> Result<String, Error> {
     }
 }
 
-/// Returns the tree that results from applying `ops`. The stats in the result are not accurate.
+/// Returns the tree that results from applying `ops`. The `Stat` values in the result are not
+/// accurate.
 pub(super) fn simulate(tree: &Tree, ops: &[Op]) -> Tree {
     let mut tree = tree.clone();
     for Op { path, kind } in ops {
         match kind {
             OpKind::Check(_) => {}
             OpKind::Create(data) | OpKind::Set(_, data) => {
-                // Keep the existing stat, because a different czxid would drop the node's children.
+                // Keep the existing `Stat`. The tree would treat a different czxid as a re-created
+                // node and drop its children.
                 let stat = tree.get(path).map(|entry| entry.record.stat());
                 let stat = stat.unwrap_or_default();
                 tree.set(path, |name| Record::new(name, &stat, data.as_bytes()));
@@ -198,7 +201,8 @@ impl Planner {
     }
 }
 
-/// Applies the difference between `old` and `new` to `value`, preserving keys that are in neither.
+/// Applies the difference between `old` and `new` to `value`. Keys of `value` that appear in
+/// neither `old` nor `new` are preserved.
 fn patch(value: &mut Value, old: Option<&Value>, new: &Value) {
     match (&mut *value, old, new) {
         (Value::Object(value), Some(Value::Object(old)), Value::Object(new)) => {

@@ -1,7 +1,7 @@
 //! `DistributedAtomicLong` and `DistributedAtomicInteger`: atomic counters shared between clients.
 //!
-//! The encoding matches Curator's: a signed big-endian integer of eight or four bytes. A missing or
-//! empty node counts as zero, and trailing bytes are ignored.
+//! The encoding matches Curator's: a 64-bit or 32-bit signed integer in big-endian byte order. A
+//! missing or empty node counts as zero, and trailing bytes are ignored.
 
 use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
@@ -29,7 +29,7 @@ macro_rules! atomic_number {
                 Ok(Self { value })
             }
 
-            /// Makes updates acquire `lock` after repeated conflicts.
+            /// Configures updates to acquire `lock` after repeated conflicts.
             ///
             /// See [`DistributedAtomicValue::promote_to`] for details.
             #[doc(alias = "PromotedToLock")]
@@ -76,8 +76,8 @@ macro_rules! atomic_number {
 
             /// Atomically adds `delta` and returns the new value.
             ///
-            /// Pass a negative `delta` to subtract. While the client is disconnected, this waits
-            /// for it to reconnect.
+            /// Pass a negative `delta` to subtract. If the client is disconnected, this method
+            /// waits until it reconnects.
             ///
             /// # Errors
             ///
@@ -88,9 +88,9 @@ macro_rules! atomic_number {
             /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if the node's version has wrapped to
             ///   -1, which happens once every 2^32 writes.
             /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-            /// * [`Request`](ErrorKind::Request) if a request fails. Its
-            ///   [outcome](DistributedAtomicValue#lost-replies) shows whether the update may have
-            ///   been applied.
+            /// * [`Request`](ErrorKind::Request) if a request fails. The error's
+            ///   [outcome](DistributedAtomicValue#lost-replies) indicates whether the update may
+            ///   have been applied.
             ///
             /// # Cancellation
             ///
@@ -239,7 +239,7 @@ atomic_number! {
     /// ```
     ///
     /// See [`DistributedAtomicValue`](DistributedAtomicValue#lost-replies) for how lost replies are
-    /// handled and which extra nodes this creates. Clones share the same state.
+    /// handled and which extra nodes the counter creates. Clones share the same state.
     DistributedAtomicLong, i64
 }
 
@@ -263,6 +263,6 @@ atomic_number! {
     /// ```
     ///
     /// See [`DistributedAtomicValue`](DistributedAtomicValue#lost-replies) for how lost replies are
-    /// handled and which extra nodes this creates. Clones share the same state.
+    /// handled and which extra nodes the counter creates. Clones share the same state.
     DistributedAtomicInteger, i32
 }

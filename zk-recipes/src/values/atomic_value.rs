@@ -1,8 +1,8 @@
 //! `DistributedAtomicValue`: a byte string with atomic updates that are never applied twice.
 //!
-//! Each update is a multi that writes both the value, conditional on the version that was read, and
-//! a commit marker. The marker is an ephemeral child node that only this client writes, so after a
-//! lost reply it shows whether the update was applied.
+//! Each update is a multi with two writes: the new value, conditional on the version that was read,
+//! and a commit marker. The marker is an ephemeral child node that only this client writes. After a
+//! lost reply, the client reads the marker to find out whether the update was applied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +20,10 @@ use crate::kit::commit_marker::{CommitMarkers, is_commit_marker};
 use crate::kit::connection::ConnectionMonitor;
 use crate::locks::InterProcessMutex;
 
-/// The number of conflicts after which an update acquires the promotion lock.
+/// The number of conflicts after which an update acquires the lock set by `promote_to`.
 const CONFLICTS_BEFORE_LOCK: u32 = 3;
-/// How long to wait for the lock before retrying without it, so that a client holding the lock for
-/// unrelated work cannot block updates.
+/// How long an update waits for the `promote_to` lock before retrying without it. The timeout keeps
+/// a client that holds the lock for unrelated work from blocking updates.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A byte string shared between clients, with atomic read-modify-write updates.
@@ -78,7 +78,7 @@ pub struct DistributedAtomicValue {
 #[derive(Debug)]
 struct Inner {
     client: Client,
-    /// The client for plain reads. Retries for a limited time.
+    /// The client for plain reads. It retries requests only for a limited time.
     query_client: Client,
     path: ZPathBuf,
     commit_markers: CommitMarkers,
@@ -121,8 +121,8 @@ impl DistributedAtomicValue {
         })
     }
 
-    /// Makes updates acquire `lock` after repeated conflicts, so that contending clients take
-    /// turns.
+    /// Configures updates to acquire `lock` after repeated conflicts, so that contending clients
+    /// take turns.
     ///
     /// If the lock cannot be acquired within ten seconds, the update is retried without it. Java
     /// programs share the lock if their `PromotedToLock` uses the same path.
@@ -163,8 +163,8 @@ impl DistributedAtomicValue {
     /// Atomically replaces the value with the result of `change`, and returns that result.
     ///
     /// `change` receives `None` if the node does not exist, and can return `None` to skip the
-    /// write. If another client writes first, `change` is called again with the newer value. While
-    /// the client is disconnected, this waits for it to reconnect.
+    /// write. If another client writes first, `change` is called again with the newer value. If the
+    /// client is disconnected, this method waits until it reconnects.
     ///
     /// # Errors
     ///
@@ -172,8 +172,8 @@ impl DistributedAtomicValue {
     /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if the node's version has wrapped to -1,
     ///   which happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails. Its [outcome](Self#lost-replies) shows
-    ///   whether the update may have been applied.
+    /// * [`Request`](ErrorKind::Request) if a request fails. The error's
+    ///   [outcome](Self#lost-replies) indicates whether the update may have been applied.
     ///
     /// # Cancellation
     ///
@@ -228,7 +228,8 @@ impl DistributedAtomicValue {
             });
             synced.and(read)
         };
-        // A read-only server, partitioned from the quorum, rejects the sync.
+        // A read-only server is partitioned from the quorum and rejects the sync, so retry in that
+        // case.
         match ConnectionMonitor::new(client)
             .retry_on_read_only(read)
             .await
@@ -276,8 +277,9 @@ impl DistributedAtomicValue {
                 Precondition::Exists => error.is_no_node(),
             };
             match precondition {
-                // The session ended. Retrying is safe because these writes invalidate their own
-                // precondition, so the retry can succeed only if the first attempt was not applied.
+                // The session ended, so the outcome is unknown. Retrying is safe: if the first
+                // attempt was applied, it changed the node, and the precondition of the retry will
+                // fail.
                 Precondition::Absent | Precondition::Version(..)
                     if error.outcome() == Outcome::Unknown =>
                 {
@@ -363,9 +365,9 @@ impl DistributedAtomicValue {
 
     /// Deletes the node along with all clients' commit markers, and returns whether it existed.
     ///
-    /// A node that is later re-created at the same path is not deleted, even if the reply is lost
-    /// and the request is retried. The exception is a node that is re-created between the read and
-    /// the delete of a single attempt.
+    /// If the reply is lost and another client re-creates the node, the retry does not delete the
+    /// new node. However, each attempt reads the node before deleting it, and a node that is
+    /// re-created between those two requests is deleted.
     ///
     /// # Errors
     ///

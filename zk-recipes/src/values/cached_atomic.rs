@@ -40,8 +40,8 @@ macro_rules! cached_atomic {
             /// # Errors
             ///
             #[doc = concat!("Same as [`", stringify!($shared), "::add`].")]
-            /// If the outcome is unknown, a block of numbers may be skipped. Call this again to
-            /// reserve a new block.
+            /// If it is unknown whether the failed request was applied, a block of numbers may be
+            /// skipped. Call this method again to reserve a new block.
             ///
             /// # Cancellation
             ///
@@ -87,8 +87,8 @@ cached_atomic! {
     /// ```
     ///
     /// Each generator returns increasing numbers, but numbers are not ordered across generators.
-    /// Clones share the same block and can be used from any number of tasks. When the last clone is
-    /// dropped, the rest of its block is never used.
+    /// Clones share the same block and can be used from any number of tasks. Any numbers left in
+    /// the block when the last clone is dropped are never used.
     CachedAtomicLong, DistributedAtomicLong, i64, NonZeroU32
 }
 

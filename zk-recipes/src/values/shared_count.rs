@@ -1,6 +1,6 @@
 //! `SharedCount`: an integer stored in a node.
 //!
-//! The encoding matches Curator's: a signed big-endian integer of four bytes.
+//! The encoding matches Curator's: a 32-bit signed integer in big-endian byte order.
 
 use zk_client::{Client, IntoPath, NodeData};
 use zk_proto::{ZPath, Zxid};
@@ -31,8 +31,8 @@ use crate::kit::stream::{Unfold, stream};
 /// # Ok(()) }
 /// ```
 ///
-/// Clones share the same state. The count is not cached, so every read goes to the server. A read
-/// creates the node with the seed value if it does not exist.
+/// Clones share the same state. The count is not cached, so every read goes to the server. If the
+/// node does not exist, a read creates it with the seed value.
 #[derive(Clone, Debug)]
 #[doc(alias = "SharedCountReader")]
 pub struct SharedCount {
@@ -55,7 +55,8 @@ pub struct VersionedCount {
 impl SharedCount {
     /// Creates a handle to the count at `path` without contacting the server.
     ///
-    /// A later read creates the node with `seed` if it does not exist.
+    /// If a later read finds that the node does not exist, it creates the node with the value
+    /// `seed`.
     ///
     /// # Errors
     ///
@@ -113,8 +114,8 @@ impl SharedCount {
     /// # Errors
     ///
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails. Its
-    ///   [`outcome`](zk_client::Error::outcome) shows whether the count may have been set.
+    /// * [`Request`](ErrorKind::Request) if a request fails. The error's
+    ///   [`outcome`](zk_client::Error::outcome) indicates whether the count may have been set.
     ///
     /// # Cancellation
     ///
@@ -126,7 +127,7 @@ impl SharedCount {
 
     /// Sets the count if it has not been written since `previous` was read.
     ///
-    /// Returns the new count and version, or `None` if `previous` is stale, in which case read the
+    /// Returns the new count and version, or `None` if `previous` is stale. In that case, read the
     /// count again before retrying. A re-created node is handled as in [`SharedValue::try_set`].
     ///
     /// # Errors
@@ -165,7 +166,8 @@ impl SharedCount {
         }
     }
 
-    /// Waits until the count differs from `last`, surviving connection loss and session expiry.
+    /// Waits until the count differs from `last`, and returns the new count. Keeps waiting across
+    /// connection loss and session expiry.
     ///
     /// # Cancellation
     ///

@@ -34,8 +34,8 @@ use crate::kit::wait_until;
 /// # Ok(()) }
 /// ```
 ///
-/// Clones share the same state. The value is not cached, so every read goes to the server. A read
-/// creates the node with the seed value if it does not exist.
+/// Clones share the same state. The value is not cached, so every read goes to the server. If the
+/// node does not exist, a read creates it with the seed value.
 ///
 /// For a value that is read far more often than it changes, use a
 /// [`CuratorCache`](crate::CuratorCache). For read-modify-write updates, use a
@@ -49,7 +49,8 @@ pub struct SharedValue {
 #[derive(Debug)]
 struct Inner {
     client: Client,
-    /// The client for one-off reads and writes. Retries for a limited time, unlike `client`.
+    /// The client for one-off reads and writes. Unlike `client`, it retries requests only for a
+    /// limited time.
     query_client: Client,
     path: ZPathBuf,
     seed: Bytes,
@@ -81,7 +82,8 @@ impl From<NodeData> for VersionedValue {
 impl SharedValue {
     /// Creates a handle to the value at `path` without contacting the server.
     ///
-    /// A later read creates the node with `seed` if it does not exist.
+    /// If a later read finds that the node does not exist, it creates the node with the value
+    /// `seed`.
     ///
     /// # Errors
     ///
@@ -156,8 +158,8 @@ impl SharedValue {
     ///
     /// * [`TooLarge`](ErrorKind::TooLarge) if `data` exceeds the node size limit.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails. Its
-    ///   [`outcome`](zk_client::Error::outcome) shows whether the value may have been set.
+    /// * [`Request`](ErrorKind::Request) if a request fails. The error's
+    ///   [`outcome`](zk_client::Error::outcome) indicates whether the value may have been set.
     ///
     /// # Cancellation
     ///
@@ -182,12 +184,12 @@ impl SharedValue {
 
     /// Sets the value if it has not been written since `previous` was read.
     ///
-    /// Returns the new value and version, or `None` if `previous` is stale, in which case read the
+    /// Returns the new value and version, or `None` if `previous` is stale. In that case, read the
     /// value again before retrying.
     ///
-    /// A node that was deleted and re-created counts as changed. Detecting this takes a separate
-    /// read, because Curator's layout only allows the version to be checked atomically. A node that
-    /// is re-created with the same version between that read and the write goes undetected. A
+    /// A node that was deleted and re-created counts as changed. Detecting this requires a separate
+    /// read, because with Curator's node layout the write itself can check only the version. A node
+    /// that is re-created with the same version between that read and the write goes undetected. A
     /// [`DistributedAtomicValue`](crate::DistributedAtomicValue) does not have this race.
     ///
     /// # Errors
@@ -251,8 +253,8 @@ impl SharedValue {
         }
     }
 
-    /// Waits until `condition` returns `Some` for the node, surviving connection loss and session
-    /// expiry.
+    /// Waits until `condition` returns `Some` for the node. Keeps waiting across connection loss
+    /// and session expiry.
     ///
     /// # Cancellation
     ///

@@ -22,11 +22,11 @@ use zk_server_lite::{ZkServer, ZkServerBuilder};
 /// file that sets only dataDir and clientPort, except that the server listens only on the loopback
 /// address.
 ///
-/// Given a zoo.cfg, the server runs in the foreground like `zkServer.sh start-foreground`. Multiple
-/// server.N lines make it a member of an ensemble. To set one of Apache ZooKeeper's `zookeeper.X`
-/// JVM properties, add the key `X` to the file. Keys for unsupported features (TLS, SASL, the admin
-/// server) produce a warning, unless they restrict access, in which case the server refuses to
-/// start.
+/// Given a zoo.cfg, the server runs in the foreground like `zkServer.sh start-foreground`. If the
+/// file has multiple server.N lines, the server joins an ensemble. To set one of Apache ZooKeeper's
+/// `zookeeper.X` JVM properties, add the key `X` to the file. Keys for unsupported features (TLS,
+/// SASL, the admin server) produce a warning. If such a key restricts access, the server refuses to
+/// start instead.
 ///
 /// SIGTERM and SIGINT shut the server down cleanly. Acknowledged writes survive SIGKILL unless
 /// forceSync=no.
@@ -124,14 +124,15 @@ fn load_config(path: &std::path::Path) -> Result<ServerConfig, Vec<String>> {
     parsed.config.map_err(to_messages)
 }
 
-/// Raises the open file limit as far as allowed.
+/// Raises the open file limit as far as the OS allows.
 ///
-/// The library does not do this, because the limit is up to the program that embeds it.
+/// The library does not do this itself, because process-wide limits are the responsibility of the
+/// application that embeds it.
 fn raise_descriptor_limit() {
     match rlimit::increase_nofile_limit(u64::MAX) {
         Ok(limit) => tracing::info!(
             limit,
-            "raised the open file limit, which also limits connections"
+            "raised the open file limit; each client connection counts toward this limit"
         ),
         Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
     }
@@ -143,13 +144,15 @@ fn warn_if_file_size_is_limited() {
     {
         tracing::warn!(
             limit,
-            "file size is limited (ulimit -f); writing a transaction log or snapshot will fail \
-             once it reaches the limit"
+            "a file size limit is set (ulimit -f); writes will fail if a transaction log or \
+             snapshot file reaches this size"
         );
     }
 }
 
-/// Signals whose default action would kill the process without logging anything.
+/// Handlers for the signals that shut the server down.
+///
+/// Without a handler, each of these signals would kill the process before it could log the reason.
 struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,

@@ -1,4 +1,4 @@
-//! Configuration errors, which prevent startup, and warnings, which do not.
+//! Configuration errors and warnings. Only errors prevent startup.
 
 use std::path::PathBuf;
 
@@ -39,11 +39,11 @@ pub enum ConfigError {
     /// A required key is missing.
     #[error("{0} is not set")]
     Missing(&'static str),
-    /// The only `server.N` line sets the client port, but `myid` does not identify this server as
-    /// `N`.
+    /// The file has a single `server.N` line that sets the client port, but the `myid` file does
+    /// not identify this server as `N`.
     #[error(
-        "line {line}: the client port in {key} applies only if myid contains that server id, but \
-         {problem}; write the id to myid or set clientPort"
+        "line {line}: cannot use the client port in {key} because {problem}; write the server id \
+         from {key} to myid, or set clientPort"
     )]
     MyId {
         /// The 1-based line number.
@@ -119,15 +119,17 @@ pub enum ConfigWarning {
         /// The feature that the key configures.
         feature: &'static str,
     },
-    /// `requireClientAuthScheme` is set. Many guides recommend it, but no ZooKeeper server reads
-    /// it.
+    /// The file sets `requireClientAuthScheme`, which has no effect.
+    ///
+    /// Many guides recommend this key, but no ZooKeeper server reads it.
     RequireClientAuthScheme {
         /// The 1-based line number.
         line: usize,
     },
-    /// An unknown key has no value.
+    /// A line contains an unknown key and no value.
     ///
-    /// The warning omits the key, because it may be a password that wrapped onto the next line.
+    /// The warning does not include the key, because the text may be a password that wrapped from
+    /// the previous line.
     MissingValue {
         /// The 1-based line number.
         line: usize,
@@ -162,7 +164,8 @@ pub enum ConfigWarning {
         /// The key that is ignored as a result.
         key: String,
     },
-    /// `peerType` contradicts this server's `server.N` line, which takes precedence.
+    /// `peerType` contradicts the role in this server's `server.N` line. The `server.N` line takes
+    /// precedence.
     PeerTypeMismatch {
         /// The 1-based line number.
         line: usize,
@@ -212,7 +215,7 @@ pub enum SuspiciousValue {
     Quoted,
     /// The value uses `${NAME}`, `$NAME` or `~`, which are not expanded.
     UnexpandedVariable,
-    /// The value is followed by a `#` comment, which becomes part of it.
+    /// The value is followed by a `#` comment, which is read as part of the value.
     TrailingComment,
     /// The value contains non-ASCII bytes, which are decoded as ISO-8859-1.
     NonAscii,
@@ -238,6 +241,12 @@ impl std::fmt::Display for SuspiciousValue {
 impl std::fmt::Display for ConfigWarning {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Self::NoEffect { line, key, feature } if *feature == super::no_effect::ENSEMBLE => {
+                write!(
+                    f,
+                    "line {line}: {key} has no effect: this server is not part of an ensemble"
+                )
+            }
             Self::NoEffect { line, key, feature } => {
                 write!(
                     f,
@@ -269,7 +278,7 @@ impl std::fmt::Display for ConfigWarning {
             Self::ByteOrderMark { line, key } => write!(
                 f,
                 "line {line}: {key} has no effect: the file starts with a byte order mark, which \
-                 is read as part of the key; save the file without it"
+                 is read as part of the key; save the file without a byte order mark"
             ),
             Self::PeerTypeMismatch { line, my_id } => write!(
                 f,

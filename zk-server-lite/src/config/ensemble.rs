@@ -29,8 +29,8 @@ pub struct EnsembleConfig {
     pub weights: BTreeMap<i64, u64>,
     /// The number of ticks allowed for learners to connect and sync with the leader (`initLimit`).
     pub init_limit: u32,
-    /// The number of ticks without a message after which a leader or learner disconnects
-    /// (`syncLimit`).
+    /// The number of ticks that a leader or learner waits for a message from its peer before it
+    /// disconnects (`syncLimit`).
     pub sync_limit: u32,
     /// The timeout for connecting to another member (`cnxTimeout`).
     pub connect_timeout: Duration,
@@ -43,16 +43,16 @@ pub struct EnsembleConfig {
     /// How long to keep client connections open while there is no leader
     /// (`zkServerLite.leaderWait`).
     ///
-    /// After this time the member closes them so that the clients try another server. An election
-    /// takes a few hundred milliseconds, or longer on slow disks. Apache ZooKeeper has no such
-    /// setting.
+    /// After this time, the member closes the connections so that its clients try another server.
+    /// For comparison, an election takes a few hundred milliseconds, or longer on slow disks.
+    /// Apache ZooKeeper has no such setting.
     pub leader_wait: Duration,
     /// The shared secret from which all members derive session passwords
     /// (`zkServerLite.sessionSecret`).
     ///
     /// Apache ZooKeeper has no such setting. If `None`, passwords are derived with Apache
-    /// ZooKeeper's algorithm. Sessions can then move to Apache ZooKeeper members, but any client
-    /// that knows a session's id can hijack that session.
+    /// ZooKeeper's algorithm. This allows sessions to move to members that run Apache ZooKeeper,
+    /// but it also allows any client that knows a session id to hijack that session.
     pub session_secret: Option<Secret>,
 }
 
@@ -101,7 +101,7 @@ impl EnsembleConfig {
                 "server.{id}={host}:{quorum_port}:{election_port}:{role}"
             );
             if let Some(client_address) = client_address {
-                // A port without a host means the wildcard address.
+                // If the client address is only a port, use the wildcard address as the host.
                 let wildcard_host = if client_address.contains(':') {
                     ""
                 } else {
@@ -151,7 +151,7 @@ pub(super) struct EnsembleSettings {
 }
 
 impl EnsembleSettings {
-    /// Applies `property` if it is an ensemble setting, and returns whether it was one.
+    /// Applies `property` if it is an ensemble setting. Returns `false` for any other setting.
     pub(super) fn apply(&mut self, property: &Property, key: &str) -> Result<bool, ConfigError> {
         let value = Value::new(property);
         let parse_id = |text: &str| {
@@ -163,7 +163,8 @@ impl EnsembleSettings {
             "syncLimit" => self.sync_limit = Some(value.number("a number of ticks")?),
             "cnxTimeout" => self.connect_timeout = Some(value.millis()?),
             "quorumListenOnAllIPs" => self.listen_on_all_ips = value.boolean()?,
-            // Apache ZooKeeper treats any value other than "no" as yes, even "false".
+            // Accept only "yes" and "no". Apache ZooKeeper treats every value except "no" as "yes",
+            // so "false" would not do what the operator expects.
             "leaderServes" => {
                 self.leader_serves_disabled = match property.value.trim() {
                     "yes" => false,
@@ -193,7 +194,7 @@ impl EnsembleSettings {
             }
             "electionAlg" if property.value.trim() == "3" => {}
             "electionAlg" => {
-                return Err(value.invalid("3, the only election algorithm since ZooKeeper 3.6"));
+                return Err(value.invalid("3 (the only election algorithm since ZooKeeper 3.6)"));
             }
             "portUnification" | "multiAddress.enabled" if !value.boolean()? => return Ok(true),
             "portUnification" => self.reject_unsupported(property, "TLS between members"),
@@ -209,7 +210,7 @@ impl EnsembleSettings {
                     .insert(parse_id(&key["group.".len()..])?, members);
             }
             _ if key.starts_with("weight.") => {
-                let weight = value.number("a weight, at least 0")?;
+                let weight = value.number("a non-negative weight")?;
                 self.weights
                     .insert(parse_id(&key["weight.".len()..])?, weight);
             }
@@ -252,8 +253,8 @@ impl EnsembleSettings {
         if let Some((line, peer_type)) = self.peer_type
             && is_observer != (peer_type == PeerType::Observer)
         {
-            // As in Apache ZooKeeper, the `server.N` line wins, because the other members rely on
-            // it.
+            // As in Apache ZooKeeper, the `server.N` line overrides `peerType`, because the other
+            // members determine this server's role from that line.
             warnings.push(ConfigWarning::PeerTypeMismatch { line, my_id });
         }
         if self.groups.is_empty() {
@@ -285,7 +286,7 @@ impl EnsembleSettings {
             weights: self.weights,
             init_limit: required(self.init_limit, "initLimit"),
             sync_limit: required(self.sync_limit, "syncLimit"),
-            // Apache ZooKeeper's default.
+            // The 5 second default matches Apache ZooKeeper.
             connect_timeout: self.connect_timeout.unwrap_or(Duration::from_secs(5)),
             listen_on_all_ips: self.listen_on_all_ips,
             leader_serves: !self.leader_serves_disabled,

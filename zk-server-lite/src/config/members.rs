@@ -1,8 +1,10 @@
 //! Parsing of `server.N` lines, which determine the ensemble's members and their client addresses.
 //!
-//! As in Apache ZooKeeper 3.8, a single participant runs standalone unless
-//! `standaloneEnabled=false`. The client port after the `;` in its line applies only if the `myid`
-//! file in the data directory matches that line. The official container image generates such files.
+//! As in Apache ZooKeeper 3.8, a file that lists a single participant configures a standalone
+//! server, unless `standaloneEnabled=false` is set. The official container image generates such
+//! files. The client port after the `;` in that line applies only if the `myid` file in the data
+//! directory contains `N`.
+//!
 //! Any other set of `server.N` lines defines an ensemble, in which `myid` identifies the local
 //! member.
 
@@ -79,7 +81,8 @@ impl ServerLine {
 
     /// Resolves the client address in this line, if there is one.
     ///
-    /// This is called only for the local member, so other members' host names need not resolve.
+    /// This is called only for the local member, so an unresolvable host name in another member's
+    /// line is not an error.
     fn client_address(&self) -> Result<Option<SocketAddr>, ConfigError> {
         let Some(client) = &self.config.client_address else {
             return Ok(None);
@@ -100,7 +103,8 @@ impl ServerLine {
 /// Adds `member` to `members`, rejecting duplicate ids and addresses.
 pub(super) fn add(members: &mut Vec<ServerLine>, member: ServerLine) -> Result<(), ConfigError> {
     match members.iter().find(|other| other.id == member.id) {
-        // Members that disagree about the size of the ensemble could elect two leaders.
+        // Reject duplicate ids. They could make members disagree about the size of the ensemble and
+        // elect two leaders.
         Some(other) => Err(ConfigError::Invalid(format!(
             "line {}: {} has the same server id as {}; remove one of the lines",
             member.line, member.key, other.key
@@ -191,9 +195,11 @@ pub(super) fn into_configs(members: Vec<ServerLine>) -> Vec<MemberConfig> {
     members.into_iter().map(|member| member.config).collect()
 }
 
-/// Merges the client address from the `server.N` line with the `configured` one.
+/// Merges the client address from the `server.N` line with `configured`, the address set by
+/// `clientPort` and `clientPortAddress`.
 ///
-/// If both are set they must agree. A configured wildcard matches any address with the same port.
+/// If both addresses are set, they must match. A wildcard address in `configured` matches any
+/// address with the same port.
 fn reconcile_client_address(
     member: &ServerLine,
     configured: Option<SocketAddr>,
@@ -236,8 +242,8 @@ pub(super) fn standalone_address(
     };
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,
-        // If `clientPort` is also missing, Apache ZooKeeper starts with no client port. Fail
-        // instead.
+        // If both `myid` and `clientPort` are missing, Apache ZooKeeper starts with no client port.
+        // Return an error instead.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return if configured.is_some() {
                 Ok(None)

@@ -107,10 +107,11 @@ pub struct ServerConfig {
     pub four_letter_words: Whitelist,
     /// The maximum number of transactions between snapshots (`snapCount`).
     ///
-    /// If the last snapshot was larger than 1 MiB, the next one is deferred until the log has also
-    /// grown by that snapshot's size.
+    /// If the last snapshot was larger than 1 MiB, the server also waits for the log to grow by the
+    /// size of that snapshot before it takes another.
     pub snap_count: u32,
-    /// The maximum log growth between snapshots in KiB (`snapSizeLimitInKb`), or 0 for no limit.
+    /// The maximum number of KiB written to the log between snapshots (`snapSizeLimitInKb`), or 0
+    /// for no limit.
     pub snap_size_limit_kb: u64,
     /// The maximum space to preallocate in a log file in KiB (`preAllocSize`), or 0 to disable
     /// preallocation.
@@ -224,8 +225,8 @@ impl ServerConfig {
     pub(crate) fn max_txn_bytes(&self) -> usize {
         let extra = self.jute_extra_size.unwrap_or(self.jute_max_buffer);
         let max = self.jute_max_buffer.saturating_add(extra.max(1024));
-        // A frame length is an `i32`, and the reply to a multi can be four times the size of the
-        // request.
+        // Cap the limit so that replies still fit in a frame. A frame length is an `i32`, and the
+        // reply to a multi can be four times the size of the request.
         max.min(i32::MAX as usize / 4)
     }
 

@@ -3,7 +3,8 @@
 /// The feature name for ensemble keys, which a standalone server ignores.
 pub(super) const ENSEMBLE: &str = "ensemble";
 
-/// The feature name for keys that tune Apache ZooKeeper's internals.
+/// The feature name for keys that tune Apache ZooKeeper's internals. It completes the warning "this
+/// server has no ...".
 pub(super) const TUNING: &str = "equivalent setting";
 
 /// The ignored keys, grouped by feature. An entry ending in `.` or `_` matches as a prefix.
@@ -44,7 +45,7 @@ const IGNORED_KEYS_BY_FEATURE: &[(&str, &[&str])] = &[
     ),
     ("audit log", &["audit."]),
     ("admin server", &["admin."]),
-    ("reconfiguration", &["reconfigEnabled"]),
+    ("support for dynamic reconfiguration", &["reconfigEnabled"]),
     (
         "local sessions",
         &["localSessionsEnabled", "localSessionsUpgradingEnabled"],

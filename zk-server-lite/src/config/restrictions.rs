@@ -1,7 +1,8 @@
 //! Detection of access restrictions that this server cannot enforce.
 //!
-//! Ignoring such a setting would leave the server more open than the operator intended, so each one
-//! prevents startup. Restrictions that the server does enforce are handled elsewhere.
+//! Ignoring such a setting would leave the server less protected than the operator intended, so the
+//! server refuses to start instead. Restrictions that the server does enforce are handled
+//! elsewhere.
 
 use std::fs::File;
 
@@ -14,8 +15,10 @@ use super::zoo_cfg::{strip_byte_order_mark, strip_jvm_prefix};
 /// The Java package of Apache ZooKeeper's built-in authentication providers.
 const PROVIDER_PACKAGE: &str = "org.apache.zookeeper.server.auth.";
 
-/// Providers that only grant identities. Ignoring them is safe, because ACLs that name those
-/// identities then deny access.
+/// Authentication providers that only assign identities to clients.
+///
+/// It is safe to ignore these providers. Clients then lack those identities, so ACLs that require
+/// them deny access.
 const GRANTING_PROVIDERS: [&str; 4] = [
     "SASLAuthenticationProvider",
     "X509AuthenticationProvider",
@@ -25,8 +28,8 @@ const GRANTING_PROVIDERS: [&str; 4] = [
 
 /// Returns an error for each setting that cannot be enforced.
 pub(super) fn check(properties: &[Property]) -> Vec<ConfigError> {
-    // Only an identical key overrides a line, because Apache ZooKeeper treats `zookeeper.X` and `X`
-    // as different keys.
+    // A later line overrides this one only if the keys are identical. Apache ZooKeeper treats
+    // `zookeeper.X` and `X` as different keys.
     let is_overridden = |property: &Property| {
         let mut later = properties.iter().filter(|other| other.line > property.line);
         later.any(|other| other.key == property.key)
@@ -61,10 +64,11 @@ fn check_property(property: &Property, enforcement_is_disabled: bool) -> Result<
     let tls_key = tls_key.map(|rest| rest.strip_prefix("quorum.").unwrap_or(rest));
     let feature = match (key, tls_key) {
         ("sessionrequireclientsaslauth", _) if is_true()? => "SASL",
-        ("enforce.auth.enabled", _) if is_true()? => "mandatory authentication",
-        // The matching `enforce.auth.enabled` may have been passed as a JVM flag.
+        ("enforce.auth.enabled", _) if is_true()? => "support for mandatory authentication",
+        // Reject this key even if the file does not set `enforce.auth.enabled`, because the
+        // operator may have passed that setting as a JVM flag.
         ("enforce.auth.schemes", _) if !text.is_empty() && !enforcement_is_disabled => {
-            "mandatory authentication"
+            "support for mandatory authentication"
         }
         (
             "quorum.auth.enablesasl"
@@ -77,7 +81,7 @@ fn check_property(property: &Property, enforcement_is_disabled: bool) -> Result<
         ("digestauthenticationprovider.digestalg", _)
             if !["SHA1", "SHA-1"].contains(&&*text.to_ascii_uppercase()) =>
         {
-            "digest algorithm other than SHA1"
+            "support for digest algorithms other than SHA1"
         }
         (_, Some("crl" | "ocsp")) if is_true()? => "TLS",
         (_, Some("ciphersuites")) if !text.is_empty() => "TLS",
@@ -93,7 +97,7 @@ fn check_property(property: &Property, enforcement_is_disabled: bool) -> Result<
             });
         }
         _ if key.starts_with("authprovider.") && !is_granting_provider(text) => {
-            "such authentication provider"
+            "support for this authentication provider"
         }
         _ => return Ok(()),
     };

@@ -12,8 +12,8 @@ const DIRECTORY_KEYS: [&str; 2] = ["dataDir", "dataLogDir"];
 
 /// The only keys whose values may appear in a warning.
 ///
-/// Any other value could be a password, for example under a mistyped key. Invalid numeric values
-/// appear in the resulting error instead.
+/// The value of any other key could be a password, for example if the key was mistyped. Numeric
+/// keys are not listed, because an invalid number produces an error that already shows the value.
 const LOGGABLE_KEYS: [&str; 5] = [
     "dataDir",
     "dataLogDir",

@@ -61,16 +61,18 @@ impl<'a> Value<'a> {
         Ok(T::try_from(number).unwrap_or_default())
     }
 
-    /// Parses a session timeout in milliseconds, returning `None` (the default) for `-1`.
+    /// Parses a session timeout in milliseconds. Returns `None` for `-1`, which selects the
+    /// default.
     ///
     /// As in Apache ZooKeeper, 0 is accepted and makes a session expire at the next tick.
     pub(super) fn session_timeout(&self) -> Result<Option<i32>, ConfigError> {
-        let ms: i32 = self.number("milliseconds, or -1")?;
+        let ms: i32 = self.number("a number of milliseconds, or -1")?;
         Ok((ms != -1).then_some(ms.max(0)))
     }
 
     pub(super) fn millis(&self) -> Result<Duration, ConfigError> {
-        self.number("milliseconds").map(Duration::from_millis)
+        self.number("a number of milliseconds")
+            .map(Duration::from_millis)
     }
 
     pub(super) fn boolean(&self) -> Result<bool, ConfigError> {
@@ -91,16 +93,17 @@ impl<'a> Value<'a> {
 
 /// Parses a size in KiB. Negative values become 0, which disables the setting.
 pub(super) fn kibibytes(value: &Value<'_>) -> Result<u64, ConfigError> {
-    let size: i64 = value.number("kibibytes")?;
+    let size: i64 = value.number("a size in KiB")?;
     match u64::try_from(size).unwrap_or(0) {
         size if size.checked_mul(1024).is_some() => Ok(size),
-        _ => Err(value.invalid("kibibytes")),
+        _ => Err(value.invalid("a size in KiB")),
     }
 }
 
 /// Parses a comma-separated list of four-letter words, where `*` enables all of them.
 ///
-/// As in Apache ZooKeeper, `srvr` is always enabled because its scripts depend on it.
+/// `srvr` is always enabled, as in Apache ZooKeeper, because the ZooKeeper shell scripts depend on
+/// it.
 pub(super) fn whitelist(value: &str) -> Whitelist {
     let words = value.split(',').map(str::trim);
     let mut words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
@@ -128,8 +131,9 @@ pub(super) fn unknown_words(allowed: &Whitelist) -> impl Iterator<Item = String>
 
 /// Resolves a host name or IP address, which may be enclosed in brackets.
 pub(super) fn resolve(value: &Value<'_>) -> Result<IpAddr, ConfigError> {
-    resolve_host(&value.0.value)
-        .ok_or_else(|| value.invalid("a local IP address or a host name that resolves to one"))
+    resolve_host(&value.0.value).ok_or_else(|| {
+        value.invalid("a local IP address, or a host name that resolves to a local address")
+    })
 }
 
 /// Resolves a host like [`resolve`], but returns `None` on failure.

@@ -25,14 +25,14 @@ pub use zk_proto::properties::MalformedEscape;
 
 /// The result of parsing a `zoo.cfg`.
 ///
-/// Always report the warnings, especially when there are errors, which they may help explain.
+/// Always report the warnings, even if parsing failed. They may help to explain the errors.
 #[derive(Debug)]
 #[must_use = "warnings should be reported whether or not the configuration is valid"]
 pub struct ParsedConfig {
     /// The configuration, or the errors that make it unusable.
     ///
-    /// Errors include malformed values, missing required keys and ensembles that this server cannot
-    /// join.
+    /// Errors include malformed values, missing required keys and unsupported ensemble
+    /// configurations.
     pub config: Result<ServerConfig, ConfigErrors>,
     /// Warnings about settings that may not work as intended.
     pub warnings: Vec<ConfigWarning>,
@@ -119,7 +119,7 @@ fn build_config(
             errors.push(error);
         }
     }
-    // Drop redundant warnings for lines already rejected as unenforceable.
+    // Drop the warnings for lines that already have an `Unenforceable` error.
     warnings.retain(|warning| {
         !errors.iter().any(|error| {
             matches!(error, ConfigError::Unenforceable { line, .. } if *line == warning.line())
@@ -197,9 +197,9 @@ impl ConfigBuilder {
                 config.backlog = u32::try_from(backlog).ok();
             }
             "tickTime" => {
-                config.tick_ms = value.number("milliseconds, at least 1")?;
+                config.tick_ms = value.number("a positive number of milliseconds")?;
                 if config.tick_ms == 0 {
-                    return Err(value.invalid("milliseconds, at least 1"));
+                    return Err(value.invalid("a positive number of milliseconds"));
                 }
             }
             "minSessionTimeout" => config.min_session_timeout = value.session_timeout()?,
@@ -208,9 +208,9 @@ impl ConfigBuilder {
             "maxCnxns" => config.max_cnxns = value.non_negative()?,
             "nio.sessionlessCnxnTimeout" => config.sessionless_timeout = value.millis()?,
             "jute.maxbuffer" => {
-                config.jute_max_buffer = value.number("bytes")?;
+                config.jute_max_buffer = value.number("a size in bytes")?;
                 if i32::try_from(config.jute_max_buffer).is_err() {
-                    return Err(value.invalid("bytes, below 2 GiB"));
+                    return Err(value.invalid("a size in bytes below 2 GiB"));
                 }
             }
             "jute.maxbuffer.extrasize" => config.jute_extra_size = Some(value.non_negative()?),
@@ -241,12 +241,14 @@ impl ConfigBuilder {
                 config.snap_retain_count = value.non_negative_with_hint::<usize>("a number")?.max(3)
             }
             "autopurge.purgeInterval" => {
-                config.purge_interval_hours = value.non_negative_with_hint("hours, 0 for never")?
+                config.purge_interval_hours =
+                    value.non_negative_with_hint("a number of hours, or 0 to disable purging")?
             }
             "extendedTypesEnabled" => config.extended_types = value.boolean()?,
             "enforceQuota" => config.enforce_quota = value.boolean()?,
-            // Apache ZooKeeper checks ACLs unless this is exactly "yes". Accepting "true" would
-            // silently disable ACL checks when migrating from it.
+            // Apache ZooKeeper skips ACL checks only if the value is exactly "yes". Accepting
+            // "true" would silently disable ACL checks for an operator who migrates from Apache
+            // ZooKeeper.
             "skipACL" => {
                 config.skip_acl = value.boolean()?;
                 if config.skip_acl && property.value.trim() != "yes" {
@@ -270,15 +272,15 @@ impl ConfigBuilder {
             }
             "globalOutstandingLimit" => config.global_outstanding_limit = value.non_negative()?,
             "zkServerLite.maxUnsentBytes" => {
-                config.max_unsent_bytes = value.number("bytes, at least 1")?;
+                config.max_unsent_bytes = value.number("a positive number of bytes")?;
                 if config.max_unsent_bytes == 0 {
-                    return Err(value.invalid("bytes, at least 1"));
+                    return Err(value.invalid("a positive number of bytes"));
                 }
             }
             "znode.container.checkIntervalMs" => {
                 config.container_check_interval = value.millis()?;
                 if config.container_check_interval.is_zero() {
-                    return Err(value.invalid("milliseconds, at least 1"));
+                    return Err(value.invalid("a positive number of milliseconds"));
                 }
             }
             "znode.container.maxPerMinute" => {
@@ -342,9 +344,10 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// Runs the checks that span multiple keys and returns the configuration.
+    /// Runs the checks that involve multiple keys and returns the configuration.
     ///
-    /// Errors that are only a consequence of an already rejected value are not reported.
+    /// Follow-on errors are suppressed. For example, a key whose value was rejected is not also
+    /// reported as missing.
     fn build(
         mut self,
         errors: &mut Vec<ConfigError>,
@@ -367,7 +370,8 @@ impl ConfigBuilder {
             ));
         }
         let mut my_id = None;
-        // A malformed `server.N` line could be the local member's.
+        // If a `server.N` line is malformed, do not look for the local member, because the
+        // malformed line might be the one that describes it.
         let has_server_line_error = errors.iter().any(ConfigError::is_server_line_error);
         let is_member =
             has_server_line_error || is_ensemble(&self.members, self.standalone_enabled);

@@ -1,11 +1,11 @@
 //! Background task that runs the engine's deferred work.
 //!
 //! Holding the engine lock blocks every client, so each thread does only a bounded amount of work
-//! under it. This task runs the remainder in batches, for example when thousands of sessions expire
-//! at once. Waiting threads can take the lock between batches.
+//! while it holds the lock. This task runs the remaining work in batches, for example when
+//! thousands of sessions expire at once. Other threads can take the lock between batches.
 //!
-//! It also applies durable transactions and sends their replies while the log thread writes the
-//! next batch.
+//! The task also applies durable transactions and sends their replies, so that the log thread can
+//! start writing the next batch.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             () = shared.backlog_ready.notified() => {}
         }
         shared.faults.wait_while_paused(&shared.shutdown).await;
-        // On shutdown, any remaining work runs after all threads have exited. A crash discards it.
+        // During a normal shutdown, the remaining work runs after all threads have exited. After a
+        // crash, it is discarded.
         if shared.shutdown.token().is_cancelled() || run_batch(&shared).is_err() {
             return;
         }

@@ -1,8 +1,8 @@
-//! The server's monotonic clock, which drives session expiry, and its wall clock.
+//! The server's monotonic clock and wall clock.
 //!
-//! The monotonic clock normally follows the system clock. While a client's runtime has paused time
-//! (`tokio::time::pause`), it follows that runtime's clock instead. Otherwise hours could pass for
-//! the client without any session expiring.
+//! The monotonic clock drives session expiry and normally follows the system clock. If time is
+//! paused in a client's runtime (`tokio::time::pause`), the server follows that runtime's clock
+//! instead. Otherwise, hours could pass for the client without any session expiring.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -14,11 +14,12 @@ use crate::time::Time;
 #[derive(Debug)]
 pub(crate) struct Clock {
     start: Instant,
-    /// The readings of the external clock and this clock at the first call to `sync_to`.
+    /// The reference point for `sync_to`: the time on the external clock and the time on this clock
+    /// when it was first called.
     anchor: OnceLock<(Instant, Duration)>,
     /// Whether the clock is held at `paused_nanos` instead of following the system clock.
     is_paused: AtomicBool,
-    /// The reading while paused, in nanoseconds since `start`.
+    /// The current time while the clock is paused, in nanoseconds since `start`.
     paused_nanos: AtomicU64,
     /// The offset from the system clock while running, in nanoseconds.
     offset_nanos: AtomicI64,
@@ -50,13 +51,15 @@ impl Clock {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether the clock advances only through [`sync_to`](Self::sync_to).
+    /// Returns whether the clock is paused. A paused clock advances only through
+    /// [`sync_to`](Self::sync_to).
     pub(crate) fn is_paused(&self) -> bool {
         self.is_paused.load(Ordering::Acquire)
     }
 
-    /// Advances in step with an external clock that now reads `other`, then stays paused until the
-    /// next call.
+    /// Advances this clock to keep pace with an external clock whose current time is `other`.
+    ///
+    /// This also pauses the clock, so it does not advance between calls.
     pub(crate) fn sync_to(&self, other: Instant) {
         let now = self.now().since(Time::default());
         let (other_anchor, own_anchor) = *self.anchor.get_or_init(|| (other, now));

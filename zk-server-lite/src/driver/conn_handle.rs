@@ -1,12 +1,12 @@
 //! Thread-safe handle to a client connection's transport and output queue.
 //!
-//! Output is queued under the engine lock, which preserves the engine's ordering. The thread that
-//! queued it sends it after releasing the lock. If another thread is already writing to the
-//! connection, that thread sends the new output as well.
+//! Output is queued while the engine lock is held, which keeps it in the order that the engine
+//! produced it. The same thread then sends the output after releasing the lock. If another thread
+//! is already writing to the connection, that thread sends the new output instead.
 //!
 //! A connection is *blocked* when a write would block because the client is not reading. The poller
-//! then waits for it to become writable. In the meantime further output stays in the engine, which
-//! bounds its size.
+//! then waits for the connection to become writable. Until then, further output stays in the
+//! engine, which limits how much can accumulate.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr};
@@ -86,7 +86,9 @@ impl Transport {
         }
     }
 
-    /// Writes without blocking, with the same wakeup behavior as [`read`](Self::read).
+    /// Writes without blocking.
+    ///
+    /// After [`io::ErrorKind::WouldBlock`], the poller is woken when the stream becomes writable.
     fn write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Tcp(stream) => (&*stream).write(bytes),
@@ -137,7 +139,8 @@ const ABORTED: u8 = 2;
 /// The result of flushing a connection's output queue.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum FlushOutcome {
-    /// The queue is empty. May carry a drained buffer that can be returned to the pool.
+    /// All output has been written. Contains the emptied buffer, if any, so that the caller can
+    /// return it to the pool.
     Complete(Option<BytesMut>),
     /// The write would block because the client is not reading.
     Blocked,
@@ -165,7 +168,7 @@ pub(crate) struct ConnHandle {
     blackholed: AtomicBool,
     /// Whether an injected fault has dropped a reply. All later output is discarded too.
     muted: AtomicBool,
-    /// Whether the poller has yet to handle a wakeup for this connection.
+    /// Whether this connection has sent the poller a wakeup that has not been handled yet.
     wake_pending: AtomicBool,
     poll_waker: Arc<PollWaker>,
 }
@@ -203,7 +206,8 @@ impl ConnHandle {
 
     /// Returns whether this is an in-process pipe.
     ///
-    /// The OS reports no readiness events for these, so the poller always attempts a read.
+    /// The OS reports no readiness events for pipes, so the poller always attempts to read from
+    /// them.
     pub(crate) fn is_pipe(&self) -> bool {
         matches!(self.transport, Transport::Pipe(_))
     }
@@ -296,7 +300,8 @@ impl ConnHandle {
         FlushOutcome::Complete(spare_buffer)
     }
 
-    /// Returns whether all output has been written, including any held output.
+    /// Returns whether all output has been written, including output held back by an injected
+    /// fault.
     pub(crate) fn is_flushed(&self) -> bool {
         let out = self.out.lock();
         let has_held = out.held.as_ref().is_some_and(|held| !held.bytes.is_empty());
@@ -307,7 +312,7 @@ impl ConnHandle {
         self.blocked.load(Ordering::Acquire)
     }
 
-    /// Returns the number of bytes waiting for a blocked connection to become writable.
+    /// Returns the number of bytes that could not be sent because the connection is blocked.
     pub(crate) fn unsent_bytes(&self) -> usize {
         self.unsent_bytes.load(Ordering::Acquire)
     }
@@ -359,7 +364,9 @@ impl ConnHandle {
         self.read_enabled.load(Ordering::Acquire) && !self.is_blackholed()
     }
 
-    /// Holds back all subsequent output. Returns `true` if it was already held for `reason`.
+    /// Holds back all subsequent output to simulate a fault.
+    ///
+    /// Returns `true` if output was already being held back for `reason`.
     pub(crate) fn hold_output(&self, reason: HoldReason) -> bool {
         let mut out = self.out.lock();
         let held = out.held.get_or_insert_default();
@@ -368,7 +375,9 @@ impl ConnHandle {
         previous & reason as u8 != 0
     }
 
-    /// Clears `reason`, and queues the held output if no other reason remains.
+    /// Stops holding back output for `reason`.
+    ///
+    /// If no other [`HoldReason`] is active, the output that was held back is queued for sending.
     pub(crate) fn release_output(&self, reason: HoldReason) {
         let mut out = self.out.lock();
         if let Some(held) = &mut out.held {
@@ -418,7 +427,7 @@ impl ConnHandle {
         self.wake_pending.swap(false, Ordering::AcqRel);
     }
 
-    /// Writes `bytes` until done or the write would block. Returns `true` if everything was
+    /// Writes as much of `bytes` as possible without blocking. Returns `true` if everything was
     /// written.
     fn write_all(&self, bytes: &mut BytesMut) -> io::Result<bool> {
         let mut offset = 0;

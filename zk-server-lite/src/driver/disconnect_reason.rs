@@ -1,8 +1,8 @@
 //! Log messages that explain why the server closed a client connection.
 //!
-//! The client sees only a closed socket, so each message names the cause and any setting that
-//! controls it. Routine disconnects, which the client initiated or was notified of, are logged at
-//! `debug` level.
+//! The client sees only a closed socket, so each message names the cause and any related setting. A
+//! disconnect is considered routine if the client initiated it or was notified of it. Routine
+//! disconnects are logged at `debug` level.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ pub(crate) enum DisconnectReason {
     InvalidFrame(FrameError),
     /// The client did not establish a session in time.
     HandshakeTimeout,
-    /// The client did not read the final replies on a closing connection in time.
+    /// The connection was closing, and the client did not read the remaining replies in time.
     LingerTimeout,
     /// The connection limit set by the configuration key `key` was reached.
     TooManyConnections { key: &'static str, limit: usize },
@@ -48,8 +48,8 @@ impl DisconnectReason {
                  ZooKeeper protocol"
             }
             Self::Engine(CloseReason::ClientAhead) => {
-                "client has seen a newer zxid than this server; it came from another server, or \
-                 this server was started with older data"
+                "client has seen a newer zxid than this server has; the client was previously \
+                 connected to another server, or this server was started with older data"
             }
             Self::Engine(CloseReason::SessionRejected) => {
                 "requested session is expired or closed, or the session password is wrong"
@@ -80,8 +80,8 @@ impl DisconnectReason {
                 "session may have moved while this server had no leader; the client must reconnect"
             }
             Self::Engine(CloseReason::StaleHandshake) => {
-                "client pipelined requests on a handshake that may predate the session's last \
-                 reconnect"
+                "client sent requests before its handshake completed, and the session may have \
+                 moved to a newer connection since they were sent"
             }
             Self::InvalidFrame(_) => {
                 "frame length exceeds jute.maxbuffer; the request is too large, or the client is \

@@ -1,16 +1,16 @@
 //! Transaction logging for a standalone server with a data directory.
 //!
 //! With `forceSync`, a dedicated log thread performs group commit: it writes and fsyncs one batch
-//! while the next accumulates. If the batch was small or no other is waiting, the thread notifies
-//! the engine and sends the replies itself, which minimizes latency for a single request. Otherwise
-//! it hands that work to the [`backlog`](super::backlog) task and starts on the next batch to keep
-//! the disk busy.
+//! while the next batch accumulates. If the batch was small or no more transactions are waiting,
+//! the log thread notifies the engine and sends the replies itself. This minimizes latency for a
+//! single request. Otherwise it leaves the replies to the [`backlog`](super::backlog) task and
+//! starts on the next batch to keep the disk busy.
 //!
-//! Without `forceSync` there is no fsync to wait for, so the thread that handles a request writes
-//! its transaction inline.
+//! Without `forceSync` there is no fsync to wait for, so the thread that handles a request also
+//! writes the transaction.
 //!
-//! A disk error shuts the server down. Transactions that were not fsynced have not been
-//! acknowledged.
+//! A disk error shuts the server down. No acknowledged write is lost, because a transaction is
+//! acknowledged only after it has been persisted.
 
 use std::mem;
 use std::sync::Arc;
@@ -41,9 +41,9 @@ pub(crate) struct StandaloneStore {
 }
 
 impl OpenedDataDir {
-    /// Splits the directory into the parts kept under the engine lock and those owned by the
-    /// server.
+    /// Splits the opened directory into its components.
     ///
+    /// The database and the journal are kept behind the engine lock, and the server owns the store.
     /// The `TxnLog` is returned only with `forceSync`, for use by the log thread.
     pub(crate) fn into_parts(
         self,
@@ -139,7 +139,7 @@ impl StandaloneStore {
 #[derive(Debug)]
 struct LogQueue {
     state: Mutex<LogQueueState>,
-    /// Held here until the log thread starts and takes ownership of it.
+    /// The snapshot policy, stored here until the log thread starts and takes ownership of it.
     snapshot_policy: Mutex<Option<SnapshotPolicy>>,
     not_empty: Condvar,
 }
@@ -205,7 +205,7 @@ impl Journal for InlineJournal {
     }
 }
 
-/// The smallest batch whose replies the log thread hands off to the backlog task.
+/// The minimum batch size at which the log thread lets the backlog task send the replies.
 ///
 /// For smaller batches, waking the task costs more than sending the replies directly.
 const MIN_HANDOFF_BATCH_TXNS: usize = 16;

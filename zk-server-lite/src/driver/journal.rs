@@ -9,8 +9,8 @@ use crate::pipeline::Append;
 pub(crate) trait Journal: Send + std::fmt::Debug {
     /// Drains `batch` and submits its transactions in order.
     ///
-    /// Returns the last persisted zxid if the write completed synchronously. If it returns `None`,
-    /// another thread notifies the engine later.
+    /// Returns the last persisted zxid if the write completed synchronously. Otherwise returns
+    /// `None`, and another thread notifies the engine once the transactions have been persisted.
     fn submit(&mut self, batch: &mut Vec<Append>) -> Result<Option<Zxid>, Failure>;
 
     /// Closes the log after the last transaction. If `crash` is set, nothing more is written.

@@ -16,11 +16,12 @@ const WINDOW_DURATION: Duration = Duration::from_secs(60);
 /// A fixed-window rate limiter that tracks each kind of log message separately.
 #[derive(Debug, Default)]
 pub(crate) struct LogRateLimiter {
-    /// The current window for each kind. The keys are string literals, so the map is bounded.
+    /// The current window for each kind of message. The keys are string literals, so the map cannot
+    /// grow without bound.
     windows: Mutex<BTreeMap<&'static str, Window>>,
 }
 
-/// Message counts for one kind in the current window.
+/// The number of messages of one kind that were logged and suppressed in the current window.
 #[derive(Debug)]
 struct Window {
     started_at: Time,
@@ -46,8 +47,10 @@ impl LogRateLimiter {
         is_allowed
     }
 
-    /// Removes expired windows, and returns the kind and count of the messages that they
-    /// suppressed.
+    /// Removes expired windows.
+    ///
+    /// Returns the message kind and the number of suppressed messages for each expired window that
+    /// suppressed any.
     pub(crate) fn expire_windows(&self, now: Time) -> Vec<(&'static str, u64)> {
         let mut suppressed = Vec::new();
         self.windows.lock().retain(|kind, window| {

@@ -4,10 +4,13 @@
 //! lock, feeds it events and acts on its output by sending replies, logging transactions and
 //! closing connections.
 //!
-//! A thread with input for the engine takes the lock once, delivers all of its input and collects
-//! the output. It writes to sockets only after releasing the lock. The poller delivers requests,
-//! the log thread reports durable transactions, and the ticker advances time. No lock is held
-//! across an `await`, and system calls are made under the engine lock only with `forceSync=no`.
+//! The engine has three main sources of input. The poller thread delivers requests, the log thread
+//! reports which transactions are durable, and the ticker task advances time. Each source takes the
+//! lock once, delivers all of its input and collects the output. It writes to sockets only after
+//! releasing the lock.
+//!
+//! No lock is held across an `await`. No system calls are made while the engine lock is held,
+//! unless `forceSync=no` is set.
 
 pub(crate) mod backlog;
 pub(crate) mod clock;

@@ -1,7 +1,7 @@
 //! Locking and recovery of a standalone server's data directory at startup.
 //!
-//! If the recovered state cannot be reproduced from the existing files, a snapshot is written
-//! before any new transaction is logged.
+//! Recovery can modify the state that it loads. In that case, the server writes a snapshot before
+//! it logs any new transaction, so that the next startup recovers the same state.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use crate::storage::{
     open_session_secret, recover,
 };
 
-/// The highest zxid that the server will start from. A higher one would leave too few zxids.
+/// The highest recovered zxid that the server accepts at startup. A higher value would leave too
+/// few zxids for new transactions.
 const MAX_STARTUP_ZXID: Zxid = Zxid(i64::MAX - (1 << 56));
 
 /// A locked data directory and the state recovered from it.
@@ -64,8 +65,8 @@ pub(crate) fn open(
     if let Some(zxid) = database.digest_mismatch() {
         tracing::warn!(
             %zxid,
-            "data tree digest mismatch while replaying the transaction log; compare the data with \
-             a backup"
+            "data tree digest mismatch while replaying the transaction log; the data may be \
+             corrupt, so compare it with a backup"
         );
     }
     let matches_disk = !database.finish_standalone_recovery();
@@ -84,9 +85,9 @@ pub(crate) fn open(
             last: last_zxid,
         });
     }
-    // If recovery changed the state, snapshot it before logging anything new. Otherwise the next
-    // startup would miss those changes or find a zxid gap. Also write a snapshot if there is none,
-    // because Apache ZooKeeper rejects a log without one.
+    // If recovery changed the state, write a snapshot before logging anything new. Otherwise the
+    // next startup would miss those changes or find a zxid gap. Also write a snapshot if none
+    // exists yet, because Apache ZooKeeper rejects a log without a snapshot.
     let mut since_snapshot = LogSize {
         transactions: recovered.replayed,
         bytes: recovered.replayed_bytes,

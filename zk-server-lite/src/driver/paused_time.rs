@@ -1,16 +1,17 @@
-//! Support for clients whose tokio runtime has paused time.
+//! Support for clients that run with tokio's time paused.
 //!
 //! Tokio auto-advances paused time as soon as all tasks in the runtime are idle. It cannot know
 //! that a server thread is about to reply, so timeouts would fire before the reply arrives. To
-//! prevent this, a client in such a runtime blocks inside its write until the server is idle, which
-//! takes tens of microseconds of real time.
+//! prevent this, each write by such a client blocks until the server is idle. This takes tens of
+//! microseconds of real time.
 
 use std::time::{Duration, Instant};
 
 use super::shared::Shared;
 use super::shutdown::ShuttingDown;
 
-/// The maximum time to wait for the server to become idle, in case other clients keep it busy.
+/// The maximum time to wait for the server to become idle. Without a limit, other clients could
+/// keep the server busy forever.
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(10);
 /// The interval between idle checks. Polling is needed because not every thread wakes the waiters
 /// when it finishes its work.
@@ -20,18 +21,20 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(crate) fn is_time_paused() -> bool {
     let tokio_now = || tokio::time::Instant::now();
     let (before, first) = (Instant::now(), tokio_now());
-    // Fast path: tokio's clock matches the system clock.
+    // Fast path: if tokio's clock matches the system clock, time is not paused.
     if before <= first.into_std() && first.into_std() <= Instant::now() {
         return false;
     }
-    // A clock that was paused and resumed is offset from the system clock, so check whether it
-    // advances.
+    // The clocks also differ if time was paused earlier and has since been resumed, so check
+    // whether tokio's clock advances.
     let start = Instant::now();
     while start.elapsed() < Duration::from_micros(1) {}
     tokio_now() == first
 }
 
-/// Runs `work`, which waits on other threads, without letting tokio auto-advance paused time.
+/// Runs `work` without letting tokio auto-advance paused time.
+///
+/// Use this for futures that wait on other threads.
 pub(crate) async fn inhibit_auto_advance<T>(work: impl Future<Output = T>) -> T {
     if !is_time_paused() {
         return work.await;
@@ -45,7 +48,9 @@ pub(crate) async fn inhibit_auto_advance<T>(work: impl Future<Output = T>) -> T 
 }
 
 impl Shared {
-    /// Syncs the server's clock to the calling runtime's paused time before a request is delivered.
+    /// Sets the server's clock to the paused time of the calling runtime.
+    ///
+    /// Called before a request is delivered to the server.
     pub(crate) fn sync_clock(&self) {
         // Ensemble members always use real time, since the other members have separate clocks.
         if !is_time_paused() || self.quorum.is_some() {
@@ -55,13 +60,16 @@ impl Shared {
         }
     }
 
-    /// Blocks until the server is idle if time is paused in the calling runtime.
+    /// If time is paused in the calling runtime, blocks until the server is idle.
     pub(crate) fn quiesce(&self) {
         self.quiesce_with(Self::tick);
     }
 
-    /// Quiesces the server after a pause, giving overdue sessions a grace tick because their
-    /// clients may not have had a chance to reach it.
+    /// Like [`quiesce`](Self::quiesce), but for a server that has just resumed from an injected
+    /// pause.
+    ///
+    /// Sessions that are past their deadline get one extra tick before they expire, because their
+    /// clients could not reach the paused server.
     pub(crate) fn quiesce_after_pause(&self) {
         self.quiesce_with(Self::tick_once);
     }

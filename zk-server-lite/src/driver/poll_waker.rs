@@ -21,7 +21,7 @@ pub(crate) struct PollerIndex(pub(crate) u32);
 pub(crate) struct PollWaker {
     waker: mio::Waker,
     state: Mutex<WakeState>,
-    /// Notified when the poller goes to sleep, if any thread is waiting for that.
+    /// Notified when the poller goes to sleep, if any thread is blocked in `wait_for_sleep`.
     sleep_started: Condvar,
 }
 
@@ -76,7 +76,7 @@ impl PollWaker {
         }
     }
 
-    /// Marks the poller as asleep, or returns `false` if a notification is pending.
+    /// Marks the poller as asleep and returns `true`, unless a notification is pending.
     pub(crate) fn try_sleep(&self) -> bool {
         let mut state = self.state.lock();
         state.is_asleep = !state.is_notified;
@@ -86,8 +86,9 @@ impl PollWaker {
         state.is_asleep
     }
 
-    /// Waits up to `timeout` for the poller to sleep, and returns its wakeup count if it does.
+    /// Waits up to `timeout` for the poller to go to sleep.
     ///
+    /// Returns the number of times the poller has woken up so far, or `None` if it is still awake.
     /// If two calls return the same count, the poller did not run between them.
     pub(crate) fn wait_for_sleep(&self, timeout: Duration) -> Option<u64> {
         let mut state = self.state.lock();
@@ -170,7 +171,7 @@ mod tests {
         indices.sort_unstable_by_key(|index| index.0);
         assert_eq!(indices, (1..6).map(PollerIndex).collect::<Vec<_>>());
 
-        // A wakeup without a connection also prevents the poller from sleeping.
+        // A wakeup that is not tied to a connection also prevents the poller from sleeping.
         poll_waker.wake();
         assert!(!poll_waker.try_sleep());
         poll_waker.take_pending(&mut indices, &mut pipes);

@@ -19,19 +19,21 @@ pub(crate) async fn run(shared: Arc<Shared>, purge: impl Fn() + Send + Sync + 's
     }
 }
 
-/// Runs `purge` immediately and then every `interval`, measured from start to start.
+/// Runs `purge` immediately and then every `interval`. The interval is measured from the start of
+/// the previous run.
 async fn run_periodically(interval: Duration, purge: impl Fn() + Send + Sync + 'static) {
     let purge = Arc::new(purge);
     let mut ticks = tokio::time::interval(interval);
     loop {
         ticks.tick().await;
         let purge = Arc::clone(&purge);
-        // Use a separate task, because `spawn_blocking` panics if the OS cannot create a thread.
+        // `spawn_blocking` panics if the OS cannot create a thread. Call it from a separate task so
+        // that such a panic does not end this loop.
         let task = tokio::spawn(async move { tokio::task::spawn_blocking(move || purge()).await });
         if !matches!(task.await, Ok(Ok(()))) {
             tracing::warn!(
-                "purge of old snapshots and logs panicked or could not get a thread; retrying at \
-                 the next interval"
+                "failed to purge old snapshots and logs: the purge panicked or its thread could \
+                 not be spawned; retrying at the next interval"
             );
         }
     }

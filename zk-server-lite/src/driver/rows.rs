@@ -9,10 +9,10 @@ use super::shutdown::ShuttingDown;
 pub(crate) const ROWS_PER_BATCH: usize = 500;
 
 impl Shared {
-    /// Copies all rows of a list, releasing the engine lock between batches.
+    /// Copies a list out of the engine in batches, releasing the engine lock between batches.
     ///
-    /// `rows_after` returns the rows after the given one, or all rows for `None`. Rows that are
-    /// added or removed concurrently may or may not be included.
+    /// `rows_after` must return the rows that follow the given row, or all rows if it is passed
+    /// `None`. Rows that are added or removed concurrently may or may not be included.
     pub(crate) fn collect_rows<T>(
         &self,
         rows_after: impl for<'a> Fn(&'a LockedState, Option<&'a T>) -> Box<dyn Iterator<Item = T> + 'a>,

@@ -92,12 +92,15 @@ impl LockedState {
 #[derive(Debug)]
 pub(crate) struct Shared {
     locked: Mutex<LockedState>,
-    /// Held while waiting for `locked`, so that a thread that has just released `locked` cannot
-    /// reacquire it ahead of the waiter.
+    /// A lock that makes `locked` fair.
+    ///
+    /// A thread holds the turnstile while it waits for `locked`, so the previous holder cannot
+    /// reacquire `locked` first.
     turnstile: Mutex<()>,
     /// Wakes the backlog task when a thread leaves work pending in the engine.
     pub(crate) backlog_ready: Notify,
-    /// The last durable zxid that the backlog task has yet to report to the engine, or 0 if none.
+    /// The latest durable zxid, waiting for the backlog task to report it to the engine. Zero if
+    /// there is nothing to report.
     deferred_durable_zxid: AtomicI64,
     buffer_pool: Mutex<Vec<BytesMut>>,
     scratch_pool: Mutex<Vec<Scratch>>,
@@ -170,7 +173,8 @@ impl Shared {
     pub(crate) fn finish_pending(&self) {
         if !self.faults.is_crashed() {
             let durable_zxid = self.take_durable_zxid();
-            // If the server has failed, the remaining transactions are recovered from the log.
+            // Ignore errors. If the server has failed, the next startup recovers the remaining
+            // transactions from the log.
             let _ = self.with_engine(|engine, now| {
                 if let Some(last) = durable_zxid {
                     engine.on_persisted(last, now);
@@ -182,10 +186,10 @@ impl Shared {
 
     /// Closes all remaining connections after the poller has exited.
     ///
-    /// The application may hold on to a failed server indefinitely, and clients must not be left
-    /// waiting until it is dropped.
+    /// The application may never drop a failed server, so the connections must be closed explicitly
+    /// or clients would be left waiting.
     pub(crate) fn drop_all_connections(&self) {
-        // Safe even after a panic under the lock, because the engine is not touched.
+        // Ignoring lock poisoning is safe here, because this code does not access the engine.
         let mut locked = self.locked.lock();
         locked.conns.clear();
         locked.conns_per_ip.clear();
@@ -343,16 +347,18 @@ impl Shared {
         Ok(result)
     }
 
-    /// Has the backlog task notify the engine that all transactions up to `last` are durable, which
-    /// frees the calling thread for other work.
+    /// Asks the backlog task to notify the engine that all transactions up to `last` are durable.
+    ///
+    /// This frees the calling thread for other work.
     pub(crate) fn defer_durable_zxid(&self, last: Zxid) {
         self.deferred_durable_zxid
             .fetch_max(last.0, Ordering::AcqRel);
         self.backlog_ready.notify_one();
     }
 
-    /// Takes the [deferred](Self::defer_durable_zxid) zxid. The caller must report it to the
-    /// engine.
+    /// Takes the zxid stored by [`defer_durable_zxid`](Self::defer_durable_zxid), if any.
+    ///
+    /// The caller must report the zxid to the engine.
     pub(crate) fn take_durable_zxid(&self) -> Option<Zxid> {
         let last = self.deferred_durable_zxid.swap(0, Ordering::AcqRel);
         (last != 0).then_some(Zxid(last))
@@ -373,8 +379,9 @@ impl Shared {
 
     /// Advances the engine to the current time, expiring sessions as needed.
     ///
-    /// Paused time advances in jumps, which must not be mistaken for a server stall. In that case
-    /// the engine is ticked at every intermediate deadline, as if time had passed normally.
+    /// When tokio's time is paused, the clock advances in jumps, which the engine would mistake for
+    /// a server stall. To avoid this, the engine is ticked at every deadline that the jump skipped,
+    /// as if time had passed normally.
     pub(crate) fn tick(&self) -> Result<(), ShuttingDown> {
         let mut last = None;
         while self.clock.is_paused() {
@@ -392,9 +399,10 @@ impl Shared {
         self.tick_once()
     }
 
-    /// Ticks the engine at the current time only, for a server that may have stalled.
+    /// Ticks the engine once at the current time, without replaying missed deadlines.
     ///
-    /// Sessions that are long overdue get one grace tick.
+    /// Use this if the server may have stalled. Sessions that are long past their deadline get one
+    /// extra tick before they expire.
     pub(crate) fn tick_once(&self) -> Result<(), ShuttingDown> {
         self.with_engine(|engine, now| engine.tick(now, wall_ms()))?;
         let mut last = None;
@@ -473,8 +481,8 @@ impl Shared {
     /// engine requested it.
     fn collect_output(&self, locked: &mut LockedState, conn: &Arc<ConnHandle>) {
         let close_reason = locked.engine.close_reason(conn.id);
-        // Take a closing connection's final output even if it is blocked, since the client may
-        // never read it.
+        // If the connection is closing, take its remaining output even if it is blocked. It may
+        // never become unblocked, because the client may never read again.
         if (close_reason.is_some() || !conn.is_blocked())
             && let Some(out) = locked.engine.output(conn.id)
             && !out.is_empty()

@@ -1,7 +1,7 @@
 //! Server shutdown, whether requested or caused by a failure.
 //!
 //! A panic in any thread shuts down the whole server. Otherwise the server would keep running
-//! without that thread and reply to only some requests.
+//! without that thread, and some requests would never get a reply.
 
 use tokio_util::sync::CancellationToken;
 

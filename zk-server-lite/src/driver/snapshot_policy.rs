@@ -2,9 +2,9 @@
 //!
 //! `snapCount` sets the number of transactions between snapshots. With a large tree and a high
 //! write rate, that rule alone would produce back-to-back snapshots that compete with the log for
-//! the disk. The log must therefore also grow by the size of the last snapshot. Snapshots then
-//! account for at most about half of all bytes written, and recovery reads at most about twice the
-//! size of the tree.
+//! disk bandwidth. The policy therefore also waits until the log has grown by the size of the last
+//! snapshot. As a result, snapshots account for at most about half of all bytes written, and
+//! recovery reads at most about twice the size of the tree.
 //!
 //! `snapSizeLimitInKb` caps log growth regardless of the size of the tree.
 
@@ -14,7 +14,8 @@ use super::snapshotter::{Snapshotter, StartOutcome};
 use crate::config::ServerConfig;
 use crate::storage::{StorageError, TxnLog};
 
-/// The size up to which a snapshot is cheap enough to take without waiting for the log to grow.
+/// The maximum size of a small snapshot. Small snapshots are cheap, so the policy does not wait for
+/// the log to grow between them.
 const SMALL_SNAPSHOT_BYTES: u64 = 1 << 20;
 
 /// The size of a section of the transaction log.
@@ -35,7 +36,8 @@ fn is_due(since_snapshot: LogSize, limit: LogSize, snapshot_bytes: u64) -> bool 
     count_exceeded || size_exceeded
 }
 
-/// A tracker of log growth that triggers snapshots. It is kept alongside the log writer.
+/// A policy that tracks log growth and starts snapshots when they are due. It is owned by the log
+/// writer.
 #[derive(Debug)]
 pub(crate) struct SnapshotPolicy {
     snapshots: Arc<Snapshotter>,
@@ -48,7 +50,8 @@ pub(crate) struct SnapshotPolicy {
     /// Transactions replayed at startup are included, so that a server that restarts often still
     /// takes snapshots.
     transactions: u64,
-    /// The number of bytes replayed at startup. The log itself tracks the bytes written since.
+    /// The number of log bytes replayed at startup. Bytes written after startup are counted by the
+    /// log itself.
     replayed_bytes: u64,
 }
 
@@ -138,7 +141,8 @@ mod tests {
         assert!(!due(5000, 99 * MB, 0, 100 * MB));
         assert!(due(5000, 100 * MB, 0, 100 * MB));
         assert!(!due(100, 100 * MB, 0, 100 * MB));
-        // The log size limit overrides both conditions.
+        // Exceeding the log size limit triggers a snapshot regardless of the transaction count and
+        // the snapshot size.
         assert!(!due(3, 50 * MB, 50 * MB, 100 * MB));
         assert!(due(3, 50 * MB + 1, 50 * MB, 100 * MB));
     }

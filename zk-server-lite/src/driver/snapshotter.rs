@@ -33,7 +33,7 @@ pub(super) const CHUNK_LIMIT: Work = Work {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartOutcome {
     Started,
-    /// The snapshot could not be started. The next attempt is made when another one is due.
+    /// The snapshot could not be started. The server tries again when the next snapshot is due.
     Failed,
     /// A snapshot is already in progress, or the server is not running.
     Deferred,
@@ -47,12 +47,16 @@ pub(crate) struct Snapshotter {
     compression: Compression,
     shared: OnceLock<Weak<Shared>>,
     running: AtomicBool,
-    /// The uncompressed size of the last snapshot, or 0 if it failed so that the next is due
-    /// sooner.
+    /// The uncompressed size of the last snapshot.
+    ///
+    /// Set to 0 after a failed snapshot, so that the next attempt does not wait for the log to
+    /// grow.
     last_bytes: AtomicU64,
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// Held while writing a snapshot, and while an ensemble member purges, truncates or replaces
-    /// its files.
+    /// Serializes changes to the snapshot and log files.
+    ///
+    /// It is held while a snapshot is being written, and while an ensemble member purges, truncates
+    /// or replaces its files.
     files_lock: Mutex<()>,
 }
 
@@ -80,11 +84,12 @@ impl Snapshotter {
 
     /// Sets the server whose state is written to the snapshots.
     pub(crate) fn attach(&self, shared: &Arc<Shared>) {
-        // This is the only place that sets the cell, and it is called once.
+        // Cannot fail, because `attach` is called only once and nothing else sets the cell.
         let _ = self.shared.set(Arc::downgrade(shared));
     }
 
-    /// Waits for the snapshot thread, which exits early on shutdown.
+    /// Waits for the snapshot thread to exit. On shutdown, the thread abandons any snapshot in
+    /// progress.
     pub(crate) fn join(&self) {
         if let Some(thread) = self.thread.lock().take() {
             let _ = thread.join();
@@ -99,8 +104,8 @@ impl Snapshotter {
     /// Returns the closure that `autopurge` runs at each interval.
     ///
     /// Set `may_truncate` if the log can be truncated concurrently, as on an ensemble member. The
-    /// purge then locks the files, because truncation could delete a snapshot that the purge is
-    /// keeping in place of an older one.
+    /// purge then holds the file lock. Without the lock, the purge could delete the older snapshots
+    /// while a truncation deletes the newer ones.
     pub(crate) fn purger(
         self: &Arc<Self>,
         log_dir: PathBuf,
@@ -161,7 +166,8 @@ impl Snapshotter {
             .spawn(run)
         {
             Ok(thread) => {
-                // The previous thread has finished its work, since `running` was false.
+                // There is no need to join the previous thread. It has finished its work, since
+                // `running` was false.
                 *self.thread.lock() = Some(thread);
                 StartOutcome::Started
             }
@@ -232,8 +238,8 @@ impl Snapshotter {
             })?;
             writer.write(&out)?;
             out.clear();
-            // Limit this thread to a 25% duty cycle. Under load snapshots run back to back and
-            // would otherwise slow down writes.
+            // Sleep so that this thread is busy at most 25% of the time. Under load, snapshots run
+            // back to back and would otherwise slow down writes.
             std::thread::park_timeout(start.elapsed() * 3);
         }
         let bytes = writer.bytes_written();
@@ -265,8 +271,8 @@ impl From<StorageError> for AbortReason {
 
 /// Calls `f` with the engine locked.
 ///
-/// Fails if the server is shutting down, its state is being replaced, or its state generation no
-/// longer matches `generation`.
+/// Fails if the server is shutting down or its state is being replaced. If `generation` is set,
+/// also fails if the state has been replaced since that generation was read.
 fn read_engine<T>(
     shared: &Shared,
     generation: Option<u64>,

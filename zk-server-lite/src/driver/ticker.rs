@@ -17,8 +17,8 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         let Ok(deadline) = shared.lock().map(|locked| locked.engine.next_deadline()) else {
             return;
         };
-        // Sleep for at most one tick. A session created in the meantime may expire before
-        // `deadline`, but not in less than a tick.
+        // Sleep for at most one tick, because a session created during the sleep could expire
+        // before `deadline`. Such a session lasts at least one tick, so its expiry is not missed.
         let wait = deadline
             .map_or(tick, |deadline| deadline.since(now).min(tick))
             .max(Duration::from_millis(1));

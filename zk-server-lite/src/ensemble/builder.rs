@@ -47,8 +47,8 @@ impl Default for ZkEnsembleBuilder {
 impl ZkEnsembleBuilder {
     /// Sets the number of voting members.
     ///
-    /// An even number tolerates no more failures than the odd number below it, and needs one more
-    /// member for a quorum.
+    /// Prefer an odd number. For example, four members tolerate only one failure, the same as
+    /// three, but need a larger quorum.
     pub fn members(mut self, members: usize) -> Self {
         self.voters = members;
         self
@@ -117,7 +117,8 @@ impl ZkEnsembleBuilder {
             sets_directory = config.data_dir.is_some() || config.data_log_dir.is_some();
         });
         if sets_directory {
-            let reason = "all members would share it; use `ZkEnsembleBuilder::data_dir` instead";
+            let reason = "all members would share the same directory; use \
+                `ZkEnsembleBuilder::data_dir` instead";
             let reason = io::Error::new(io::ErrorKind::InvalidInput, reason);
             return Err(StartError::system("use the directory set in `configure`")(
                 reason,

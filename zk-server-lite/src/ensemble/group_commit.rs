@@ -1,8 +1,8 @@
 //! Group commit, which batches an ensemble member's log writes into one fsync.
 //!
-//! The leader drops a follower that sends no ACK for too long. To keep ACKs flowing when a slow
-//! disk has a large backlog, the batch size is bounded and the member reports its progress after
-//! every batch.
+//! The leader disconnects a follower that goes too long without sending an ACK. The batch size is
+//! therefore limited, and the member reports its progress after every batch. This keeps ACKs
+//! flowing even when a slow disk has a large backlog.
 
 use std::iter::Peekable;
 
@@ -10,7 +10,7 @@ use zk_zab::{Ticket, Write};
 
 use super::quorum_peer::DiskJob;
 
-/// The number of transaction bytes at which a batch is closed.
+/// The total transaction size at which a batch stops accepting more writes.
 ///
 /// This is small enough for any disk to write quickly, and large enough to amortize the fsync.
 const MAX_BATCH_BYTES: usize = 2 << 20;
@@ -19,7 +19,8 @@ const MAX_BATCH_BYTES: usize = 2 << 20;
 #[derive(Debug)]
 pub(super) struct WriteBatch {
     pub(super) writes: Vec<Write>,
-    /// The ticket of the last write in the batch.
+    /// The [`Ticket`] of the last write in the batch, which is reported to the engine once the
+    /// batch is durable.
     pub(super) last_ticket: Ticket,
     /// The total size of the batch's transactions.
     pub(super) bytes: usize,

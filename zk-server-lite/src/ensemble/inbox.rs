@@ -17,11 +17,11 @@ use crate::time::Time;
 /// The queue length at which the transport stops reading from peer connections.
 const MAX_QUEUED_EVENTS: usize = 4096;
 
-/// The disk backlog at which a learner stops reading from its leader.
+/// The number of unpersisted transaction bytes at which a learner stops reading from its leader.
 ///
-/// This exceeds what an ensemble can have in flight, so only a member that the quorum is not
-/// waiting for can reach it. The leader then drops that member, which resyncs once its disk has
-/// caught up.
+/// This is more than an ensemble can have in flight, so a learner reaches the limit only if the
+/// quorum is committing without it. The leader then disconnects the learner, which resyncs once its
+/// disk has caught up.
 const MAX_UNWRITTEN_BYTES: usize = 256 << 20;
 
 /// An item in a member's inbox.
@@ -63,7 +63,8 @@ impl Inbox {
     pub(super) fn push(&self, incoming: Incoming) {
         let mut state = self.state.lock();
         state.incoming.push_back(incoming);
-        // Notifying a condvar costs a system call even if no thread is waiting.
+        // Notify the condvar only if the thread is asleep, because a notification costs a system
+        // call even if no thread is waiting.
         let was_sleeping = state.sleeps_until.take().is_some();
         drop(state);
         if was_sleeping {
@@ -117,8 +118,8 @@ impl Inbox {
     /// Ensures that the peer thread wakes up by `deadline` to tick the engine.
     pub(crate) fn wake_at(&self, deadline: Time) {
         let mut state = self.state.lock();
-        // Record the deadline even if the thread is awake, since it may already have read an older
-        // one.
+        // Record the deadline even if the thread is awake, because the thread may be about to sleep
+        // based on an outdated deadline.
         state.earliest_deadline = Some(
             state
                 .earliest_deadline

@@ -1,7 +1,7 @@
 //! In-memory network for an in-process ensemble, with support for partitions.
 //!
-//! It replaces both the election and quorum ports. Messages are either delivered in order or the
-//! connection is eventually closed.
+//! It replaces both the election and quorum ports. Messages are delivered in order. If a message is
+//! lost, its connection is eventually closed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,8 +16,10 @@ use super::transport::{AcceptId, PeerTransport};
 use crate::pipeline::{Command, PeerEvent};
 use crate::sync::Mutex;
 
-/// One end of a quorum connection, identified by the member's index and incarnation and by its
-/// local connection id.
+/// One end of a quorum connection.
+///
+/// It is identified by the member's index, the member's incarnation (its start count) and the id
+/// that the member uses for the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Endpoint {
     index: usize,
@@ -126,8 +128,9 @@ impl MemoryTransport {
         network.blocked_pairs = pairs.filter(is_blocked).collect();
     }
 
-    /// Removes the partition and closes the connections that crossed it, which may have lost
-    /// messages.
+    /// Removes the partition.
+    ///
+    /// Connections that crossed the partition are closed, because they may have lost messages.
     pub(crate) fn heal(&self) {
         let mut network = self.state.lock();
         let blocked_pairs = std::mem::take(&mut network.blocked_pairs);

@@ -26,9 +26,9 @@ use crate::server::{CurrentServer, InProcessStream, StartError, StoppedServer, Z
 use crate::storage::Disk;
 use memory_transport::MemoryTransport;
 
-/// An in-process ensemble whose members a test can kill, pause or partition.
+/// An in-process ensemble whose members can be killed, paused or partitioned by a test.
 ///
-/// Each member is a full [`ZkServer`] with a separate port, data and injected faults.
+/// Each member is a full [`ZkServer`] with its own port, data and injected faults.
 ///
 /// Members are indexed from 0. They store their data on in-memory disks, unless the ensemble was
 /// [built](ZkEnsemble::builder) with a data directory. Either way, a member's data survives a
@@ -70,11 +70,12 @@ struct MemberSlot {
 enum MemberState {
     Running(ZkServer),
     Stopped(Box<StoppedServer>),
-    /// A kill or restart is in progress, or one was canceled or failed.
+    /// The member is being killed or restarted. It stays in this state if that operation fails or
+    /// is canceled.
     Transitioning,
 }
 
-/// Omits in-flight messages, which contain client credentials and data.
+/// The `Debug` output omits in-flight messages, because they contain client credentials and data.
 impl std::fmt::Debug for ZkEnsemble {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ZkEnsemble")
@@ -120,8 +121,8 @@ impl ZkEnsemble {
     /// Returns a connector that connects clients in-process, without opening a socket.
     ///
     /// Pass it to `ClientBuilder::connector` in `zk-client`. This is the only way to connect while
-    /// tokio's time is paused. The host that the client picks from the connect string selects the
-    /// member.
+    /// tokio's time is paused. The client picks a host from the connect string as usual, and the
+    /// connector connects it to the corresponding member.
     pub fn connector<H: Display + 'static>(
         &self,
     ) -> impl Fn(H) -> Ready<io::Result<InProcessStream>> + Clone + Send + Sync + use<H> {
@@ -182,8 +183,8 @@ impl ZkEnsemble {
 
     /// Returns the index of the current leader, if there is one.
     ///
-    /// During a partition, a deposed leader may still consider itself the leader. In that case this
-    /// returns the one with the highest epoch.
+    /// During a partition, a deposed leader may still consider itself the leader. If several
+    /// members claim to be the leader, this returns the member with the highest epoch.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
         find_leader(&self.transport.roles())
@@ -204,7 +205,7 @@ impl ZkEnsemble {
 
     /// Waits until all running members are serving clients.
     ///
-    /// This waits indefinitely while a [`partition`](Self::partition) separates any of them from
+    /// This does not return while a [`partition`](Self::partition) separates a running member from
     /// the quorum.
     ///
     /// # Cancellation
@@ -247,8 +248,8 @@ impl ZkEnsemble {
     /// Restarts a killed member with its existing data.
     ///
     /// Does nothing if the member is already running. The member serves clients only after it has
-    /// synced with the leader. Use [`wait_until_serving`](Self::wait_until_serving) to wait for
-    /// that.
+    /// synced with the leader. Call [`wait_until_serving`](Self::wait_until_serving) to wait for
+    /// the sync to finish.
     ///
     /// # Errors
     ///
@@ -283,10 +284,10 @@ impl ZkEnsemble {
 
     /// Kills a member and erases its disk.
     ///
-    /// Once [restarted](Self::restart), the member is empty and resyncs from the leader. Unlike in
-    /// Apache ZooKeeper, it does not vote until then, because it may have lost a write that it had
-    /// acknowledged. If a majority of members are wiped while another still has data, the ensemble
-    /// therefore cannot elect a leader, even with every member running.
+    /// Once [restarted](Self::restart), the member has no data and resyncs from the leader. Unlike
+    /// in Apache ZooKeeper, it does not vote until it has resynced, because it may have lost an
+    /// acknowledged write. As a result, if a majority of the members are wiped while another member
+    /// still has data, the ensemble cannot elect a leader even with every member running.
     ///
     /// # Errors
     ///
@@ -363,8 +364,10 @@ impl ZkEnsemble {
         self.transport.heal();
     }
 
-    /// Catches tests that count members from 1, which would otherwise silently test the wrong
-    /// thing.
+    /// Panics if `member` is out of range.
+    ///
+    /// This catches tests that number members from 1, which would otherwise silently test the wrong
+    /// scenario.
     fn assert_member_exists(&self, member: usize) {
         let members = self.members.len();
         assert!(

@@ -1,5 +1,7 @@
-//! An ensemble member's identity, and the threads that connect its engine to its peers and its
-//! disk.
+//! The runtime of an ensemble member.
+//!
+//! This module holds the member's identity and runs the threads that connect its engine to the
+//! other members and to the disk.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -35,8 +37,9 @@ use crate::time::Time;
 /// The maximum number of events to deliver per acquisition of the engine lock.
 const MAX_EVENTS_PER_BATCH: usize = 64;
 
-/// The transaction size that is always accepted from a leader, regardless of the local
-/// `jute.maxbuffer`.
+/// The lower bound on the size limit for transactions received from a leader.
+///
+/// Transactions up to this size are accepted regardless of the local `jute.maxbuffer`.
 const MIN_PEER_TXN_LIMIT_BYTES: usize = 64 << 20;
 
 /// The maximum time the peer thread sleeps, regardless of the engine's next deadline.
@@ -136,17 +139,18 @@ impl QuorumPeer {
         });
         if config.session_secret.is_none() {
             tracing::warn!(
-                "zkServerLite.sessionSecret is not set, so session passwords can be derived from \
-                 session ids and any client can hijack a session; once no member runs Apache \
-                 ZooKeeper, set the same secret (at least 16 characters) on all members, which \
-                 invalidates existing sessions"
+                "zkServerLite.sessionSecret is not set, so any client can derive a session's \
+                 password from its id and hijack the session. Once no member runs Apache \
+                 ZooKeeper, set the same secret (at least 16 characters) on all members. Setting \
+                 the secret invalidates existing sessions"
             );
         }
         let transport_config = TransportConfig {
             my_id: ServerId(config.my_id),
             members: members.collect(),
             connect_timeout: config.connect_timeout,
-            // Other members may be configured with a higher limit.
+            // Allow transactions above the local limit, because other members may be configured
+            // with a higher one.
             max_txn_bytes: max_txn_bytes
                 .saturating_mul(2)
                 .max(MIN_PEER_TXN_LIMIT_BYTES),
@@ -191,8 +195,8 @@ impl QuorumPeer {
         if recovered.may_have_lost_log {
             tracing::warn!(
                 sid = self.id.0,
-                "this server has no transaction history and may have lost its data; it will not \
-                 vote until all other members report an empty history or a leader is elected; to \
+                "this server has no transaction history and may have lost its data. It will not \
+                 vote until a leader is elected or all other members report an empty history. To \
                  bootstrap a new ensemble that has never had data, create a file named \
                  `initialize` in the data directory"
             );
@@ -230,8 +234,9 @@ impl QuorumIo {
         self.peer.id
     }
 
-    /// Dispatches the engine's commands. Must be called with the engine lock held to preserve their
-    /// order.
+    /// Dispatches the engine's commands.
+    ///
+    /// The caller must hold the engine lock, so that commands are dispatched in order.
     pub(crate) fn submit(&self, commands: &mut Vec<Command>, deadline: Option<Time>) {
         // Split off the local commands, so that each lock is taken only once for the whole batch.
         let is_local = |command: &mut Command| {
@@ -287,7 +292,7 @@ impl QuorumIo {
     fn log_role(&self, role: Role) {
         let sid = self.peer.id.0;
         match role {
-            // Already logged, with the reason, for `Command::LogReason`.
+            // This transition is logged with its reason when `Command::LogReason` is handled.
             Role::Looking => {}
             Role::Leading(epoch) => {
                 tracing::info!(
@@ -373,7 +378,8 @@ impl DiskQueue {
     fn push(&self, jobs: impl IntoIterator<Item = DiskJob>) {
         let mut state = self.state.lock();
         state.jobs.extend(jobs);
-        // Notifying a condvar costs a system call even if no thread is waiting.
+        // Notify the condvar only if the thread is asleep, because a notification costs a system
+        // call even if no thread is waiting.
         let should_wake = !state.jobs.is_empty() && std::mem::take(&mut state.is_sleeping);
         drop(state);
         if should_wake {
@@ -427,7 +433,7 @@ fn run_peer_thread(shared: &Shared) {
     }
 }
 
-/// Delivers the incoming events to the engine, then ticks it if its deadline has passed.
+/// Delivers the incoming events to the engine, then ticks the engine if its deadline has passed.
 fn dispatch_incoming(
     shared: &Shared,
     quorum: &QuorumIo,
@@ -495,7 +501,7 @@ fn dispatch_incoming(
         if engine.quorum_deadline().is_some_and(is_due) {
             engine.tick_quorum(now, wall_ms());
         }
-        // Abandon a partial snapshot if either side has closed its connection.
+        // Discard a partially received snapshot if either side has closed the connection.
         snapshot.take_if(|(from, _)| !engine.expects_snapshot(*from))
     })?;
     // Freeing a large tree can be slow, so do it outside the engine lock.
@@ -641,7 +647,8 @@ fn run_disk_jobs(
                 Ok(Some(PeerEvent::LogRead(conn_id, result)))
             }
             DiskJob::Rebuild => {
-                // Rebuilding would delete the temporary file of a snapshot in progress.
+                // Wait for any snapshot in progress, because rebuilding would delete its temporary
+                // file.
                 let _files_guard = writer.snapshotter.lock_files();
                 let start = Instant::now();
                 let result = writer.store.rebuild();
@@ -687,8 +694,8 @@ mod tests {
         }
     }
 
-    /// Also checks the number of replayed transactions, which determines when the next snapshot is
-    /// due.
+    /// Recovery must use `dataLogDir` and `snapshot.trust.empty`. It must also count the replayed
+    /// transactions, because the count determines when the next snapshot is due.
     #[test]
     fn member_recovery_respects_log_dir_and_trust_empty_settings() {
         let disk = Arc::new(MemoryDisk::new());

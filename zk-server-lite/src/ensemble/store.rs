@@ -23,20 +23,22 @@ use crate::summary::Summary;
 /// Number of recent transactions kept in memory for syncing learners.
 const COMMITTED_LOG_TXNS: usize = 500;
 
-/// Marker file in the snapshot directory, present while the log may be missing transactions that
-/// this member has acknowledged.
+/// Name of a marker file in the snapshot directory. The file exists while the log may be missing
+/// transactions that this member has acknowledged.
 const LOST_LOG_MARKER_FILE: &str = "blank";
-/// Marker file recording that the operator declared this member's empty directory intentional.
+/// Name of a marker file that records that the data directory is empty because the ensemble is new.
 ///
-/// The `initialize` file is consumed at the first start, but every restart needs the same
-/// information until a leader has been elected.
+/// The operator signals this with an `initialize` file, which is deleted at the first start. The
+/// marker preserves the information in case the member restarts before a leader is elected.
 const NEW_ENSEMBLE_MARKER_FILE: &str = "new";
 
-/// Size at which a batch of transactions read from the log for a learner is ended.
+/// Size limit for one batch of transactions read from the log to sync a learner.
 const MAX_LOG_CHUNK_BYTES: usize = 1 << 20;
 
-/// A DIFF up to this size is preferred even to a smaller snapshot, because a SNAP replaces the
-/// learner's entire state and disconnects its clients.
+/// Size up to which a DIFF is always used, even if a snapshot would be smaller.
+///
+/// A SNAP is more disruptive, because it replaces the learner's entire state and disconnects its
+/// clients.
 const ALWAYS_DIFF_BYTES: u64 = 8 << 20;
 
 /// Directories and storage settings of a [`MemberStore`].
@@ -69,12 +71,12 @@ pub struct MemberStore {
     /// Uncompressed size of the newest snapshot at startup.
     snapshot_bytes: u64,
     epochs: EpochFiles,
-    /// `None` only during truncation, snapshot installation or a rebuild.
+    /// The transaction log. `None` only during truncation, snapshot installation or a rebuild.
     log: Option<TxnLog>,
     /// The snapshot most recently received from a leader, awaiting installation.
     staged_snapshot: Vec<Bytes>,
     pending_appends: Vec<Txn>,
-    /// The log has no gaps from this zxid onward.
+    /// The zxid from which the log is known to have no gaps.
     log_start: Zxid,
     chunk_reader: LogChunkReader,
     fsync_times: Arc<Summary>,
@@ -95,9 +97,10 @@ impl MemberStore {
         let (database, state, recovered) = recover_state(&*disk, &dir, &options)?;
         let mut snapshot_bytes = recovered.snapshot_bytes;
         if recovered.snapshot.is_none() {
-            // Apache ZooKeeper rejects a log without a snapshot, and so would our next start. Write
-            // an empty snapshot at zxid 0 even if a log was just trusted and replayed, so that the
-            // log can still be truncated at any point.
+            // Apache ZooKeeper refuses to start from a log without a snapshot, and this server does
+            // the same. Write an empty snapshot at zxid 0 even if `snapshot.trust.empty` allowed a
+            // log to be replayed. A snapshot at a later zxid would prevent truncating the log to an
+            // earlier point.
             let (disk, compression) = (Arc::clone(&disk), Compression::None);
             let writer = SnapshotWriter::create(disk, dir.snap_dir(), Zxid(0), compression)?;
             snapshot_bytes = write_snapshot(writer, &Database::empty(options.extended_types))?;
@@ -111,7 +114,8 @@ impl MemberStore {
             accepted_epoch: epochs.accepted(),
             current_epoch: epochs.current(),
             // A member that has never followed a leader cannot rule out data loss, even if it has
-            // been started before. The marker covers one whose first sync was interrupted.
+            // been started before. The marker file covers the case where the member's first sync
+            // was interrupted.
             may_have_lost_log: is_empty && !is_new
                 || has_file(&*disk, dir.snap_dir(), LOST_LOG_MARKER_FILE)?,
             ..state
@@ -166,13 +170,14 @@ impl MemberStore {
         self.sync_appends()
     }
 
-    /// Reads a chunk of the transactions after `last_zxid`, along with the zxid that precedes them.
+    /// Reads a batch of transactions that follow `last_zxid`, and returns them with the zxid that
+    /// precedes the batch.
     ///
     /// Returns `None` if the log is not known to be complete from `last_zxid` onward, or if
     /// `allow_snapshot` is set and a snapshot would be smaller than the rest of the log.
     ///
-    /// A read error is logged and also yields `None`. It is not fatal, because old log files can be
-    /// purged at any time and this member does not need them itself.
+    /// If reading fails, this logs the error and returns `None`. The error is not fatal, because
+    /// old log files can be purged at any time and this member does not need them itself.
     pub fn read_log(&mut self, last_zxid: Zxid, allow_snapshot: bool) -> Option<(Zxid, Vec<Txn>)> {
         self.try_read_log(last_zxid, allow_snapshot)
             .unwrap_or_else(|error| {
@@ -229,8 +234,8 @@ impl MemberStore {
     ///
     /// Fails for the same reasons as [`open`](Self::open).
     pub fn rebuild(&mut self) -> Result<Database, StorageError> {
-        // Close the log first. Recovery deletes files that look unfinished, which would include the
-        // file that an open log has preallocated.
+        // Close the log first. An open log file has preallocated space, so recovery could mistake
+        // it for an unfinished file and delete it.
         self.close_log()?;
         let (database, ..) = recover_state(&*self.disk, &self.dir, &self.options)?;
         self.open_log()?;
@@ -305,8 +310,8 @@ impl MemberStore {
 
     /// Discards all transactions after `last_zxid`.
     ///
-    /// Newer snapshots are deleted first, because one that survived a crash would bring the
-    /// truncated transactions back.
+    /// Snapshots newer than `last_zxid` are deleted first. If such a snapshot survived a crash,
+    /// recovery would restore the truncated transactions from it.
     fn truncate(&mut self, last_zxid: Zxid) -> Result<(), StorageError> {
         self.close_log()?;
         self.remove_files(self.dir.snap_dir(), |name| {
@@ -314,7 +319,8 @@ impl MemberStore {
         })?;
         self.log_start = self.log_start.min(last_zxid);
         match truncate(&*self.disk, self.dir.log_dir(), last_zxid) {
-            // A snapshot covers all the transactions that remain.
+            // The whole log is after `last_zxid`, so delete it. A snapshot contains the earlier
+            // transactions.
             Err(StorageError::TruncateBeforeLogStart { .. }) => self.remove_logs(|_| true)?,
             result => drop(result?),
         }
@@ -408,8 +414,8 @@ fn create_marker_file(disk: &dyn Disk, dir: &Path, name: &str) -> Result<(), Sto
     disk.sync_dir(dir).map_err(StorageError::io("fsync", dir))
 }
 
-/// Returns whether the operator has declared the empty directory intentional, at this start or an
-/// earlier one.
+/// Returns whether the operator marked the empty data directory as belonging to a new ensemble,
+/// either at this startup or at an earlier one.
 fn is_new_ensemble(
     disk: &dyn Disk,
     dir: &DataDir,

@@ -12,7 +12,7 @@ use zk_zab::QuorumConnId;
 use super::inbox::Inbox;
 use crate::pipeline::Command;
 
-/// Identifies an inbound quorum port connection that is waiting to be accepted. Never reused.
+/// A unique id for an inbound connection on the quorum port that is waiting to be accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct AcceptId(pub(super) u64);
 

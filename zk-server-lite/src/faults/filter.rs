@@ -26,8 +26,9 @@ use zk_proto::{OpCode, SessionId};
 pub enum Operation {
     /// Any operation that the application issues.
     ///
-    /// Excludes requests that the client sends automatically: pings, quorum heartbeats, and the
-    /// credentials and watches that it restores after a reconnect.
+    /// Excludes requests that the client sends automatically. These are pings, the quorum
+    /// heartbeats that confirm its session, and the requests that restore credentials and watches
+    /// after a reconnect.
     Any,
     /// Creating a node, in any create mode.
     Create,
@@ -45,9 +46,12 @@ pub enum Operation {
     GetAcl,
     /// Setting a node's ACL.
     SetAcl,
-    /// Syncing the server, so that it has seen all earlier writes.
+    /// Syncing the server with the leader, so that later reads see all earlier writes.
     Sync,
-    /// A transaction or a multi-read. The operations inside it do not match the other variants.
+    /// Running a transaction or a multi-read.
+    ///
+    /// The operations inside a multi are not matched individually. For example, a create inside a
+    /// transaction does not match [`Create`](Self::Create).
     Multi,
     /// Adding a persistent watch. A one-shot watch counts as part of the read that sets it.
     Watch,
@@ -111,7 +115,8 @@ impl Operation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestFilter {
     operation: Operation,
-    /// Stored without a trailing slash, so the root is the empty string.
+    /// The path that requests must be at or under. It has no trailing slash, so the root is the
+    /// empty string.
     path_prefix: Option<String>,
     only_succeeded: bool,
     session: Option<SessionId>,

@@ -26,7 +26,7 @@ use crate::pipeline::{ConnId, Engine};
 use crate::sync::Mutex;
 use rules::{Admission, Effect, Rules};
 
-/// The fate of a connection after one of its replies has been dropped.
+/// The action to take on a connection after one of its replies has been dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterDrop {
     /// Close the connection instead of replying, as if the server crashed after executing the
@@ -101,7 +101,7 @@ impl Fault {
 /// The fault injection state of one server.
 #[derive(Debug)]
 pub(crate) struct FaultInjector {
-    /// Whether `rules` is non-empty. Lets the fast path skip the lock.
+    /// Whether any fault is active. If not, the fast path can skip locking `rules`.
     armed: AtomicBool,
     rules: Mutex<Rules<Fault>>,
     /// Whether the whole server is paused.
@@ -144,7 +144,7 @@ impl Shared {
         self.quiesce();
         let fault = self.inject_fault(Effect::Pause(session));
         match session {
-            // The poller marks the fault as triggered once it has stopped, so wake it up.
+            // Wake the poller, which marks the fault as triggered once it has stopped reading.
             None => self.poll_waker.wake(),
             Some(session) => {
                 let Ok(locked) = self.lock() else {
@@ -232,7 +232,8 @@ impl FaultInjector {
         self.armed.load(Ordering::Acquire)
     }
 
-    /// Returns whether to close a new connection, and if so marks the fault as triggered.
+    /// Returns whether an injected fault refuses new connections. If so, marks the fault as
+    /// triggered.
     pub(crate) fn should_refuse_connection(&self) -> bool {
         let refusal = self
             .is_armed()
@@ -255,7 +256,7 @@ impl FaultInjector {
         }
     }
 
-    /// Simulates a crash. From now on, the server writes and sends nothing.
+    /// Simulates a crash. After this call, the server neither writes to disk nor sends any output.
     pub(crate) fn set_crashed(&self) {
         self.crashed.store(true, Ordering::Release);
     }
@@ -287,7 +288,7 @@ impl FaultInjector {
 
     /// Returns whether `frame` may be passed to the engine.
     ///
-    /// If not, also blackholes or closes the connection.
+    /// If a fault blocks the frame, this also blackholes or closes the connection.
     pub(crate) fn admit_frame(&self, engine: &Engine, conn: &ConnHandle, frame: &Bytes) -> bool {
         if !self.is_armed() {
             return true;
@@ -347,8 +348,8 @@ impl FaultInjector {
         }
     }
 
-    /// Holds back the connection's subsequent output for `delay`, unless a delay is already
-    /// running.
+    /// Holds back the connection's subsequent output for `delay`. Does nothing if the output is
+    /// already being delayed.
     fn delay(&self, conn: &Arc<ConnHandle>, delay: Duration) {
         if let Some(runtime) = self.runtime.get()
             && !conn.hold_output(HoldReason::Delay)

@@ -1,8 +1,10 @@
-//! Matching of faults against requests and replies, without I/O, clocks or locks.
+//! Rules that match faults against requests and replies. This module uses no I/O, clocks or locks.
 //!
-//! The driver reports each request that the engine accepts and all output before it is sent, then
-//! applies the rules' decision. `F` is the driver's handle for a fault; the rules only store it and
-//! hand it back.
+//! The driver passes the rules each request that the engine accepts, and each buffer of output
+//! before it is sent. The driver then carries out the action that the rules return.
+//!
+//! The type parameter `F` is the driver's handle for a fault. The rules only store the handle and
+//! return it when the fault applies.
 
 use std::time::Duration;
 
@@ -43,7 +45,7 @@ struct TrackedRequest {
     rule_ids: Vec<u64>,
 }
 
-/// The verdict on an incoming frame.
+/// The action to take on an incoming frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Admission<F> {
     /// Pass the frame to the engine.
@@ -102,8 +104,8 @@ impl<F: Clone> Rules<F> {
     fn retain(&mut self, keep: impl Fn(&Rule<F>) -> bool) {
         self.rules.retain(keep);
         if self.rules.is_empty() {
-            // Without rules, the driver stops reporting replies and disconnects, so these entries
-            // would go stale.
+            // When there are no rules, the driver stops reporting replies and disconnects, so the
+            // tracked requests would never be removed.
             self.tracked.clear();
         }
     }

@@ -36,7 +36,7 @@ pub(super) fn conf(shared: &Shared) -> String {
     )
 }
 
-/// Returns the additional `conf` lines of an ensemble member.
+/// Returns the extra lines that `conf` prints on an ensemble member.
 fn ensemble_conf(ensemble: &EnsembleConfig) -> String {
     let mut members = ensemble.members.iter();
     let own = members
@@ -146,7 +146,8 @@ pub(super) fn java_date(wall_ms: i64) -> String {
     ];
     let seconds = wall_ms.div_euclid(1000);
     let (days, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
-    // The civil-from-days algorithm, which counts from March 1 of year 0 in 400-year eras.
+    // Convert the day count to a date with the `civil_from_days` algorithm, which counts 400-year
+    // eras from March 1 of year 0.
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
     let year_of_era =

@@ -1,8 +1,10 @@
 //! The `mntr` command, which reports metrics under their Apache ZooKeeper names.
 //!
-//! The engine counts requests and sessions. The driver's metrics are kept here.
+//! Request and session counters live in the engine. This module holds the metrics that the I/O
+//! driver records.
 //!
-//! Every reported value is measured. Keys for unsupported features are omitted, not reported as 0.
+//! No reported value is a placeholder: keys for unsupported features are omitted instead of being
+//! reported as 0.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -45,7 +47,8 @@ impl Default for Metrics {
         Self {
             rejected_connections: AtomicU64::new(0),
             handshake_timeouts: AtomicU64::new(0),
-            // ZooKeeper's default: warnings, session traces and client requests.
+            // ZooKeeper's default trace mask, which selects warnings, session traces and client
+            // requests.
             trace_mask: AtomicI64::new(306),
             port: AtomicI64::new(-1),
             fsync: Arc::default(),
@@ -116,7 +119,8 @@ pub(crate) fn mntr(shared: &Shared) -> Result<String, ShuttingDown> {
     line("version", &VERSION);
     line("server_state", &engine.mode());
     if let Some(quorum) = engine.quorum_counters() {
-        // A member only responds to `mntr` while serving, which implies the broadcast phase.
+        // A member responds to `mntr` only while it is serving clients, so it must be in the ZAB
+        // broadcast phase.
         let peer_state = match engine.mode() {
             "leader" => "leading - broadcast",
             "follower" => "following - broadcast",

@@ -54,7 +54,8 @@ impl Word {
         self == Self::Stmk
     }
 
-    /// Returns whether the command can produce large output or accesses the file system.
+    /// Returns whether the command is too slow for the poller thread, because it may produce a lot
+    /// of output or access the file system.
     fn is_slow(self) -> bool {
         use Word::*;
         matches!(self, Stat | Cons | Crst | Dirs | Dump | Wchc | Wchp | Mntr)
@@ -68,7 +69,7 @@ struct SlowCommand {
     word: Word,
 }
 
-/// Slow commands waiting to run. Holds at most one per connection.
+/// The queue of slow commands that are waiting to run. Each connection has at most one entry.
 #[derive(Debug, Default)]
 pub(crate) struct SlowCommandQueue {
     pending: Mutex<VecDeque<SlowCommand>>,
@@ -132,8 +133,8 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             Ok(Ok(Err(ShuttingDown))) => return,
             Ok(Err(error)) => std::panic::resume_unwind(error.into_panic()),
             Err(_) => {
-                // The job keeps the socket alive until a thread becomes available, so shut it down
-                // explicitly.
+                // The queued job holds a handle to the socket until a thread becomes available.
+                // Shut the socket down explicitly so that the client does not have to wait.
                 conn.shutdown_socket();
                 let now = shared.clock.now();
                 if shared
@@ -150,8 +151,10 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// The reported version, starting with the Apache ZooKeeper release that this server emulates.
-/// Scripts parse this string.
+/// The version string in four-letter-word output.
+///
+/// Scripts parse this string, so it starts with the Apache ZooKeeper release that this server
+/// emulates.
 const VERSION: &str = concat!(
     "3.9.3-zk-server-lite-",
     env!("CARGO_PKG_VERSION"),

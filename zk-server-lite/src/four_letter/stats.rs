@@ -33,7 +33,8 @@ pub(super) fn stat(shared: &Shared) -> Result<String, ShuttingDown> {
 
 /// Returns the node count and the total size of paths and data, as Apache ZooKeeper reports them.
 ///
-/// Apache stores the root under two names and counts both.
+/// Apache ZooKeeper counts the root twice, because it stores the root under both `/` and the empty
+/// path.
 pub(super) fn node_count_and_size(tree: &DataTree) -> (usize, u64) {
     (tree.node_count() + 1, tree.data_size() + 1)
 }
@@ -74,8 +75,9 @@ fn connections(shared: &Shared) -> Result<Vec<ConnectionRow>, ShuttingDown> {
     })
 }
 
-/// Writes the part of a connection line shared by `stat` and `cons`, without the closing
-/// parenthesis.
+/// Writes the start of a connection's line, which is the same for `stat` and `cons`.
+///
+/// The caller must append the closing parenthesis.
 fn write_connection_prefix(conn: Option<&ConnHandle>, info: &ConnectionInfo, text: &mut String) {
     let peer = conn.map_or_else(String::new, |conn| conn.peer().to_string());
     // Java NIO `SelectionKey` interest ops: 1 = read, 4 = write.
@@ -125,8 +127,9 @@ pub(super) fn cons(shared: &Shared) -> Result<String, ShuttingDown> {
     Ok(text)
 }
 
-/// Returns the `hash` response. Unlike Apache ZooKeeper, which keeps a history of digests, it
-/// reports only the current one.
+/// Returns the `hash` response, which contains the current tree digest.
+///
+/// Unlike Apache ZooKeeper, this server does not keep a history of digests.
 pub(super) fn hash(shared: &Shared) -> Result<String, ShuttingDown> {
     let locked = shared.lock()?;
     let tree = locked.engine.tree();

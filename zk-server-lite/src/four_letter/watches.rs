@@ -27,8 +27,10 @@ fn watches(shared: &Shared) -> Result<Vec<(ConnId, SessionId, String)>, Shutting
     })
 }
 
-/// Escapes control characters. Watched paths are not validated, so a client could otherwise inject
-/// lines into the output.
+/// Escapes the control characters in `path`.
+///
+/// Watched paths are not validated, so without escaping a client could inject lines into the
+/// output.
 fn escape_control_chars(path: &str) -> String {
     let mut text = String::with_capacity(path.len());
     for char in path.chars() {
@@ -101,7 +103,8 @@ pub(super) fn dump(shared: &Shared) -> Result<String, ShuttingDown> {
             deadline.since(now).as_millis() as i64 - now.since(deadline).as_millis() as i64;
         super::conf::java_date(wall + remaining_ms)
     };
-    // Connections have no separate expiry here, so list them under their session's deadline.
+    // Unlike in Apache ZooKeeper, connections have no expiry time of their own, so list each one
+    // under its session's deadline.
     let mut sessions: BTreeMap<Time, Vec<String>> = BTreeMap::new();
     let mut connections: BTreeMap<Time, Vec<String>> = BTreeMap::new();
     for (session, deadline, peer) in session_expiries(shared)? {
@@ -119,7 +122,8 @@ pub(super) fn dump(shared: &Shared) -> Result<String, ShuttingDown> {
         let title = "SessionTracker dump:\nSession Sets";
         write_expiry_sets(title, &sessions, date, &mut text);
     } else {
-        // Only the leader tracks deadlines, so use the format of Apache ZooKeeper's learners.
+        // Only the leader tracks session deadlines. List the timeouts instead, as Apache
+        // ZooKeeper's followers and observers do.
         let sessions = shared.sessions()?;
         let count = sessions.len();
         let _ = writeln!(text, "SessionTracker dump:\nGlobal Sessions({count}):");

@@ -14,7 +14,8 @@ const DEFAULT_BACKLOG: i32 = 1024;
 pub(crate) struct BoundPort(Socket);
 
 impl BoundPort {
-    /// Binds to `address` with `SO_REUSEADDR`, so that a restart need not wait for old connections.
+    /// Binds to `address` with `SO_REUSEADDR`, so that a restarted server does not have to wait for
+    /// old connections to leave `TIME_WAIT`.
     ///
     /// As in Java, the IPv4 wildcard address also accepts IPv6 connections if IPv6 is available.
     pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
@@ -38,7 +39,8 @@ impl BoundPort {
     }
 }
 
-/// Returns whether a bind failed because of the port, as opposed to missing IPv6 support.
+/// Returns whether a bind failed because the port is in use or not permitted, rather than because
+/// IPv6 is unavailable.
 fn is_port_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -74,16 +76,17 @@ impl Listener {
 impl Drop for Listener {
     /// Stops listening even if the descriptor has been duplicated.
     ///
-    /// A child process briefly inherits every socket while it is being spawned, which would
-    /// otherwise keep the server from restarting on the same port.
+    /// While a child process is being spawned, it briefly holds a copy of every socket. If that
+    /// copy kept listening, the server could not restart on the same port.
     fn drop(&mut self) {
-        // Some platforms reject this call. There, listening stops when the last duplicate is
-        // closed.
+        // Some platforms do not support shutting down a listening socket. On those platforms,
+        // listening stops when the last duplicate is closed.
         let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
     }
 }
 
-/// Returns whether an accept error affects only that connection and not the listener.
+/// Returns whether an `accept` error affects only the incoming connection and leaves the listener
+/// usable.
 pub(super) fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),

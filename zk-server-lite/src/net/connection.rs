@@ -2,9 +2,9 @@
 //!
 //! A connection starts with either a four-letter word or a session handshake followed by requests.
 //!
-//! The poller reads into a buffer shared by all connections and passes the complete requests to the
-//! engine as a batch. Requests that the engine cannot accept yet stay with the connection, and
-//! reading pauses until they are handled. An idle connection therefore holds no buffer.
+//! The poller reads into a buffer shared by all connections, so an idle connection needs no buffer.
+//! It passes the complete requests to the engine as a batch. If the engine cannot accept some of
+//! them yet, the connection stores them and is not read until they have been handled.
 
 use std::collections::VecDeque;
 use std::io;
@@ -66,7 +66,8 @@ struct PendingInput {
     frames: VecDeque<Bytes>,
     /// The start of an incomplete frame.
     partial: BytesMut,
-    /// An invalid frame length that follows `frames`. Closes the connection once they are handled.
+    /// The error from an invalid frame length received after `frames`. The connection is closed
+    /// once those frames have been handled.
     frame_error: Option<FrameError>,
 }
 
@@ -78,7 +79,7 @@ pub(super) struct Connection {
     pub(super) stage: Stage,
     /// Whether the socket may have data to read.
     pub(super) readable: bool,
-    /// Whether the client has shut down its write side. If so, keep reading until EOF.
+    /// Whether the client has shut down its write side. If so, the poller keeps reading until EOF.
     pub(super) read_closed: bool,
     /// Whether the connection is in the poller's ready queue.
     pub(super) queued: bool,
@@ -87,7 +88,8 @@ pub(super) struct Connection {
 /// Buffers that the poller lends to each connection while processing it.
 #[derive(Debug)]
 pub(super) struct Buffers {
-    /// The target of socket reads. Its contents are then appended to any partial frame.
+    /// The buffer that socket reads go into. Its contents are then appended to the connection's
+    /// partial frame, if there is one.
     pub(super) read_buf: Box<[u8]>,
     pub(super) scratch: Scratch,
 }
@@ -115,8 +117,8 @@ impl Connection {
             self.readable = true;
         }
         if self.handle.is_blocked() {
-            // Retry even without a writable event, since sockets do not report small amounts of
-            // space.
+            // Retry even without a writable event, because a socket does not become writable when
+            // only a little buffer space is freed.
             self.handle.retry_flush();
             shared.pull_output(&self.handle)?;
         }
@@ -168,7 +170,8 @@ impl Connection {
                 return Ok(NextStep::Remove);
             }
         };
-        // A pipe registers its waker only when a read finds it empty.
+        // Keep reading an in-memory pipe after a short read, because it registers its waker only
+        // when a read finds it empty.
         let short_read_drains = SHORT_READ_DRAINS_SOCKET && !self.handle.is_pipe();
         if short_read_drains && bytes_read < buffers.read_buf.len() && !self.read_closed {
             self.readable = false;
@@ -218,8 +221,8 @@ impl Connection {
         let decoder = FrameDecoder::new(shared.config.jute_max_buffer);
         let decoded = decode_frames(decoder, &mut bytes, &mut buffers.scratch.frames);
         let has_frames = !buffers.scratch.frames.is_empty();
-        // Report pipelining now, because the handshake could complete before the engine receives
-        // the next frame.
+        // Notify the engine now if the client has pipelined requests after its connect request. The
+        // handshake could complete before the engine receives the next frame.
         let may_be_pipelined = match self.stage {
             Stage::Handshake => {
                 has_frames && (buffers.scratch.frames.len() > 1 || !bytes.is_empty())
@@ -303,7 +306,8 @@ impl Connection {
     }
 }
 
-/// The interpretation of a connection's first bytes.
+/// The result of parsing a connection's first bytes, which start either a four-letter word or a
+/// frame.
 enum Preamble {
     Incomplete,
     Word(Word, Option<i64>),

@@ -13,8 +13,8 @@ use crate::pipeline::ConnId;
 #[derive(Debug)]
 pub(super) struct DeadlineQueue {
     timeout: Duration,
-    /// Each entry includes the `ConnId`, because a poller index can be reused by another
-    /// connection.
+    /// The deadlines, oldest first. Each entry includes the `ConnId`, because its poller index may
+    /// be reused by another connection.
     entries: VecDeque<(Instant, PollerIndex, ConnId)>,
 }
 
@@ -28,7 +28,7 @@ impl DeadlineQueue {
 
     pub(super) fn add(&mut self, index: PollerIndex, conn_id: ConnId) {
         let now = Instant::now();
-        // A deadline that overflows `Instant` would never expire.
+        // Skip a deadline that overflows `Instant`, since it would never be reached.
         if let Some(deadline) = now.checked_add(self.timeout) {
             self.entries.push_back((deadline, index, conn_id));
         }

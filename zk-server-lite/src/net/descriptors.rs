@@ -2,18 +2,20 @@
 //!
 //! The server needs the reserve because failing to open the next log file is fatal.
 //!
-//! The OS always allocates the lowest free descriptor. If a new descriptor falls within the
-//! reserve, all lower ones are in use, either by connections or by the application that embeds the
+//! The reserve consists of the highest descriptor numbers below the process limit. The OS always
+//! allocates the lowest free number, so if a new descriptor falls within the reserve, all other
+//! descriptors are in use. They may be held by connections or by the application that embeds the
 //! server.
 
 use std::os::fd::{AsFd, AsRawFd};
 
 use rlimit::Resource;
 
-/// Enough for log files, snapshots, directory fsyncs and a purge, several times over.
+/// The number of file descriptors to reserve. This is several times what log files, snapshots,
+/// directory fsyncs and a purge need.
 const RESERVED_FDS: u64 = 32;
 
-/// The process's file descriptor limit, and the share of it that connections may not use.
+/// The process's file descriptor limit, and the number of descriptors that connections may not use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FdLimit {
     pub(super) total: u64,
@@ -23,7 +25,8 @@ pub(crate) struct FdLimit {
 impl FdLimit {
     /// Reads the current limit, which the embedding application may change at any time.
     pub(crate) fn current() -> Self {
-        // If the limit is unavailable, assume there is none. Exhaustion still makes the probe fail.
+        // If the limit cannot be read, assume there is none. `has_free_fd` still detects when the
+        // process runs out of descriptors.
         let (soft, _) = Resource::NOFILE
             .get()
             .unwrap_or((rlimit::INFINITY, rlimit::INFINITY));

@@ -28,12 +28,13 @@ use crate::driver::shutdown::{Failure, ShuttingDown};
 
 const READ_BUFFER_BYTES: usize = 128 << 10;
 const MAX_EVENTS_PER_POLL: usize = 1024;
-/// Limits accepts per iteration, so that existing connections are not starved.
+/// The maximum number of connections accepted per iteration, so that existing connections are not
+/// starved.
 const MAX_ACCEPTS_PER_POLL: usize = 64;
 /// Time allowed for a closing connection to flush its remaining output.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Backoff after a failed accept or a shortage of file descriptors. Ends early if a connection
-/// closes.
+/// How long to stop accepting connections after `accept` fails or file descriptors run low.
+/// Accepting resumes early if a connection closes.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const LISTENER: Token = Token(usize::MAX);
@@ -47,7 +48,9 @@ pub(crate) struct PreparedPoller {
 }
 
 impl PreparedPoller {
-    /// Creates a poller for an optional listener and returns it with its waker.
+    /// Creates a poller and the waker that other threads use to wake it.
+    ///
+    /// The poller accepts TCP connections only if a `listener` is given.
     pub(crate) fn new(mut listener: Option<Listener>) -> io::Result<(Self, PollWaker)> {
         let poll = Poll::new()?;
         let poll_waker = PollWaker::new(Waker::new(poll.registry(), WAKER)?);
@@ -92,7 +95,8 @@ struct Poller<'a> {
     listener: Option<Listener>,
     /// Whether the listener may have a pending connection.
     accept_ready: bool,
-    /// Accepting is suspended until this time, or until a connection closes.
+    /// The time at which to try accepting again after a failure. Cleared early if a connection
+    /// closes.
     accept_retry_at: Option<Instant>,
     connections: Vec<Option<Connection>>,
     free_indices: Vec<PollerIndex>,
@@ -179,8 +183,8 @@ impl Poller<'_> {
                         let closed = event.is_read_closed() || event.is_error();
                         connection.readable |= event.is_readable() || closed;
                         connection.read_closed |= closed;
-                        // Every new socket reports writability, which only matters if output is
-                        // blocked.
+                        // Ignore a writable event unless the connection has output waiting. Every
+                        // new socket reports one.
                         if connection.readable || connection.handle.is_blocked() {
                             enqueue(&mut self.ready, connection, index);
                         }
@@ -231,8 +235,8 @@ impl Poller<'_> {
         {
             self.free_indices.push(index);
             self.shared.remove_connection(&connection.handle)?;
-            // The descriptor is freed as soon as the last thread drops its handle, so try accepting
-            // again.
+            // Removing a connection frees its file descriptor once all threads have dropped their
+            // handles, so try accepting again.
             if self.accept_retry_at.take().is_some() {
                 self.accept_ready = true;
             }
@@ -369,7 +373,7 @@ impl Poller<'_> {
         let peer = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
         let transport = Transport::pipe(pipe, Arc::clone(&self.shared.poll_waker), index);
         self.admit(peer, index, transport)?;
-        // The pipe's waker is not registered until the first read, so queue one.
+        // The pipe registers its waker on the first read, so queue the connection to be read.
         if let Some(Some(connection)) = self.connections.get_mut(index.0 as usize) {
             enqueue(&mut self.ready, connection, index);
         }
@@ -410,7 +414,7 @@ impl Poller<'_> {
     }
 }
 
-/// Blocks while an injected fault has the server paused.
+/// Blocks the thread while the server is paused by an injected fault.
 fn park_while_paused(shared: &Shared) {
     if shared.faults.is_paused() {
         shared.faults.on_poller_paused();

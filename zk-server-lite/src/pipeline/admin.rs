@@ -62,7 +62,7 @@ impl Latency {
 /// As in ZooKeeper, sizes are in bytes and exclude the length prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ResponseSize {
-    /// `None` until the first response is sent.
+    /// The last, minimum and maximum size, or `None` until the first response is sent.
     last_min_max: Option<(u64, u64, u64)>,
 }
 
@@ -108,8 +108,9 @@ pub struct Counters {
     pub auth_failed: u64,
     /// The number of container and TTL nodes that the server deleted.
     pub swept: u64,
-    /// The number of transactions after which the tree's digest differed from the leader's, plus
-    /// one for a mismatch during recovery.
+    /// The number of transactions after which the tree's digest differed from the leader's.
+    ///
+    /// A mismatch found during recovery also counts as one.
     pub digest_mismatches: u64,
     /// Request latency statistics.
     pub latency: Latency,
@@ -169,8 +170,9 @@ impl Engine {
 
     /// Resets the statistics of up to `max` connections (`crst`).
     ///
-    /// Starts after `last`, or at the first connection if `None`. Returns the cursor for the next
-    /// call, or `None` if no connections were left.
+    /// Starts after the connection `last`, or at the first connection if `last` is `None`. Returns
+    /// the value to pass as `last` in the next call, or `None` if there were no more connections to
+    /// reset.
     pub fn reset_connection_stats(&mut self, last: Option<ConnId>, max: usize) -> Option<ConnId> {
         let mut last_reset = None;
         for (conn, state) in self.replica.conns.range_mut(range_after(last)).take(max) {
@@ -284,7 +286,7 @@ impl Engine {
     }
 }
 
-/// Returns the range of keys greater than `last`, or the full range if `None`.
+/// Returns the range of keys greater than `last`, or the full range if `last` is `None`.
 pub(crate) fn range_after<T>(last: Option<T>) -> (Bound<T>, Bound<T>) {
     (
         last.map_or(Bound::Unbounded, Bound::Excluded),

@@ -1,14 +1,14 @@
 //! Scheduling of the engine's deferred work.
 //!
 //! Thousands of transactions can become durable at once, thousands of sessions can expire together,
-//! and every connection can watch the same node. Each call therefore handles only as much as its
-//! [`Budget`] allows. The driver calls [`run_pending`](Engine::run_pending) while
-//! [`has_pending`](Engine::has_pending) returns `true`, releasing the lock between calls. Only a
-//! single transaction or a single reply is never split.
+//! and every connection can watch the same node. Each engine call therefore does only as much work
+//! as its [`Budget`] allows. The driver calls [`run_pending`](Engine::run_pending) while
+//! [`has_pending`](Engine::has_pending) returns `true`, releasing the lock between calls. Any work
+//! can be spread over several calls, except for applying one transaction or encoding one reply.
 //!
-//! Requests that were waiting for a transaction are served before the next transaction is applied.
-//! Transactions come next, because clients are waiting for them. All other work gets a fixed share
-//! of each call, so that a steady stream of writes cannot starve it.
+//! The highest priority goes to requests that were waiting for a transaction that has now been
+//! applied. Applying further transactions comes second, because clients are waiting for them. All
+//! other work gets a fixed share of each call, so that a steady stream of writes cannot starve it.
 
 use std::collections::BTreeSet;
 
@@ -23,18 +23,18 @@ use super::{Budget, ConnId, Engine};
 use crate::session::tracker::Expiry;
 use crate::time::Time;
 
-/// Applying transactions pauses while more than this many watch events await delivery.
+/// The number of undelivered watch events above which the engine stops applying transactions.
 const MAX_UNDELIVERED_EVENTS: usize = 1 << 20;
-/// Applying transactions pauses while undelivered watch events exceed this size.
+/// The total size of undelivered watch events above which the engine stops applying transactions.
 const MAX_UNDELIVERED_EVENT_BYTES: usize = 16 << 20;
 
-/// Performs one step of a kind of work. Returns `false` if there was nothing to do.
+/// A function that performs one step of deferred work, or returns `false` if it has nothing to do.
 type StepFn = fn(&mut Engine, Time, i64) -> bool;
 
-/// Work that runs alongside applying transactions.
+/// The kinds of background work that are interleaved with applying transactions.
 ///
-/// Under sustained writes there is always another transaction to apply, so up to half of each
-/// budget goes to these steps, in equal shares.
+/// Under sustained writes there is always another transaction to apply. To avoid starvation, up to
+/// half of each budget is divided equally among these steps.
 const BACKGROUND_STEPS: [StepFn; 8] = [
     |engine, now, _| engine.advance_expiry_scan(now),
     |engine, _, _| engine.resume_next_set_watches(),
@@ -90,7 +90,7 @@ impl Engine {
     /// Applies all committed transactions and finishes the work that they cause, ignoring the work
     /// limit.
     ///
-    /// Intended for when no clients are waiting on the engine.
+    /// This can take a long time, so call it only when no clients are waiting on the engine.
     pub fn drain_committed(&mut self, now: Time) {
         while self.advance_committed(now) {}
     }
@@ -156,7 +156,8 @@ impl Engine {
         let Some(next) = self.next_durable_txn() else {
             return false;
         };
-        // Finish the connection's earlier setWatches first. It must not observe this write.
+        // If the writer's connection has an earlier setWatches request in progress, finish that
+        // request first so that it does not observe this write.
         if !self.replica.pending_set_watches.is_empty()
             && let ReplyTo::Request { conn, .. } = next.reply_to
             && self.replica.resume_set_watches(conn)
@@ -219,8 +220,8 @@ impl Engine {
 
     /// Performs one step of the session expiry scan.
     ///
-    /// The scan extends the sessions of paused connections, whose pings are not being read, before
-    /// it checks any deadlines.
+    /// The server does not read pings from paused connections, so the scan first extends their
+    /// sessions. Only then does it check the session deadlines.
     fn advance_expiry_scan(&mut self, now: Time) -> bool {
         let Some((started_at, last_conn)) = self.expiry_scan else {
             return false;
@@ -275,7 +276,7 @@ impl Engine {
 
     /// Closes a session that timed out or was forced to expire.
     ///
-    /// The client gets no notification other than its connection closing.
+    /// The client's connection is closed without any other notification.
     pub(super) fn close_expired_session(&mut self, session: SessionId, at: Timestamp) {
         self.replica.counters.expired_sessions += 1;
         if let Some(conn) = self.connection_of(session) {
@@ -286,7 +287,8 @@ impl Engine {
         }
     }
 
-    /// Continues closing the next session whose ephemeral nodes are being deleted in batches.
+    /// Proposes the next transaction for a closing session whose ephemeral nodes are being deleted
+    /// in batches.
     fn advance_session_close(&mut self, now: Time, wall_ms: i64) -> bool {
         let at = Timestamp { now, wall_ms };
         let prep = self.prep.as_mut();

@@ -71,8 +71,9 @@ impl Engine {
 
     /// Attaches `conn` to an existing session.
     ///
-    /// The password is checked first. Session ids are guessable, and a wrong password must not
-    /// disconnect the legitimate client, as it does in Apache ZooKeeper.
+    /// The password is checked before the session's current connection is closed. Session ids are
+    /// guessable, so a wrong password must not disconnect the legitimate client. Apache ZooKeeper
+    /// does disconnect the client in this case.
     fn reattach_session(
         &mut self,
         conn: ConnId,
@@ -94,7 +95,7 @@ impl Engine {
             self.replica.close(conn, CloseReason::SessionRejected);
             return;
         }
-        // Set the new owner first, so that closing the old connection does not detach the session.
+        // Attach the new connection first, so that closing the old one does not detach the session.
         let last_write = match self.replica.session_conns.insert(session, conn) {
             Some(old_conn) => {
                 let last_write = self

@@ -22,10 +22,11 @@ pub struct Database {
     extended_types: bool,
     /// Whether any node has been restored from a snapshot.
     has_nodes: bool,
-    /// The first zxid at which digests are comparable. Before it, the tree may be ahead of the
-    /// replay.
+    /// The first zxid at which digests can be verified. At earlier zxids, the fuzzy snapshot may
+    /// already contain changes that have not been replayed yet.
     verify_digests_from: Option<Zxid>,
-    /// The snapshot's digest and the later zxid at which the tree must match it.
+    /// The digest stored in the snapshot and the zxid that it applies to. It is verified when
+    /// replay reaches that zxid.
     expected_digest: Option<(Zxid, u64)>,
     first_mismatch: Option<Zxid>,
 }
@@ -65,7 +66,8 @@ impl Database {
 
     /// Restores a session from a snapshot.
     pub fn restore_session(&mut self, id: SessionId, timeout_ms: i32) {
-        // Session 0 is the owner of all non-ephemeral nodes, so closing it could delete them.
+        // Ignore session 0. Non-ephemeral nodes have 0 as their owner, so closing such a session
+        // could delete them.
         if id != SessionId(0) {
             self.sessions.insert(id, timeout_ms);
         }
@@ -137,9 +139,10 @@ impl Database {
                 .is_some_and(|from| header.zxid >= from)
         {
             let digest = digest.tree_digest.cast_unsigned();
-            // Apache ZooKeeper updates the digest block only after applying a transaction, so its
-            // snapshot can contain part of the next one. If that transaction's digest matches, the
-            // snapshot was fine.
+            // Apache ZooKeeper updates a snapshot's digest only after a transaction has been
+            // applied, so the snapshot can already contain part of the next transaction. If the
+            // digest matches after replaying that transaction, the earlier mismatch was a false
+            // alarm.
             if self.verify_digests_from == Some(previous) && digest == self.tree.digest() {
                 self.first_mismatch = None;
             }
@@ -149,16 +152,18 @@ impl Database {
 
     /// Finishes recovery on a standalone server.
     ///
-    /// Returns `true` if the state now differs from what the snapshot and log produce. The caller
-    /// must then write a snapshot before logging any more transactions.
+    /// This repairs the state in two ways:
     ///
     /// * Ephemeral nodes whose session no longer exists are deleted.
     /// * The last zxid advances to the highest zxid in any node. A fuzzy snapshot can be ahead of
     ///   the zxid in its file name, and the log that covers the difference may be lost
     ///   (`forceSync=no`, deleted files). Reusing a zxid would break client guarantees; for
-    ///   example, a lock's fencing token could go backward. Ensemble members must not do this,
-    ///   because changes beyond their log may never have been committed and only the leader can
-    ///   decide.
+    ///   example, a lock's fencing token could go backward. Ensemble members must not advance the
+    ///   zxid, because changes that are not in their log may never have been committed. Only the
+    ///   leader can decide whether to keep those changes.
+    ///
+    /// Returns `true` if the state now differs from what the snapshot and log produce. The caller
+    /// must then write a snapshot before logging any more transactions.
     pub fn finish_standalone_recovery(&mut self) -> bool {
         let was_ahead = self.tree.advance_to_max_restored_zxid();
         let changed = self
@@ -216,8 +221,11 @@ mod tests {
         tree.digest()
     }
 
-    /// Loads `snapshot.1`, whose digest block names transaction 1 but whose tree already reflects
-    /// transaction 2. Then replays transactions 2, 3, ... with `digests`.
+    /// Replays transactions over a fuzzy snapshot and returns the zxid of the first digest
+    /// mismatch.
+    ///
+    /// The snapshot's digest is for transaction 1, but its tree already reflects transaction 2.
+    /// `digests` holds the logged digests of transactions 2, 3, and so on.
     fn mismatch_after_replay(digests: &[Option<u64>]) -> Option<Zxid> {
         let mut database = Database::for_restore(true);
         database.restore_node(&root_after(2)).unwrap();

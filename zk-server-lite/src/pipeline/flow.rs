@@ -19,9 +19,10 @@ use super::replica::conn::Conn;
 use super::{ConnId, Engine};
 use crate::time::Time;
 
-/// Total size of outstanding transactions above which busy connections are paused.
+/// The total size of outstanding transactions above which the server pauses connections that have a
+/// request in flight.
 const MAX_OUTSTANDING_BYTES: usize = 64 << 20;
-/// Total size of a connection's queued reads above which it is paused.
+/// The total size of a connection's queued reads above which the connection is paused.
 const MAX_QUEUED_BYTES: usize = 4 << 20;
 /// Estimated size of a reply, excluding its path and data.
 const REPLY_OVERHEAD_BYTES: usize = 128;
@@ -40,12 +41,12 @@ pub(super) enum PauseReason {
     NoLeader,
     /// The client is not reading its replies fast enough.
     ///
-    /// The session stays alive as long as the client makes progress, which shows as the full socket
-    /// accepting more data.
+    /// The session stays alive as long as the client keeps reading. The server detects this when
+    /// the socket accepts more data after being full.
     OutputFull,
 }
 
-/// The server-wide inputs to the decision whether to accept a connection's next request.
+/// The server-wide limits and state that determine whether a connection's next request is accepted.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FlowLimits {
     window_bytes: usize,
@@ -53,7 +54,7 @@ pub(super) struct FlowLimits {
     max_requests: usize,
     /// Whether the server is so busy that connections with a request in flight must wait.
     is_overloaded: bool,
-    /// `false` on a member that has no leader.
+    /// Whether the server is serving clients. `false` on an ensemble member that has no leader.
     is_serving: bool,
 }
 
@@ -77,8 +78,8 @@ impl FlowLimits {
         if self.is_overloaded {
             return Some(PauseReason::ServerOverloaded);
         }
-        // Ready requests are served before the next transaction is applied. Accepting more while
-        // some are queued could starve writes.
+        // Also pause while a queued request is ready to be served. Such requests take priority over
+        // applying transactions, so accepting more of them could starve writes.
         let full = queue.has_ready_request()
             || queue.len() > self.max_requests
             || queue.bytes() > MAX_QUEUED_BYTES
@@ -99,8 +100,9 @@ impl Engine {
 
     /// Returns whether the driver should keep reading from `conn`.
     ///
-    /// After returning `false`, the engine marks the connection dirty when it lifts the pause.
-    /// Draining the output can also lift it, so the driver should check again after doing that.
+    /// If this returns `false`, the engine marks the connection dirty once reading can resume.
+    /// Sending the connection's output can also allow reading to resume, so the driver should check
+    /// again after sending.
     pub fn can_read(&mut self, conn: ConnId) -> bool {
         let limits = self.flow_limits();
         let Some(state) = self.replica.conns.get(&conn) else {
@@ -132,10 +134,12 @@ impl Engine {
         }
     }
 
-    /// Returns the connections paused by unsent output, starting after `last` if given.
+    /// Returns the connections that are paused because of unsent output, starting after `last` if
+    /// given.
     ///
-    /// Sockets only report writability once there is plenty of space, so the driver retries these
-    /// connections on every tick. Even a slow reader's small progress keeps its session alive.
+    /// A socket only becomes writable once it has plenty of free space, so the driver retries
+    /// writing to these connections on every tick. This lets even a very slow reader keep its
+    /// session alive.
     pub fn paused_by_output(&self, last: Option<ConnId>) -> impl Iterator<Item = ConnId> {
         self.replica
             .paused_by_output
@@ -143,7 +147,8 @@ impl Engine {
             .copied()
     }
 
-    /// Returns whether outstanding requests exceed the limits at which busy connections are paused.
+    /// Returns whether the number or total size of outstanding requests exceeds the server-wide
+    /// limit.
     pub(super) fn is_overloaded(&self) -> bool {
         let exceeds_limit = |load: &Load| {
             load.count > self.config.global_outstanding_limit || load.bytes > MAX_OUTSTANDING_BYTES
@@ -157,9 +162,9 @@ impl Engine {
 
     /// Estimates the maximum reply size of a read that is queued after earlier writes.
     ///
-    /// A read with no known bound reserves the entire window, so later requests wait for its reply.
-    /// For getData, the bound is the largest of the node's current data and the data of its
-    /// outstanding transactions.
+    /// If the size has no known bound, the read reserves the connection's entire reply window, so
+    /// later requests wait for its reply. For getData, the bound is the largest data size that the
+    /// node has now or after any outstanding transaction.
     pub(super) fn estimate_read_reply_len(
         &self,
         header: RequestHeader,
@@ -196,7 +201,8 @@ impl Engine {
 
     /// Returns the largest data length in any outstanding transaction.
     ///
-    /// Learners do not know it and return 0, so a reply can occasionally exceed its estimate.
+    /// Followers and observers do not have this information and return 0, so their replies can
+    /// occasionally exceed the estimate.
     fn max_pending_data_len(&self) -> usize {
         let prep = self.prep.as_ref();
         prep.map_or(0, |prep| prep.changes.max_data_len_overall())
@@ -231,11 +237,12 @@ impl Engine {
 
 /// Estimates the maximum reply size of a write.
 ///
-/// A multi can return about 80 bytes for a 20-byte operation.
+/// The reply to a multi can be four times the size of the request, because a 20-byte operation can
+/// have a result of about 80 bytes.
 pub(super) fn estimate_write_reply_len(header: RequestHeader, frame_len: usize) -> usize {
     match header.op {
         OpCode::MULTI => REPLY_OVERHEAD_BYTES + 4 * frame_len,
-        // Paths in replies are already bounded by the limit on outstanding bytes.
+        // Ignore the path in the reply. The limit on outstanding bytes already bounds its size.
         _ => REPLY_OVERHEAD_BYTES,
     }
 }

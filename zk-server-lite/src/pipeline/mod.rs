@@ -1,6 +1,6 @@
 //! The engine, which implements request processing without I/O, clocks or threads.
 //!
-//! The driver reports events to the engine:
+//! The driver, which owns the sockets and the log, reports events to the engine:
 //!
 //! * [`attach`](Engine::attach) and [`detach`](Engine::detach) when a connection opens or closes.
 //! * [`handle_frame`](Engine::handle_frame) when a client sends a request.
@@ -14,7 +14,7 @@
 //! * For each connection from [`take_dirty`](Engine::take_dirty), it sends the
 //!   [`output`](Engine::output), closes the connection if it has a
 //!   [`close_reason`](Engine::close_reason), and reads only while [`can_read`](Engine::can_read)
-//!   returns `true`. It reports output that it could not send with
+//!   returns `true`. If some output cannot be sent, it calls
 //!   [`set_unsent_bytes`](Engine::set_unsent_bytes).
 //!
 //! Each call does a bounded amount of work. The driver must keep calling
@@ -23,9 +23,9 @@
 //! The engine has two stages. `Prep` turns writes into transactions by validating them against the
 //! tree and all earlier writes, and assigning the next zxid. As in Apache ZooKeeper, a rejected
 //! write also becomes a transaction. Once a transaction is committed, `Replica` applies it to the
-//! tree and sends the reply. The replica also serves reads, immediately unless earlier requests on
-//! the same connection are still pending. Every ensemble member has a `Replica`, but only the
-//! leader has a `Prep`. This module routes requests between the two and schedules their work.
+//! tree and sends the reply. The replica also serves reads. A read waits only for earlier requests
+//! on the same connection. Every ensemble member has a `Replica`, but only the leader has a `Prep`.
+//! This module routes requests between the two stages and schedules their work.
 //!
 //! # Invariants
 //!
@@ -112,13 +112,14 @@ pub struct EngineConfig {
     pub super_digest: Option<Secret>,
     /// Whether digest authentication is enabled (`DigestAuthenticationProvider.enabled`).
     pub digest_auth: bool,
-    /// The number of outstanding requests above which the server stops reading from busy
-    /// connections (`globalOutstandingLimit`).
+    /// The limit on outstanding requests (`globalOutstandingLimit`). Above it, the server stops
+    /// reading from connections that already have a request in flight.
     pub global_outstanding_limit: usize,
     /// The number of bytes of watch events that may queue up for a slow client before it is
     /// disconnected.
     pub max_unsent_bytes: usize,
-    /// The maximum transaction size. Apache ZooKeeper could not read a larger one from the log.
+    /// The maximum transaction size in bytes. Apache ZooKeeper would be unable to read a larger
+    /// transaction from the log.
     pub max_txn_bytes: usize,
     /// The interval between scans for expired container and TTL nodes
     /// (`znode.container.checkIntervalMs`).
@@ -126,11 +127,11 @@ pub struct EngineConfig {
     /// The rate limit for deleting container and TTL nodes (`znode.container.maxPerMinute`).
     pub container_max_per_minute: u32,
     /// The age at which a container that never had children is deleted
-    /// (`znode.container.maxNeverUsedIntervalMs`). Zero disables this.
+    /// (`znode.container.maxNeverUsedIntervalMs`). If zero, such containers are never deleted.
     pub container_max_never_used: Duration,
-    /// The data directory's secret, from which session passwords are derived.
+    /// The secret from which session passwords are derived. Each data directory has its own.
     ///
-    /// With `None`, the server uses Apache ZooKeeper's passwords, which anyone can compute.
+    /// If `None`, passwords are derived as in Apache ZooKeeper, so anyone can compute them.
     pub secret: Option<Secret>,
     /// The amount of work that a call does before deferring the rest to [`Engine::run_pending`].
     pub work_limit: Work,
@@ -169,14 +170,15 @@ impl Default for EngineConfig {
 pub struct Engine {
     config: Arc<EngineConfig>,
     replica: Replica,
-    /// Present on a leader or a standalone server.
+    /// The prep stage. Only a leader or a standalone server has one.
     prep: Option<Prep>,
-    /// `None` on a standalone server.
+    /// The ensemble state, or `None` on a standalone server.
     quorum: Option<Box<Quorum>>,
     /// The last zxid that is durable in the log.
     last_durable_zxid: Zxid,
-    /// The session expiry scan in progress, if any. Holds its start time and the last paused
-    /// connection whose session it extended.
+    /// The progress of the current session expiry scan, if one is running.
+    ///
+    /// Holds the scan's start time and the last paused connection that it has visited.
     expiry_scan: Option<(Time, Option<ConnId>)>,
 }
 
@@ -244,8 +246,9 @@ impl Engine {
 
     /// Marks all transactions through `up_to` as durable and starts applying them.
     ///
-    /// Any that exceed the work limit are left for [`run_pending`](Self::run_pending); see
-    /// [`has_pending`](Self::has_pending).
+    /// If the work limit is reached, the remaining transactions are left for
+    /// [`run_pending`](Self::run_pending). Use [`has_pending`](Self::has_pending) to check for
+    /// them.
     pub fn on_persisted(&mut self, up_to: Zxid, now: Time) {
         debug_assert!(
             (self.prep.as_ref()).is_none_or(|prep| up_to <= prep.last_zxid()),
@@ -260,8 +263,8 @@ impl Engine {
     ///
     /// `wall_ms` is the wall-clock time in milliseconds, used for transaction timestamps.
     pub fn tick(&mut self, now: Time, wall_ms: i64) {
-        // Learners scan too. They must touch the sessions of paused connections, or the leader
-        // would expire them.
+        // Followers and observers run the scan too. It touches the sessions of their paused
+        // connections, which the leader would otherwise expire.
         if self.prep.is_some() || self.is_serving() {
             self.expiry_scan.get_or_insert((now, None));
         }
@@ -309,7 +312,7 @@ impl Engine {
         }
     }
 
-    /// Collects the connections that have needed the driver's attention since the last call.
+    /// Appends to `into` the connections that have become dirty since the last call.
     ///
     /// A connection is dirty if it has new output, must be closed, or must pause or resume reading.
     pub fn take_dirty(&mut self, into: &mut Vec<ConnId>) {
@@ -318,13 +321,15 @@ impl Engine {
 
     /// Returns a connection's output buffer.
     ///
-    /// The driver should leave output that it cannot send in this buffer, where its size is
-    /// bounded.
+    /// If the driver cannot send the output yet, it should leave the output in this buffer, because
+    /// the engine limits the buffer's size.
     pub fn output(&mut self, conn: ConnId) -> Option<&mut BytesMut> {
         self.replica.output(conn)
     }
 
-    /// Returns the reason to close a connection once its output is flushed, if there is one.
+    /// Returns why a connection must be closed, or `None` if it should stay open.
+    ///
+    /// The driver should flush the connection's output before closing it.
     #[must_use]
     pub fn close_reason(&self, conn: ConnId) -> Option<CloseReason> {
         self.replica
@@ -353,7 +358,8 @@ impl Engine {
         self.sessions_after(None)
     }
 
-    /// Returns the [`sessions`](Self::sessions) with an id greater than `last`, or all if `None`.
+    /// Returns the [`sessions`](Self::sessions) with an id greater than `last`, or all sessions if
+    /// `last` is `None`.
     pub fn sessions_after(
         &self,
         last: Option<SessionId>,

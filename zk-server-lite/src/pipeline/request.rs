@@ -15,11 +15,12 @@ use crate::time::Time;
 impl Engine {
     /// Handles one frame from a connection.
     ///
-    /// Any input is safe to pass. The engine replies, queues the request or closes the connection.
+    /// The frame may contain arbitrary bytes. The engine replies, queues the request or closes the
+    /// connection.
     ///
-    /// Returns `false` if the engine cannot accept the frame yet. The driver must then pass it
-    /// again, before any later frame from that connection, once [`can_read`](Self::can_read)
-    /// returns `true`.
+    /// Returns `false` if the engine cannot accept the frame yet. The driver must then wait until
+    /// [`can_read`](Self::can_read) returns `true` and pass the same frame again, before any later
+    /// frame from that connection.
     #[must_use = "a frame that was not accepted must be passed again or it is lost"]
     pub fn handle_frame(&mut self, conn: ConnId, frame: &Bytes, now: Time, wall_ms: i64) -> bool {
         let accepted = self.try_handle_frame(conn, frame, now, wall_ms);
@@ -27,10 +28,10 @@ impl Engine {
         accepted
     }
 
-    /// Reports that the driver has received bytes after the handshake that it has not passed on
-    /// yet.
+    /// Records that the client sent more data without waiting for the connect response.
     ///
-    /// Has no effect once the handshake has completed.
+    /// The driver calls this when it has received such data but has not passed it to the engine
+    /// yet. It has no effect once the handshake has completed.
     pub fn mark_pipelined(&mut self, conn: ConnId) {
         if let Some(state) = self.replica.conns.get_mut(&conn) {
             state.is_pipelined |= !state.connect_received || state.is_reattaching();
@@ -66,7 +67,8 @@ impl Engine {
             return true;
         };
         let (timeout_ms, Some(session)) = (state.timeout_ms, state.session()) else {
-            // The handshake was rejected. A session that is still being created already has an id.
+            // No session id means that the handshake was rejected. A session that is still being
+            // created already has an id.
             return true;
         };
         if let Some(prep) = &mut self.prep {
@@ -90,8 +92,8 @@ impl Engine {
                     close: None,
                 },
             ),
-            // Never forward this. An Apache ZooKeeper 3.9 leader would execute it without any ACL
-            // check (CVE-2026-79993).
+            // Never forward a client's deleteContainer. An Apache ZooKeeper 3.9 leader would
+            // execute it without any ACL check (CVE-2026-79993).
             OpCode::DELETE_CONTAINER if !is_standalone => replica.reply_in_order(
                 conn,
                 ImmediateReply {
@@ -167,7 +169,8 @@ impl Engine {
         let state = self.replica.conns.get(&conn);
         if let Some(session) = state.and_then(|state| state.session()) {
             let prep = self.prep.as_ref();
-            // A learner only finds out that a session has ended from its closeSession transaction.
+            // A follower or observer treats a session as alive until it applies the session's
+            // closeSession transaction.
             let is_session_alive = prep.is_none_or(|prep| prep.tracker.is_alive(session));
             self.replica
                 .handle_read(conn, frame, is_session_alive, received, now);

@@ -28,7 +28,9 @@ impl Work {
         }
     }
 
-    /// Returns one of `count` equal shares, at least 1 in each dimension to guarantee progress.
+    /// Divides this amount into `count` equal shares and returns one share.
+    ///
+    /// A share has at least one item and one byte, which guarantees progress.
     pub(crate) fn divided_by(self, count: u64) -> Self {
         Self {
             items: (self.items / count).max(1),
@@ -41,10 +43,11 @@ impl Work {
         self.bytes += bytes as u64;
     }
 
-    /// Accounts for checking `ids` identities against an ACL, which can have tens of thousands of
-    /// entries.
+    /// Adds the cost of checking `ids` identities against an ACL with `entries` entries.
+    ///
+    /// An ACL can have tens of thousands of entries.
     pub(crate) const fn add_acl_check(&mut self, entries: usize, ids: usize) {
-        // The fixed per-entry cost covers `ip` entries, which are several times slower to check.
+        // The constant 8 allows for `ip` entries, which are several times slower to check.
         self.items += (entries * (ids + 8) / 200) as u64;
     }
 }
@@ -60,15 +63,16 @@ impl std::ops::Add for Work {
     }
 }
 
-/// Work limit above which a single request is rejected.
+/// The maximum number of work items per request. A request that needs more is rejected.
 ///
-/// Requests are never split, and each small operation in a multi can force a scan of a
-/// megabyte-sized ACL.
+/// A limit is needed because a request cannot be split across batches, and each small operation in
+/// a multi can force a scan of a megabyte-sized ACL.
 pub(crate) const MAX_WORK_ITEMS_PER_REQUEST: u64 = 100_000;
 
 /// A limit on one batch of work.
 ///
-/// The budget is spent once the engine's [`Work`] has grown by the limit in either items or bytes.
+/// The budget is spent once either the items or the bytes in the engine's [`Work`] total have
+/// increased by their limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Budget {
     end: Work,

@@ -147,9 +147,9 @@ impl ZkServerBuilder {
         }
     }
 
-    /// Stores the data directory on a simulated disk, for this crate's fault injection tests.
+    /// Places the data directory on a simulated disk, for this crate's fault injection tests.
     ///
-    /// Only the directory lock is a real file.
+    /// Only the directory's lock file is created on the real file system.
     #[cfg(feature = "unstable-internals")]
     pub fn on_disk(mut self, disk: Arc<dyn Disk>) -> Self {
         self.disk = disk;
@@ -160,7 +160,7 @@ impl ZkServerBuilder {
         Duration::from_millis(u64::from(self.config.tick_ms))
     }
 
-    /// Binds the client port early, for callers that need its number before the server starts.
+    /// Binds the client port early, for callers that need the port number before the server starts.
     ///
     /// Returns `None` if the server has no port.
     pub(crate) fn bind_port(&self) -> Result<Option<BoundPort>, StartError> {
@@ -198,8 +198,8 @@ impl ZkServerBuilder {
             tracing::warn!(
                 min_session_timeout_ms = min_timeout_ms,
                 tick_ms = self.config.tick_ms,
-                "minSessionTimeout is less than two ticks; with sessions this short, a partitioned \
-                 lock holder may overlap with the next holder"
+                "minSessionTimeout is less than two ticks; with a timeout this short, a \
+                 partitioned client may still be using a lock after another client has acquired it"
             );
         }
         let peer = match &self.config.ensemble {

@@ -91,7 +91,9 @@ impl AsyncWrite for InProcessStream {
     }
 }
 
-/// A handle to the server that accepts new in-process connections. It is updated on restart.
+/// A handle to whichever server instance currently accepts in-process connections.
+///
+/// A restart points the handle at the new instance.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CurrentServer(Arc<Mutex<Weak<Shared>>>);
 

@@ -67,15 +67,18 @@ pub(super) async fn launch(
     }
 }
 
-/// The handles that the server thread returns once it is ready. If the caller is no longer waiting
-/// for them, the server stops.
+/// The handles that the server thread sends to [`launch`] once the server is ready.
+///
+/// If the `launch` future has already been dropped, the server stops.
 #[derive(Debug)]
 struct Started {
     shared: Arc<Shared>,
     address: Option<SocketAddr>,
 }
 
-/// Runs the server until shutdown. Returns the state of an in-memory server, for a later restart.
+/// Runs the server until shutdown.
+///
+/// For an in-memory server, returns the state needed to restart it.
 fn run(
     config: ServerConfig,
     port: Option<BoundPort>,
@@ -163,7 +166,7 @@ fn run(
     // already shut the server down.
     shared.poll_waker.wake();
     let _ = poller_thread.join();
-    // Persist the submitted writes and reply to them while the sockets are still open.
+    // Persist pending writes and send their replies while the sockets are still open.
     if let Some(store) = &mut store {
         store.stop(&shared);
     }

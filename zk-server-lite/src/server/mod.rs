@@ -61,7 +61,7 @@ pub struct ZkServer {
     disk: Arc<dyn Disk>,
     thread: Option<JoinHandle<Option<MemoryState>>>,
     exit_rx: Option<oneshot::Receiver<()>>,
-    /// The ensemble membership, or `None` for a standalone server.
+    /// This server's configuration as an ensemble member, or `None` for a standalone server.
     peer: Option<Box<QuorumPeer>>,
     current: CurrentServer,
 }
@@ -223,7 +223,8 @@ impl ZkServer {
 
     /// Delays replies to requests that match `filter` until the fault is [cleared](Fault::clear).
     ///
-    /// Anything sent on the same connection after a delayed reply waits for that reply.
+    /// Messages stay in order, so a delayed reply also holds back later messages on the same
+    /// connection.
     pub fn delay_replies(&self, filter: impl Into<RequestFilter>, delay: Duration) -> Fault {
         self.shared().delay_replies(filter.into(), delay)
     }
@@ -252,22 +253,23 @@ impl ZkServer {
         self.shared().pause(None)
     }
 
-    /// Partitions one session from the server until [`resume`](Self::resume).
+    /// Partitions one session from the server until [`resume`](Self::resume) is called.
     ///
-    /// The server neither reads from nor writes to the session's connections, including new ones.
-    /// Other clients are unaffected. The session expires at the first server tick after its
-    /// timeout, so up to [one tick](ZkServerBuilder::tick_time) late.
+    /// The server stops reading from and writing to the session's connections, including new ones.
+    /// Other clients are unaffected. The session expires at the first server tick after its timeout
+    /// elapses, which can be up to [one tick](ZkServerBuilder::tick_time) later.
     ///
-    /// The fault ends with the session: if the client reconnects with a new session, it is served
-    /// normally. Use [`network`](Self::network) to partition a client for longer.
+    /// The fault applies only to this session: if the client reconnects with a new session, it is
+    /// served normally. Use [`network`](Self::network) to keep a client partitioned across
+    /// sessions.
     pub fn pause_session(&self, session: SessionId) -> Fault {
         self.shared().pause(Some(session))
     }
 
     /// Undoes [`pause`](Self::pause) and [`pause_session`](Self::pause_session).
     ///
-    /// After `pause`, no session expires for one more tick, so that the server can read queued
-    /// pings first.
+    /// When resuming from `pause`, the server waits one tick before expiring any sessions, so that
+    /// it can first read the pings that arrived during the pause.
     pub fn resume(&self) {
         self.shared().resume();
     }
@@ -313,7 +315,7 @@ impl ZkServer {
         self.shut_down(true).await
     }
 
-    /// Returns a handle that refers to this server and follows it across restarts.
+    /// Returns a handle to this server that stays valid across restarts.
     pub(crate) fn current(&self) -> CurrentServer {
         self.current.clone()
     }
@@ -329,7 +331,8 @@ impl ZkServer {
             }
             failure = shared.shutdown.failure();
             let shutdown_token = shared.shutdown.token().clone();
-            // The server thread can only take the engine out once it holds the last reference.
+            // Drop this reference before signaling shutdown. The server thread must hold the last
+            // reference in order to take ownership of the engine.
             drop(shared);
             shutdown_token.cancel();
         }

@@ -50,8 +50,8 @@ pub enum StartError {
     },
 }
 
-/// Delegates to `Display`, because `unwrap` and an error returned from `main` print the `Debug`
-/// form.
+/// Delegates to `Display` so that the message stays readable when the error is unwrapped or
+/// returned from `main`.
 impl fmt::Debug for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -75,7 +75,7 @@ pub(super) struct PreparedServer {
     pub(super) shared: Arc<Shared>,
     pub(super) address: Option<SocketAddr>,
     pub(super) poller: poller::PreparedPoller,
-    /// The session secret of an in-memory server, which has no data directory to store it in.
+    /// The session secret of an in-memory server, kept here because there is no data directory.
     pub(super) secret: Option<Secret>,
     pub(super) store: Option<StandaloneStore>,
     /// The background threads of an ensemble member.
@@ -107,8 +107,8 @@ pub(super) fn prepare(
     let (poller, poll_waker) = poller::PreparedPoller::new(listener)
         .map_err(StartError::system("create the socket poller"))?;
     let clock = Clock::new();
-    // Do not seed from the clock, which can repeat on a machine without a real-time clock or after
-    // a VM is restored.
+    // Use a random seed rather than the current time, which can repeat if the machine has no
+    // real-time clock or is a restored VM.
     let session_id_seed =
         getrandom::u64().map_err(StartError::system("generate a random session id seed"))?;
     if let (Some(peer), Some(dir)) = (peer, config.data_dir.clone()) {
@@ -157,8 +157,8 @@ pub(super) fn prepare(
         shared
     };
     if let Some(dir) = config.data_dir.clone() {
-        // Log before opening, so that an operator who finds data missing or gets an error can see
-        // which paths were used.
+        // Log the paths before opening them, to help an operator diagnose missing data or a startup
+        // error.
         let log_dir = config.data_log_dir.as_ref().unwrap_or(&dir);
         tracing::info!(
             data_dir = %absolute(&dir).display(),

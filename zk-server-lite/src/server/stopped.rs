@@ -33,14 +33,16 @@ use crate::storage::Disk;
 /// ```
 pub struct StoppedServer {
     pub(super) config: ServerConfig,
-    /// The reserved port. `None` if the server had no port or it was taken before it could be
-    /// reserved, in which case a restart tries to bind it again.
+    /// The port reserved for the restart.
+    ///
+    /// This is `None` if the server had no port, or if another socket took the port before it could
+    /// be reserved. In the latter case, a restart tries to bind the port again.
     pub(super) port: Option<BoundPort>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) memory_state: Option<MemoryState>,
     pub(super) failure: Option<Failure>,
     pub(super) peer: Option<Box<QuorumPeer>>,
-    /// Lets existing connectors reach the restarted server.
+    /// The handle through which existing connectors will reach the restarted server.
     pub(super) current: CurrentServer,
 }
 
@@ -55,7 +57,7 @@ impl fmt::Debug for StoppedServer {
 }
 
 impl StoppedServer {
-    /// Returns the failure that brought the server down before it was stopped, if any.
+    /// Returns the cause of the failure if the server had already failed when it was stopped.
     #[must_use]
     pub fn failure(&self) -> Option<&Failure> {
         self.failure.as_ref()

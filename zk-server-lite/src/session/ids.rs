@@ -1,16 +1,18 @@
 //! Generation of unique session ids.
 //!
-//! If an id were reused, closing one session would delete the other's ephemeral nodes. The earlier
+//! If two sessions shared an id, closing one would delete the other's ephemeral nodes. The earlier
 //! client could also hijack the new session, because the password is derived from the id. To avoid
-//! collisions across restarts, each run starts at a random id out of 2^55. As in Apache ZooKeeper,
-//! the top byte is the server id, so ensemble members do not collide either.
+//! collisions across restarts, the server picks its first id at random from 2^55 values each time
+//! it starts. As in Apache ZooKeeper, the top byte is the server id, so ids issued by different
+//! ensemble members cannot collide.
 
 use std::collections::BTreeSet;
 
 use zk_proto::{EphemeralOwner, SessionId};
 
-/// The random bits of the first id. One spare bit keeps the counter from overflowing into the
-/// server id.
+/// The mask for the random bits of the first session id.
+///
+/// Bit 55 is left clear so that incrementing the id cannot overflow into the server id.
 const SEED_MASK: u64 = (1 << 55) - 1;
 /// An upper bound on the number of sessions that a server creates in one run.
 const MAX_IDS_PER_RUN: i64 = 1 << 40;
@@ -22,8 +24,9 @@ pub(crate) struct SessionIdGenerator {
 }
 
 impl SessionIdGenerator {
-    /// Starts at the id selected by the random `seed`, skipping ahead if it could run into a
-    /// `known` id.
+    /// Creates a generator whose first id is derived from the random `seed`.
+    ///
+    /// If the generator could later reach an id in `known`, it starts after that id instead.
     pub(crate) fn new(server_id: u8, seed: u64, known: &BTreeSet<SessionId>) -> Self {
         let mut next = ((u64::from(server_id) << 56) | (seed & SEED_MASK)) as i64;
         let last_conflict = |from: i64| {
@@ -41,8 +44,8 @@ impl SessionIdGenerator {
         loop {
             let id = self.next;
             self.next = id.wrapping_add(1);
-            // Skip 0 and the container marker: a node with either as its owner would not be
-            // ephemeral.
+            // Skip 0 and the value that marks container nodes. A node with either value as its
+            // `ephemeralOwner` would not be treated as ephemeral.
             if let EphemeralOwner::Session(session) = EphemeralOwner::from_stored(id, false) {
                 return session;
             }
@@ -76,7 +79,8 @@ mod tests {
                 assert!(known.insert(ids.next_id()));
             }
         }
-        // Ids at the ends of the range, which only another server can have issued, are harmless.
+        // The generator must also cope with known ids at the extremes of the `i64` range, which
+        // only another server could have issued.
         known.extend([i64::MAX, i64::MAX - 1, 0, i64::MIN].map(SessionId));
         let id = SessionIdGenerator::new(0x7f, u64::MAX, &known).next_id();
         assert!(!known.contains(&id));

@@ -1,9 +1,9 @@
 //! Session passwords, which a client must present to resume its session.
 //!
 //! Apache ZooKeeper derives the password from the session id alone, so anyone who knows the id can
-//! take over the session. This server keys the password with a secret that is stored in the data
-//! directory or shared by the members of an in-process ensemble. A multi-process ensemble may
-//! include Apache ZooKeeper members, so it uses no secret and falls back to Apache's derivation.
+//! take over the session. This server also mixes in a secret, which is stored in the data directory
+//! or shared by the members of an in-process ensemble. A multi-process ensemble may include Apache
+//! ZooKeeper members, so it uses no secret and derives passwords the way Apache does.
 
 use ctutils::CtEq as _;
 use hmac::{Hmac, KeyInit as _, Mac as _};

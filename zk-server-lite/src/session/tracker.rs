@@ -25,13 +25,14 @@ struct Session {
     deadline: Time,
     /// Whether the session is being closed. This cannot be undone.
     closing: bool,
-    /// Whether the session has been granted a grace tick after a server stall and has not been
-    /// touched since.
+    /// Whether the deadline was extended by one tick (a *grace tick*) because the server stalled.
+    /// Client activity resets this flag.
     grace_granted: bool,
 }
 
 impl Session {
-    /// Returns whether the session is being closed or had expired as of `last_scan`.
+    /// Returns `true` if the session is being closed, or if the scan at time `last_scan` found it
+    /// expired.
     fn is_closing_or_expired(&self, last_scan: Time, tick: Duration) -> bool {
         let is_overdue = self.deadline <= last_scan;
         self.closing || is_overdue && (self.grace_granted || last_scan.since(self.deadline) <= tick)
@@ -45,7 +46,7 @@ pub struct SessionTracker {
     sessions: BTreeMap<SessionId, Session>,
     /// Sessions grouped by the tick at which they expire. Closing sessions are not in any bucket.
     buckets: BTreeMap<Time, BTreeSet<SessionId>>,
-    /// The time of the last scan. Sessions with a deadline at or before it are due for expiry.
+    /// The time of the last scan. Sessions whose deadline is at or before this time are overdue.
     last_scan: Time,
 }
 
@@ -87,7 +88,8 @@ impl SessionTracker {
         Time::from_millis(end / tick * tick + tick)
     }
 
-    /// Adds a session, or restarts an existing one with the new timeout.
+    /// Adds a session. If the session already exists, its state is reset and the new timeout
+    /// applies.
     pub fn add(&mut self, id: SessionId, timeout_ms: i32, now: Time) {
         let deadline = self.deadline_for(now, timeout_ms);
         let session = Session {
@@ -130,7 +132,7 @@ impl SessionTracker {
         }
     }
 
-    /// Marks a session as closing. Returns `false` if it is unknown or already marked.
+    /// Marks a session as closing. Returns `false` if the session is unknown or already closing.
     pub fn mark_closing(&mut self, id: SessionId) -> bool {
         let Some(session) = self
             .sessions
@@ -154,7 +156,7 @@ impl SessionTracker {
 
     /// Determines which sessions have expired at `now`.
     ///
-    /// Does nothing while sessions from the previous scan remain to be processed.
+    /// Does nothing until all overdue sessions from the previous scan have been processed.
     ///
     /// If a session is overdue by more than a tick, the server must have stalled, and a ping may be
     /// waiting in a socket buffer. Such a session is granted one more tick, but only once.
@@ -171,7 +173,8 @@ impl SessionTracker {
         first.is_some_and(|deadline| *deadline <= self.last_scan)
     }
 
-    /// Expires or extends the next session that the last scan found overdue.
+    /// Processes the next overdue session from the last scan, either expiring it or extending its
+    /// deadline.
     pub fn expire_next(&mut self, now: Time) -> Option<Expiry> {
         let (last_scan, tick) = (self.last_scan, self.tick);
         let grace_deadline = self.deadline_for(now, 0);
@@ -216,7 +219,7 @@ impl SessionTracker {
         self.sessions.contains_key(&id)
     }
 
-    /// Returns the sessions in an id range with their timeouts in milliseconds.
+    /// Returns each session in the given id range, along with its timeout in milliseconds.
     pub fn timeouts(
         &self,
         range: impl RangeBounds<SessionId>,
@@ -226,7 +229,7 @@ impl SessionTracker {
             .map(|(id, session)| (*id, session.timeout_ms))
     }
 
-    /// Returns the sessions in an id range with their deadlines.
+    /// Returns each session in the given id range, along with its deadline.
     ///
     /// The deadline is `None` for a session that is closing.
     pub fn deadlines(
@@ -353,9 +356,11 @@ mod tests {
             TouchOutcome::Closing
         );
         assert!(!tracker.is_alive(SessionId(3)) && tracker.next_deadline().is_none());
-        // The client can still close the session, which must then not be expired a second time.
+        // The client can still close an overdue session. The tracker must not then also report that
+        // session as expired.
         assert!(tracker.mark_closing(SessionId(2)));
-        // A later scan must not mistake slow processing for a stall and grant a grace tick.
+        // A later scan must not mistake slow processing for a server stall, which would extend the
+        // session's deadline.
         let much_later = Time::from_millis(60_000);
         tracker.scan(much_later);
         let last = tracker.expire_next(much_later);

@@ -103,8 +103,8 @@ impl Write for FileWriter {
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// The number of unsynced bytes that triggers an fsync.
 ///
-/// This is below the buffer size because the buffer is flushed when the next write does not fit, so
-/// most flushes are not quite full.
+/// This is less than the write buffer's size, because the buffer is usually flushed before it is
+/// completely full.
 const FSYNC_INTERVAL_BYTES: u64 = WRITE_BUFFER_BYTES as u64 / 2;
 const READ_BUFFER_BYTES: usize = 256 << 10;
 
@@ -175,7 +175,8 @@ impl CompressingWriter {
 const SNAPPY_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 /// The uncompressed chunk size used for writing, matching snappy-java's default.
 const SNAPPY_CHUNK_BYTES: usize = 32 << 10;
-/// The largest uncompressed chunk accepted for reading. snappy-java's block size is configurable.
+/// The largest uncompressed chunk accepted when reading. Other writers may exceed the default size,
+/// because snappy-java makes it configurable.
 const MAX_SNAPPY_CHUNK_BYTES: usize = 8 << 20;
 
 /// A decoder for the snappy-java stream format.

@@ -18,7 +18,8 @@ const DIRECTORY_MODE: u32 = 0o700;
 
 /// The file system operations that the storage layer needs.
 pub trait Disk: Debug + Send + Sync {
-    /// Returns `true` if other processes can access this disk, so data directories must be locked.
+    /// Returns `true` if other processes can access this disk, in which case data directories must
+    /// be locked.
     fn is_shared(&self) -> bool;
 
     /// Returns the sorted names of the entries in `dir`.

@@ -16,7 +16,7 @@ use super::error::StorageError;
 const ACCEPTED_EPOCH_FILE: &str = "acceptedEpoch";
 const CURRENT_EPOCH_FILE: &str = "currentEpoch";
 
-/// A server's persistent accepted epoch and current epoch.
+/// The accepted epoch and current epoch that a server stores on disk.
 #[derive(Debug)]
 pub struct EpochFiles {
     disk: Arc<dyn Disk>,
@@ -110,8 +110,9 @@ impl EpochFiles {
 
     /// Durably writes a new current epoch to a temporary file.
     ///
-    /// This lets startup recover the epoch if the server crashes after saving a snapshot from that
-    /// epoch but before [`commit_current`](Self::commit_current).
+    /// If the server crashes after saving a snapshot from the new epoch but before calling
+    /// [`commit_current`](Self::commit_current), the next startup recovers the epoch from this
+    /// file.
     ///
     /// # Errors
     ///

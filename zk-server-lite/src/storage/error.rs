@@ -47,7 +47,8 @@ pub enum StorageError {
         /// The first zxid after the gap.
         found: Zxid,
     },
-    /// The newest snapshot is corrupt, and the log is too incomplete to recover from an older one.
+    /// The newest snapshot is corrupt, and the log lacks transactions needed to recover from an
+    /// older snapshot.
     #[error(
         "snapshot {corrupt} in {} is corrupt, and the log is missing transactions needed to \
          recover from the older snapshot {fallback}",
@@ -81,12 +82,12 @@ pub enum StorageError {
         /// The first non-empty log file.
         log: PathBuf,
     },
-    /// The last zxid is close to the maximum value.
+    /// The last zxid is implausibly close to the maximum value.
     ///
-    /// No real server gets that far, so the files must be corrupt.
+    /// No real server logs that many transactions, so the files must be corrupt.
     #[error(
-        "last zxid {last} in {} is too close to the maximum to continue; no server writes that \
-         many transactions, so the files must be corrupt",
+        "last zxid {last} in {} is implausibly close to the maximum value; the data files must be \
+         corrupt",
         dir.display()
     )]
     ZxidExhausted {
@@ -159,7 +160,7 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Returns a closure that wraps an I/O error as "failed to `action` `path`".
+    /// Returns a closure for `map_err` that wraps an I/O error in [`StorageError::Io`].
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io {

@@ -27,8 +27,8 @@ impl DataDir {
     /// Returns an error if:
     ///
     /// * a directory cannot be created, or is locked by another server;
-    /// * the two directories differ and a log is among the snapshots, or vice versa
-    ///   (ZOOKEEPER-2967); or
+    /// * the two directories differ, and the snapshot directory contains a log or the log directory
+    ///   contains a snapshot (ZOOKEEPER-2967); or
     /// * either directory directly contains logs or snapshots, which suggests that it is itself a
     ///   `version-2` directory.
     pub fn open(
@@ -104,8 +104,10 @@ fn is_same_dir(a: &Path, b: &Path) -> Result<bool, StorageError> {
     Ok(a == b || canonical(a)? == canonical(b)?)
 }
 
-/// Rejects `log.*` files among the snapshots and `snapshot.*` files among the logs, as Apache
-/// ZooKeeper does.
+/// Checks that no log or snapshot is in the wrong directory.
+///
+/// As in Apache ZooKeeper, a `log.*` file in the snapshot directory or a `snapshot.*` file in the
+/// log directory is an error if the two directories differ.
 fn check_no_misplaced_files(
     disk: &dyn Disk,
     data_dir: &Path,

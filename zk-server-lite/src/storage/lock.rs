@@ -57,7 +57,7 @@ impl DataDirLock {
 impl Drop for DataDirLock {
     fn drop(&mut self) {
         if let Err(error) = self.file.unlock() {
-            // Harmless, because closing the file also releases the lock.
+            // A failure here is harmless, because closing the file also releases the lock.
             tracing::debug!(%error, "failed to unlock the data directory");
         }
     }

@@ -46,7 +46,7 @@ struct State {
     name_changes: Vec<NameChange>,
     files: Vec<FileState>,
     syncs_until_failure: Option<u64>,
-    /// The number of mutating operations left before all further ones fail.
+    /// The number of mutating operations that will succeed before the simulated power failure.
     ops_until_power_off: Option<u64>,
     capacity: Option<u64>,
     sync_count: u64,
@@ -135,7 +135,7 @@ impl MemoryDisk {
         }
     }
 
-    /// Lets the next `count` file fsyncs succeed and fails the one after them.
+    /// Injects a single file fsync failure after `count` more successful file fsyncs.
     ///
     /// As on Linux, the writes covered by the failed fsync never become durable, even if a later
     /// fsync succeeds.
@@ -143,7 +143,8 @@ impl MemoryDisk {
         self.lock().syncs_until_failure = Some(count);
     }
 
-    /// Lets the next `count` mutating operations succeed and fails all later ones.
+    /// Simulates a power failure after `count` more mutating operations. All later mutating
+    /// operations fail.
     ///
     /// Each write, fsync or directory change counts as one operation. Use this to choose the moment
     /// of a crash, then call [`crash`](Self::crash) to get the surviving state.
@@ -257,7 +258,7 @@ impl State {
         self.name_changes.push(change);
     }
 
-    /// Frees files that are neither open nor reachable by name, whether now or after a crash.
+    /// Frees deleted files that are no longer open and that cannot reappear after a crash.
     fn reclaim_unlinked(&mut self) {
         let changed = self
             .name_changes

@@ -89,9 +89,11 @@ pub trait Restore {
 
     /// Signals that the snapshot has been loaded and verified, and that replay starts after `zxid`.
     ///
-    /// `digest` pairs a zxid, which may be later than `zxid`, with the tree digest as of that
-    /// transaction. If there is no snapshot, recovery calls this with zxid 0 right after `reset`,
-    /// and the database must then contain ZooKeeper's initial nodes.
+    /// `digest` holds a zxid and the expected tree digest after that transaction. The digest's zxid
+    /// may be later than `zxid`.
+    ///
+    /// If there is no snapshot, recovery calls this method with zxid 0 right after `reset`. The
+    /// database must then contain ZooKeeper's initial nodes.
     fn on_snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>);
 
     /// Replays a transaction from the log.

@@ -105,7 +105,8 @@ mod tests {
         ] {
             assert_eq!(parse_snapshot(name), None, "{name}");
         }
-        // Apache ZooKeeper considers any file whose name starts with `log.` or `snapshot.`.
+        // Apache ZooKeeper would treat a name that starts with `log.` or `snapshot.` as one of its
+        // own files.
         for name in TEMP_FILES {
             assert!(
                 !name.starts_with("log.") && !name.starts_with("snapshot."),

@@ -1,12 +1,13 @@
 //! Background preallocation of the next log file.
 //!
 //! A write plus fsync is much faster when the file does not grow (98 µs instead of 182 µs), because
-//! no metadata changes. A dedicated thread therefore zero-fills the next segment ahead of time. The
-//! log never waits for that thread: if no spare is ready, it extends the current file.
+//! no metadata changes. A dedicated thread therefore zero-fills the next log file, called the
+//! *spare segment*, ahead of time. The log never waits for that thread: if no spare is ready, it
+//! extends the current file.
 //!
-//! Each snapshot rolls the log, which wastes any unused zeros. A segment is therefore sized at half
-//! the bytes logged between two snapshots, up to `preAllocSize`. The first segment is small so that
-//! short-lived test servers write few zeros.
+//! Each snapshot rolls the log, which wastes any unused preallocated space. A segment's size is
+//! therefore half the number of bytes logged between two snapshots, up to `preAllocSize`. The first
+//! segment is small so that short-lived test servers do little I/O.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,15 +21,17 @@ use super::names;
 use crate::sync::Mutex;
 
 const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
-/// The minimum size of segments after the first, since each new segment costs several fsyncs.
+/// The minimum size of every segment except the first. Smaller segments would be inefficient,
+/// because each new segment costs several fsyncs.
 const MIN_SEGMENT_BYTES: u64 = 4 << 20;
 const SEGMENTS_PER_SNAPSHOT: u64 = 2;
-/// The number of zeros written between fsyncs.
+/// The number of bytes written between fsyncs while zero-filling a segment.
 ///
 /// A single fsync of an entire segment would occupy the disk for tens of milliseconds and delay the
 /// transaction log's fsyncs.
 const FSYNC_INTERVAL_BYTES: u64 = 1 << 20;
-/// The size of each write of zeros, which is also the memory cost to an idle server.
+/// The size of the buffer used for zero-filling. It is kept small to limit an idle server's memory
+/// use.
 const ZERO_BUFFER_BYTES: usize = 64 << 10;
 
 /// A zero-filled, fsynced file that has not been renamed to a log file yet.
@@ -41,8 +44,8 @@ pub(crate) struct SpareSegment {
 
 /// The state of the spare file.
 ///
-/// A fill truncates the file, so it may only start from `Empty`. Otherwise it could erase a spare
-/// that the log has taken and is writing to.
+/// Zero-filling begins by truncating the file, so it may start only in the `Empty` state. Otherwise
+/// it could erase a spare that the log has taken and is writing to.
 #[derive(Debug)]
 enum Slot {
     Empty,
@@ -74,7 +77,8 @@ impl Preallocator {
         let slot = Arc::new(Mutex::new(Slot::Empty));
         let stop = Arc::new(AtomicBool::new(false));
         let path = dir.join(names::SPARE_LOG);
-        // At most one request is outstanding, because the next is sent when the spare is taken.
+        // A capacity of 1 is enough, because a new segment is requested only after the previous one
+        // has been taken.
         let (request_tx, request_rx) = sync_channel(1);
         let worker = FillWorker {
             disk: Arc::clone(&disk),
@@ -235,7 +239,8 @@ mod tests {
     use super::*;
     use crate::storage::memory::MemoryDisk;
 
-    /// A second fill would truncate the spare, possibly after the log has started writing to it.
+    /// Zero-filling the spare segment a second time would truncate it, possibly after the log has
+    /// started writing to it.
     #[test]
     fn spare_segment_is_not_overwritten_by_concurrent_request() {
         for _ in 0..2_000 {
@@ -247,7 +252,8 @@ mod tests {
             }
             let spare = preallocator.take().unwrap();
             spare.file.write_at(b"txn", 0).unwrap();
-            // Joins the worker, so any second fill has started by now.
+            // Dropping the preallocator joins the worker thread, so a second zero-fill would have
+            // started before the check below.
             drop(preallocator);
             let mut logged = [0; 3];
             spare.file.read_at(&mut logged, 0).unwrap();

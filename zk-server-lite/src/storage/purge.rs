@@ -55,7 +55,8 @@ pub fn purge(
         .filter_map(|name| names::parse_log(&name).map(|first_zxid| (first_zxid, name)))
         .collect();
     logs.sort_unstable();
-    // The last log that starts at or before the oldest retained snapshot may extend past it.
+    // Keep the last log that starts at or before the oldest retained snapshot, because that log may
+    // also contain transactions after the snapshot.
     let needed = logs
         .iter()
         .rev()

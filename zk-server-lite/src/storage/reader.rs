@@ -23,8 +23,8 @@ const SECTOR_BYTES: u64 = 512;
 
 /// The maximum number of bytes to checksum while searching for a valid entry after a torn one.
 ///
-/// Node data could consist entirely of fake entry prefixes. Once the limit is exceeded, the next
-/// candidate is assumed to be valid.
+/// Without a limit, node data crafted to look like many log entries could make the search very
+/// slow. Once the limit is exceeded, the next candidate entry is assumed to be valid.
 const MAX_SCAN_BYTES: u64 = 256 << 20;
 
 /// A complete log entry with a valid checksum.
@@ -38,7 +38,7 @@ pub struct LogEntry {
     pub payload: Bytes,
 }
 
-/// A description of what follows the last consecutive valid entry in a log file.
+/// Information about where a log file's valid entries end and what follows them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogEnd {
     /// The offset at which the next entry would start, or 0 if the file has no header.
@@ -56,13 +56,16 @@ pub struct LogEnd {
 /// The state of a search for valid entries after an invalid one.
 ///
 /// The invalid entry's payload contains arbitrary client data, which may imitate log entries.
-/// Falling for that would make a torn write look like corruption and keep the server from starting.
-/// A candidate within the declared length therefore counts only if the invalid entry would be valid
-/// if it ended right there, meaning that only its length field is corrupt.
+/// Mistaking such data for a real entry would make a torn write look like corruption and keep the
+/// server from starting.
+///
+/// A candidate entry that starts within the invalid entry's declared length is therefore ignored,
+/// unless the invalid entry's checksum and end marker show that it really ends where the candidate
+/// starts. In that case, only its length field is corrupt.
 struct TornEntry {
     offset: u64,
-    /// The end offset implied by the length field, or the start offset if the prefix is
-    /// implausible.
+    /// The offset at which the entry ends according to its length field. If the entry's first bytes
+    /// look like garbage, this equals `offset`.
     end: u64,
     prefix: EntryPrefix,
     /// The running checksum of the payload up to `checksummed_to`.
@@ -188,7 +191,8 @@ impl LogReader {
         }))
     }
 
-    /// Buffers the entry at `position` and returns its payload length, or `None` if it is invalid.
+    /// Buffers the entry at `position` and returns its payload length, or `None` if the entry is
+    /// invalid.
     fn peek_valid_entry(&mut self) -> Result<Option<usize>, StorageError> {
         if !self.fill(PREFIX_LEN)? {
             return Ok(None);
@@ -239,10 +243,11 @@ impl LogReader {
         Ok(self.buffer.len() >= needed)
     }
 
-    /// Scans the rest of the file from `offset`, where no valid entry starts.
+    /// Scans the rest of the file, starting at the `offset` where the valid entries stop.
     ///
     /// A later entry counts as valid only if its checksum matches and its zxid is greater than the
-    /// last one read. See [`TornEntry`] for how node data that imitates entries is ruled out.
+    /// last zxid read. See [`TornEntry`] for how the scan ignores node data that imitates log
+    /// entries.
     fn scan_tail(&self, offset: u64) -> Result<LogEnd, StorageError> {
         let mut end = LogEnd {
             offset,
@@ -333,8 +338,8 @@ impl LogReader {
             {
                 continue;
             }
-            // Check the end marker before reading the payload, since it rules out nearly all
-            // candidates.
+            // Check the end marker before reading the payload, because this cheap check rules out
+            // nearly all candidates.
             let mut marker = [0];
             read_full(
                 &*self.file,
@@ -361,13 +366,14 @@ impl LogReader {
         Ok(None)
     }
 
-    /// Returns `true` if an entry at `offset` would follow `torn` rather than lie inside its
+    /// Returns `true` if `offset` is past the end of the torn entry, rather than inside its
     /// payload.
     fn is_past_torn_entry(&self, torn: &mut TornEntry, offset: u64) -> Result<bool, StorageError> {
         if offset >= torn.end {
             return Ok(true);
         }
-        // The byte before `offset` would be the end marker, which the checksum does not cover.
+        // If the torn entry ends at `offset`, the preceding byte is its end marker, which the
+        // checksum does not cover.
         let Some(end) = (offset - 1).checked_sub(torn.checksummed_to) else {
             return Ok(false);
         };
@@ -385,8 +391,8 @@ impl LogReader {
         let mut sector = [0; SECTOR_BYTES as usize];
         let mut offset = from.next_multiple_of(SECTOR_BYTES);
         // If the batch started in the middle of a sector that holds older entries, a lost write
-        // leaves only the rest of that sector zeroed. An entry's first four bytes are always zero,
-        // so they prove nothing.
+        // leaves only the rest of that sector zeroed. Require more than four zero bytes, because
+        // every valid entry also starts with four zeros.
         let partial_len = (offset - from) as usize;
         if partial_len > 4 {
             read_full(&*self.file, &mut sector[..partial_len], from)

@@ -1,8 +1,8 @@
-//! Startup recovery from the newest valid snapshot and the log after it (disk-formats, 6).
+//! Startup recovery, which loads the newest valid snapshot and replays the log (disk-formats, 6).
 //!
-//! Damage that a crash can explain is repaired with a warning. Any other corruption is an error
-//! that identifies the file and offset. Recovered data is fsynced before the server continues.
-//! Zxids are checked from the snapshot onward, so the recovered history never has gaps.
+//! Damage that a crash could have caused is repaired with a warning. Any other corruption is an
+//! error that identifies the file and offset. Recovered data is fsynced before the server
+//! continues. Zxids are checked from the snapshot onward, so the recovered history never has gaps.
 
 use std::fmt;
 use std::io;
@@ -52,7 +52,8 @@ impl Default for RecoverOptions {
 /// The source of the recovered history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HistoryOrigin {
-    /// The history was restored from a snapshot, or from a log under `snapshot.trust.empty`.
+    /// The history was restored from a snapshot, or from the log alone if `snapshot.trust.empty` is
+    /// enabled.
     Restored,
     /// The directory is empty and is meant to become a new database.
     ///
@@ -81,11 +82,11 @@ pub struct RecoveryReport {
     pub replayed_bytes: u64,
     /// The source of the recovered history.
     pub history: HistoryOrigin,
-    /// The crash damage that recovery discarded or skipped.
+    /// The problems caused by a crash that recovery worked around.
     pub warnings: Vec<RecoveryWarning>,
 }
 
-/// Damage that recovery tolerated because a crash can explain it.
+/// Damage that recovery tolerated because a crash could have caused it.
 ///
 /// Recovery has already logged each warning that it returns.
 #[derive(Debug)]
@@ -105,7 +106,7 @@ pub enum RecoveryWarning {
         /// The log file.
         file: PathBuf,
     },
-    /// A snapshot is corrupt, so recovery used an older one and replayed the log in between.
+    /// A snapshot is corrupt, so recovery loaded an older snapshot and replayed more of the log.
     CorruptSnapshot {
         /// The error from loading the corrupt snapshot.
         error: StorageError,
@@ -173,7 +174,7 @@ pub fn recover(
         }
     }
     let base = snapshot.unwrap_or_default();
-    // Start with the last file whose first zxid is at or before the first zxid to replay.
+    // Start with the log file that would contain the first transaction after the snapshot.
     let next_zxid = Zxid(base.0.saturating_add(1));
     let from = logs
         .iter()
@@ -194,8 +195,8 @@ pub fn recover(
         warnings: Vec::new(),
     };
     replay.run()?;
-    // Falling back is safe only if the log reaches from the older snapshot to the corrupt one
-    // (disk-formats, 2).
+    // Falling back to an older snapshot is safe only if the log contains every transaction up to
+    // the corrupt snapshot's zxid (disk-formats, 2).
     if let Some(unreached) = replay.required_zxids.first() {
         return Err(StorageError::CannotFallBack {
             dir: snap_dir.to_owned(),
@@ -261,7 +262,8 @@ fn load_snapshot(
         };
         match loaded {
             Ok(bytes) => {
-                // A corrupt copy of this snapshot with a different extension is not a fallback.
+                // Ignore corrupt files that have the same zxid but a different extension. This
+                // valid copy replaces them, so recovery has not fallen back to an older snapshot.
                 corrupt.retain(|(other, _)| *other != zxid);
                 return Ok((Some((zxid, bytes)), corrupt));
             }

@@ -20,7 +20,8 @@ use super::txn_log::MAX_UNSYNCED_BYTES;
 
 /// The maximum number of entries in a batch sent to the replaying thread.
 const BATCH_ENTRIES: usize = 2048;
-/// The total payload size at which a batch is sent even if it has fewer entries.
+/// The total payload size at which a batch is sent, even if it has fewer than [`BATCH_ENTRIES`]
+/// entries.
 const BATCH_BYTES: usize = 1 << 20;
 /// The capacity of the channel between the reading and replaying threads.
 const MAX_QUEUED_BATCHES: usize = 4;
@@ -89,7 +90,8 @@ pub(crate) struct Replay<'a, R: ?Sized> {
     pub(crate) bytes: u64,
     /// The offset of the last entry read from the current file.
     pub(crate) last_entry_offset: u64,
-    /// The zxids of skipped corrupt snapshots that replay has yet to reach.
+    /// The zxids of the corrupt snapshots that were skipped. Replay must reach each of these zxids,
+    /// and removes it from the list when it does.
     pub(crate) required_zxids: Vec<Zxid>,
     pub(crate) warnings: Vec<RecoveryWarning>,
 }
@@ -158,8 +160,8 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
 
     fn replay_entry(&mut self, path: &Path, entry: &LogEntry) -> Result<(), StorageError> {
         self.last_entry_offset = entry.offset;
-        // Skip entries that the snapshot covers. Gaps are legitimate there, because a SNAP sync
-        // skips transactions.
+        // Skip entries that the snapshot already covers. They are not checked for gaps, because a
+        // SNAP sync leaves a legitimate gap in the log.
         if entry.zxid <= self.snapshot_zxid && self.last_zxid == self.snapshot_zxid {
             return Ok(());
         }
@@ -197,12 +199,13 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
 
     /// Validates the tail of a log file and repairs it if needed (disk-formats, 2).
     ///
-    /// A crash can leave a torn tail on the last file. An invalid entry followed by valid ones is
-    /// corruption, unless a lost sector in the last batch explains it.
+    /// A crash can leave a torn tail on the last file. An invalid entry followed by valid entries
+    /// is treated as corruption, unless it could be the result of a lost sector in the last batch.
     fn on_file_end(&mut self, path: &Path, end: LogEnd, is_last: bool) -> Result<(), StorageError> {
         if let Some(next) = end.next_valid_offset {
             // A power failure can lose any sector of the last, unsynced batch while keeping later
-            // sectors. That batch was never acknowledged, and it is all that may be discarded here.
+            // sectors. That batch was never acknowledged, so it is safe to discard. Earlier batches
+            // must be kept.
             let is_unsynced_tail = is_last
                 && end.has_zeroed_sector
                 && end.data_end - end.offset <= 2 * MAX_UNSYNCED_BYTES;
@@ -245,8 +248,9 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
     /// those entries while keeping the next log file, leaving a gap.
     ///
     /// To prevent this, the part of the last file that may be unsynced is rewritten in place to
-    /// dirty its pages, and then fsynced. The file size gets the same treatment, because truncated
-    /// data could otherwise reappear ahead of the next log file.
+    /// dirty its pages, and then fsynced. The file size is also set again. Otherwise, an earlier
+    /// truncation could be lost, and the discarded entries would reappear before those in the next
+    /// log file.
     fn make_durable(&self, path: &Path, end: &LogEnd, is_last: bool) -> Result<(), StorageError> {
         let file = self
             .disk

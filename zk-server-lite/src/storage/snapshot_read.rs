@@ -31,7 +31,8 @@ const SNAPPY_MAGIC: [u8; 8] = *b"\x82SNAPPY\0";
 
 /// Returns `true` if a snapshot passes the quick check that Apache ZooKeeper makes before loading.
 ///
-/// Only the end marker is checked, or the magic number for a compressed file.
+/// This checks only the end marker of an uncompressed file, or the magic number of a compressed
+/// file.
 ///
 /// # Errors
 ///
@@ -166,7 +167,8 @@ struct SnapshotParser<F> {
     buffer: Bytes,
     /// The offset of `buffer` in the uncompressed stream.
     position: u64,
-    /// The last two blocks and their offsets. A seal always starts in one of them.
+    /// The last two blocks and their offsets, kept for verifying checksums. The next stored
+    /// checksum always starts in one of these blocks.
     recent_blocks: [Option<(u64, Block)>; 2],
     next_block_offset: u64,
     eof: bool,
@@ -187,7 +189,7 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
 
     #[expect(
         clippy::redundant_closure,
-        reason = "unlike the function, the closure is generic over the reader's lifetime"
+        reason = "the closure is generic over the reader's lifetime, but the bare function is not"
     )]
     fn restore(
         mut self,
@@ -213,7 +215,8 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         }
         self.read_nodes(restore)?;
         self.verify_seal()?;
-        // A digest from before the snapshot started cannot be used to verify it.
+        // Ignore a digest whose zxid is older than the snapshot's, because it cannot be used to
+        // verify the restored tree.
         let digest = self
             .read_digest()?
             .filter(|(digest_zxid, _)| *digest_zxid >= zxid);
@@ -247,8 +250,9 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         }
     }
 
-    /// Reads the optional digest block (ZooKeeper 3.6+) and last zxid block (3.9), with their
-    /// seals.
+    /// Reads the optional blocks at the end of a snapshot and verifies their checksums.
+    ///
+    /// These blocks hold the tree digest (ZooKeeper 3.6+) and the last processed zxid (3.9).
     fn read_digest(&mut self) -> Result<Option<(Zxid, u64)>, StorageError> {
         if self.is_at_eof()? {
             return Ok(None);
@@ -267,8 +271,9 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         };
         self.verify_seal()?;
         if !self.is_at_eof()? {
-            // ZooKeeper 3.9 stores a zxid here that is at least the one in the file name. Replaying
-            // from the file name's zxid is always safe, so this is read only to verify the seal.
+            // ZooKeeper 3.9 stores its last processed zxid here, which is never lower than the zxid
+            // in the file name. Replaying from the file name's zxid is always safe, so the value is
+            // read only to verify the checksum that follows it.
             self.read_record("lastProcessedZxid", |reader| {
                 reader.long("lastProcessedZxid")
             })?;

@@ -118,13 +118,13 @@ impl SnapshotWriter {
     /// Completes and fsyncs the snapshot, renames it into place, and returns its path.
     ///
     /// Any existing snapshot with the same zxid is replaced. `digest` holds the tree digest and
-    /// last applied zxid at the time the last node was written. If it is `None`, the file ends
-    /// after the first checksum, as in older ZooKeeper releases.
+    /// last applied zxid at the time the last node was written. If `digest` is `None`, the file
+    /// ends after the first checksum, as in older ZooKeeper releases.
     ///
     /// # Errors
     ///
     /// Returns an error if the snapshot cannot be made durable. The caller must then not rely on
-    /// it. Earlier snapshots remain valid.
+    /// the new snapshot, but earlier snapshots remain valid.
     pub fn finish(mut self, digest: Option<SnapshotDigest>) -> Result<PathBuf, StorageError> {
         self.write_seal()?;
         if let Some(digest) = digest {
@@ -150,8 +150,8 @@ impl SnapshotWriter {
         self.disk
             .sync_dir(&self.dir)
             .map_err(StorageError::io("fsync", &self.dir))?;
-        // Remove snapshots with the same zxid but a different compression extension, because
-        // recovery could not determine which one is current.
+        // Remove snapshots with the same zxid but a different compression extension. Otherwise,
+        // recovery would not know which file is the newest.
         let listed = self.disk.list(&self.dir);
         for name in listed.map_err(StorageError::io("list", &self.dir))? {
             if names::parse_snapshot(&name).is_some_and(|(zxid, compression)| {
@@ -191,7 +191,7 @@ impl Drop for SnapshotWriter {
         if !self.finished
             && let Err(error) = self.disk.remove(&path)
         {
-            // The next startup removes the file.
+            // A failure here is harmless, because the next startup removes the file.
             tracing::debug!(
                 path = %path.display(),
                 %error,

@@ -1,4 +1,4 @@
-//! Reading of recent transactions from a live log, for syncing learners that are behind.
+//! Reading of recent transactions from the active log, used to sync lagging learners.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -13,13 +13,13 @@ use super::reader::{LogEntry, LogReader};
 /// The block size used when scanning backward for the end of the written data.
 const SCAN_BLOCK_BYTES: usize = 64 << 10;
 
-/// Returns up to `max_entries` of the newest log entries after `base`.
+/// Returns the newest log entries after zxid `base`, up to a limit of `max_entries`.
 ///
-/// The returned zxid identifies the transaction preceding the first entry. It equals `base` unless
-/// older entries were left out.
+/// Also returns the zxid of the transaction that precedes the first entry. This is `base` unless
+/// the limit excluded older entries.
 ///
-/// If several entries share a zxid, only the first is returned. ZooKeeper 3.9 logs an undecodable
-/// request with the previous transaction's zxid.
+/// If several entries share a zxid, only the first is returned. Such duplicates occur because
+/// ZooKeeper 3.9 logs an undecodable request with the previous transaction's zxid.
 ///
 /// # Errors
 ///
@@ -63,20 +63,20 @@ pub fn read_log_tail(
 /// A reader that returns the log in chunks, for syncing a learner that is behind.
 #[derive(Debug, Default)]
 pub struct LogChunkReader {
-    /// The last zxid of the previous chunk and a reader positioned after it. This avoids rescanning
-    /// the file from the start for every chunk.
+    /// The last zxid of the previous chunk, and a reader positioned after that entry. This avoids
+    /// rescanning the file from the start for every chunk.
     resume_at: Option<(Zxid, LogReader)>,
 }
 
 impl LogChunkReader {
-    /// Returns the entries after `last` in order, stopping once they total `max_bytes` or the log
-    /// ends.
+    /// Returns the next chunk of log entries after zxid `last`, in order.
     ///
-    /// The returned zxid identifies the transaction preceding the first entry. The log must have no
-    /// gaps from `last` onward.
+    /// The chunk ends when its size reaches `max_bytes` or the log ends. It is returned together
+    /// with the zxid of the transaction that precedes its first entry. The log must have no gaps
+    /// from `last` onward.
     ///
-    /// Returns `None` if no log file starts at or before `last`. Earlier files may have been
-    /// purged, and there is no way to know whether they contained an entire epoch.
+    /// Returns `None` if no log file starts at or before `last`. In that case, earlier files may
+    /// have been purged, and an entire epoch could be missing without any visible gap in the zxids.
     ///
     /// # Errors
     ///
@@ -116,8 +116,8 @@ impl LogChunkReader {
                 bytes += entry.payload.len();
                 entries.push(entry);
                 if bytes >= max_bytes {
-                    // Do not reuse a reader on the newest file: the file is still being appended
-                    // to, so its read-ahead buffer may be stale.
+                    // Do not keep the reader if this is the newest file. That file is still being
+                    // appended to, so the reader's buffered data may become stale.
                     let is_complete = index + 1 < logs.len();
                     self.resume_at = is_complete.then_some((zxid, reader));
                     return Ok(floor.map(|floor| (floor, entries)));

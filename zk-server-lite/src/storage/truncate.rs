@@ -1,4 +1,5 @@
-//! Log truncation, which discards transactions that the leader lacks (disk-formats, 2, "Truncate").
+//! Log truncation, which discards transactions that the leader does not have (disk-formats, 2,
+//! "Truncate").
 
 use std::path::Path;
 

@@ -45,11 +45,12 @@ pub struct LogOptions {
     /// Whether [`TxnLog::fsync`] actually syncs to disk.
     ///
     /// Corresponds to `forceSync` in `zoo.cfg`. Defaults to `true`. Setting it to `false` also
-    /// disables preallocation, which only speeds up fsyncs.
+    /// disables preallocation, whose only purpose is to speed up fsyncs.
     pub force_sync: bool,
-    /// The size in bytes above which a log file is rolled after an fsync, or 0 for no limit.
+    /// The size limit for a log file in bytes, or 0 for no limit.
     ///
-    /// Corresponds to `txnLogSizeLimitInKb` in `zoo.cfg`.
+    /// A file that exceeds the limit is rolled after the next fsync. Corresponds to
+    /// `txnLogSizeLimitInKb` in `zoo.cfg`.
     pub size_limit: u64,
 }
 
@@ -146,8 +147,8 @@ impl TxnLog {
 
     /// Appends a batch of transactions, which must be in zxid order.
     ///
-    /// The batch takes a single write, or several if it exceeds 1 MiB. It is durable after the next
-    /// [`fsync`](Self::fsync).
+    /// A batch of up to 1 MiB is written with a single write call, and a larger batch is split into
+    /// several. The transactions are durable after the next [`fsync`](Self::fsync).
     ///
     /// # Errors
     ///
@@ -375,7 +376,7 @@ impl TxnLog {
             && segment.allocated > segment.position
             && let Err(error) = segment.file.set_size(segment.position)
         {
-            // Trailing zeros are harmless and only waste space.
+            // A failure here is harmless, because trailing zeros only waste space.
             tracing::debug!(
                 path = %segment.path.display(),
                 %error,

@@ -57,8 +57,8 @@ impl AclTable {
             }
             return AclId(id);
         }
-        // Do not reuse ids until the counter wraps, because a snapshot in progress may refer to
-        // them.
+        // Do not reuse the id of a removed ACL until the counter wraps, because a snapshot in
+        // progress may still refer to that id.
         loop {
             self.last_id = self.last_id.wrapping_add(1);
             if self.last_id != 0 && !self.lists.contains_key(&self.last_id) {
@@ -114,7 +114,10 @@ impl AclTable {
         }
     }
 
-    /// Returns `true` if the ACL `id` grants `needed` to any of `ids`, without cloning the ACL.
+    /// Returns `true` if the ACL with the given `id` grants at least one of the `needed`
+    /// permissions to an identity in `ids`.
+    ///
+    /// This does not clone the ACL.
     #[must_use]
     pub fn allows(&self, id: AclId, needed: Perms, ids: &[Id]) -> bool {
         match self.lists.get(&id.0) {
@@ -157,7 +160,8 @@ pub fn open() -> Arc<[Acl]> {
     Arc::clone(OPEN.get_or_init(|| [Acl::open_unsafe()].into()))
 }
 
-/// Returns `true` if `list` grants `needed` to any of `ids`.
+/// Returns `true` if the ACL `list` grants at least one of the `needed` permissions to an identity
+/// in `ids`.
 ///
 /// An empty ACL allows everything, and the `super` identity bypasses all checks.
 #[must_use]
@@ -205,7 +209,9 @@ fn parse_ip_pattern(pattern: &str) -> Option<(Ipv4Addr, u32)> {
         .then_some((Ipv4Addr::from(octets), bits))
 }
 
-/// The limit on how much expanding `auth` entries may grow an ACL, so that it fits in a log record.
+/// The maximum number of bytes that an ACL may gain when its `auth` entries are expanded.
+///
+/// The limit ensures that the ACL still fits in a log record.
 const MAX_AUTH_EXPANSION_BYTES: usize = 256 << 10;
 
 /// Returns `true` if a `digest` id has the form `user:hash`.
@@ -224,7 +230,8 @@ fn is_digest_id(id: &str) -> bool {
 pub fn fix_up(list: Option<&[Acl]>, ids: &[Id], digest_enabled: bool) -> Option<Vec<Acl>> {
     let list = list.filter(|list| !list.is_empty())?;
     let mut fixed = Vec::with_capacity(list.len());
-    // A set keeps deduplication linear for ACLs with thousands of entries. It is never iterated.
+    // Use a set so that deduplication takes linear time, even for ACLs with thousands of entries.
+    // The set is never iterated.
     let mut seen = HashSet::with_capacity(if list.len() > 1 { list.len() } else { 0 });
     let mut remaining_bytes = MAX_AUTH_EXPANSION_BYTES;
     for acl in list {

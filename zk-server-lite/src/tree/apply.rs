@@ -1,12 +1,12 @@
-//! Application of transactions, which is the only way a running server modifies the tree.
+//! Applying transactions to the data tree, which is the only way a running server modifies it.
 //!
 //! A transaction records the result of an operation, so applying it is idempotent. Recovery relies
 //! on this, because a fuzzy snapshot may already reflect some logged transactions
 //! (disk-formats, 6.1).
 //!
-//! Applying a transaction never fails. One that does not fit the tree is a no-op, because a
-//! transaction that crashed the server would crash it again on every restart. Numbers that clients
-//! can set, such as quota usage, wrap on overflow as in Apache ZooKeeper.
+//! Applying a transaction never fails, because a transaction that crashed the server would crash it
+//! again on every restart. A transaction that is inconsistent with the tree is treated as a no-op.
+//! Numbers that clients can set, such as quota usage, wrap on overflow as in Apache ZooKeeper.
 
 use std::sync::Arc;
 
@@ -26,7 +26,8 @@ pub struct Change {
     pub kind: ChangeKind,
     /// The path of the affected node.
     pub path: Box<str>,
-    /// The node's ACL (its last ACL, if deleted), which controls who may receive the event.
+    /// The node's ACL, which controls who may receive the watch event. For a deleted node, this is
+    /// the ACL it had before deletion.
     pub acl: Arc<[Acl]>,
     /// The parent's ACL, which controls who may receive the child event.
     ///
@@ -43,7 +44,7 @@ pub(crate) struct NewNode<'a> {
     pub(crate) data: Option<&'a [u8]>,
     /// The node's ACL, or `None` for the open ACL.
     pub(crate) acl: Option<&'a [Acl]>,
-    /// The ephemeral owner in its stored encoding.
+    /// The `ephemeralOwner` value, as encoded on disk.
     pub(crate) owner: i64,
     pub(crate) parent_cversion: Option<i32>,
 }
@@ -73,8 +74,8 @@ impl DataTree {
         stats: &mut Vec<Option<Stat>>,
     ) {
         match txn {
-            // A failed multi is logged with an error in place of the failed operation and changes
-            // nothing.
+            // A failed multi changes nothing. Its log record has an error in place of the operation
+            // that failed.
             Txn::Multi(txns) if txns.iter().any(|txn| matches!(txn, Txn::Error(_))) => {}
             Txn::Multi(txns) => {
                 for txn in txns {
@@ -167,8 +168,9 @@ impl DataTree {
         }
     }
 
-    /// Records that transaction `zxid` is fully applied, for callers that apply it in several
-    /// steps.
+    /// Records that transaction `zxid` has been fully applied.
+    ///
+    /// Callers that apply a transaction in several steps call this after the last step.
     pub(crate) fn advance_last_zxid(&mut self, zxid: Zxid) {
         self.last_zxid = self.last_zxid.max(zxid);
     }
@@ -183,12 +185,13 @@ impl DataTree {
     ) -> Option<NodeId> {
         let path = new.path;
         let (parent_path, name) = parent_and_name(path)?;
-        // During replay, a missing parent means that a later transaction deleted it, so skip the
-        // create.
+        // The parent can be missing during replay if a later transaction deleted it. In that case,
+        // skip creating the node.
         let parent = self.find_parent(parent_path)?;
-        // The node can already exist only during replay. A fuzzy snapshot may contain a later state
-        // of it, or a later node at the same path that earlier log entries have since modified.
-        // Replace it, because the log holds its full history from here on.
+        // The node can already exist only during replay. A fuzzy snapshot may contain a newer
+        // version of this node, or a node that was later created at the same path, and replaying
+        // earlier log entries may have modified it. Replace the existing node, because the rest of
+        // the log contains every later change to this path.
         if let Some(id) = self.find_hashed(path, new.hash) {
             self.remove_subtree(id, path, None);
         }
@@ -243,8 +246,8 @@ impl DataTree {
             return;
         };
         self.before_stat_change(parent, parent_path);
-        // Update the parent even if the node is already gone, or a fuzzy snapshot could leave it
-        // with a stale pzxid.
+        // Update the parent even if the node is already gone. Otherwise, a parent restored from a
+        // fuzzy snapshot could keep a stale pzxid.
         self.slab.get_mut(parent).stat.on_child_deleted(zxid);
         if let Some(id) = self.find(path) {
             self.remove_subtree(id, path, changes);
@@ -253,8 +256,8 @@ impl DataTree {
 
     /// Removes a node and its descendants.
     ///
-    /// There are descendants only during replay, when a fuzzy snapshot contains a later node at the
-    /// same path. Subsequent log entries recreate them.
+    /// The node can have descendants only during replay, when a fuzzy snapshot contains a node that
+    /// was later created at the same path. Subsequent log entries recreate the descendants.
     fn remove_subtree(&mut self, id: NodeId, path: &str, mut changes: Option<&mut Vec<Change>>) {
         loop {
             let leaf = self.slab.first_leaf(id);
@@ -368,8 +371,8 @@ impl DataTree {
 
     /// Sets a quota's stats node to the actual usage of its subtree.
     ///
-    /// Clients can trigger this repeatedly by creating the stats node, so it uses cached totals
-    /// instead of walking the subtree.
+    /// This uses cached totals instead of walking the subtree, because a client can trigger it
+    /// repeatedly by recreating the stats node.
     fn recompute_quota_usage(&mut self, subject: &str) {
         let Some(root) = self.find(subject) else {
             return;

@@ -59,13 +59,15 @@ pub struct DataTree {
     sweepable: BTreeSet<Box<str>>,
     quotas: quota::Quotas,
     extended_types: bool,
-    /// The sum of all node digests. The term for the node in `stale_digest` may be out of date; see
-    /// [`digest`].
-    digest: u64,
-    /// The node whose digest update is deferred after a stat-only change, with the CRC of its old
-    /// stat.
+    /// The sum of all node digests.
     ///
-    /// Deferring means that creating many children updates the parent's digest only once.
+    /// The sum may include an outdated value for the node in `stale_digest`; see [`digest`].
+    digest: u64,
+    /// The node whose stat has changed but whose digest has not been updated yet, along with the
+    /// CRC of its old stat.
+    ///
+    /// Deferring the update means that a parent's digest is recomputed only once when many children
+    /// are created in a row.
     stale_digest: Option<(NodeId, u32)>,
     /// The most recently looked-up parent. Consecutive operations often share a parent.
     cached_parent: NodeId,
@@ -73,7 +75,7 @@ pub struct DataTree {
     data_size: u64,
     /// The zxid of the last applied transaction.
     last_zxid: Zxid,
-    /// The highest zxid in any node's stat in the loaded snapshot.
+    /// The highest zxid found in the stats of the nodes loaded from the snapshot.
     ///
     /// Snapshots are fuzzy, so this can exceed the zxid in the snapshot's file name.
     max_restored_zxid: Zxid,
@@ -86,7 +88,8 @@ struct IndexEntry {
     id: NodeId,
 }
 
-/// Spreads a hash over 64 bits, because the table uses both the lowest and the highest bits.
+/// Expands a 32-bit hash to 64 bits, because the hash table uses both the lowest and the highest
+/// bits.
 fn spread(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
@@ -131,7 +134,8 @@ impl DataTree {
         tree
     }
 
-    /// Makes `/zookeeper/config` read-only with ACL version -1, as in Apache ZooKeeper.
+    /// Makes `/zookeeper/config` read-only and sets its ACL version to -1, as Apache ZooKeeper
+    /// does.
     fn protect_config(&mut self) {
         if let Some(id) = self.find("/zookeeper/config") {
             let acl = self.acls.intern(&[Acl::read_unsafe()]);
@@ -144,8 +148,8 @@ impl DataTree {
 
     /// Publishes the ensemble configuration in `/zookeeper/config`.
     ///
-    /// This is not a transaction. Each server sets the node locally at startup, and its version is
-    /// always -1.
+    /// This is not a transaction. Each server sets the data locally at startup, and the node's
+    /// version is always -1.
     pub(crate) fn set_config_node(&mut self, config: &[u8]) {
         if let Some(id) = self.find("/zookeeper/config") {
             self.data_size = self
@@ -212,7 +216,8 @@ impl DataTree {
             ctime: stat.ctime,
             mtime: stat.mtime,
             version: stat.version,
-            // The stored value counts only creations, but clients see creations plus deletions.
+            // The stored cversion counts only child creations, but the cversion that clients see
+            // also counts deletions.
             cversion: stat
                 .cversion
                 .wrapping_mul(2)
@@ -345,7 +350,7 @@ impl DataTree {
         &self.quotas
     }
 
-    /// Returns the version 2 digest of the whole tree.
+    /// Returns the digest of the whole tree, using version 2 of ZooKeeper's digest algorithm.
     #[must_use]
     pub fn digest(&self) -> u64 {
         match self.stale_digest {
@@ -468,7 +473,8 @@ impl DataTree {
             node.children, 0,
             "cannot remove {path}: node still has children"
         );
-        // Even if `node.digest` is stale, it is the value that the sum includes.
+        // Subtract `node.digest` even if it is stale, because that is the value that was added to
+        // the tree digest.
         self.digest = replace_in_sum(self.digest, node.digest, 0);
         self.data_size -= (path.len() + node.data().map_or(0, <[u8]>::len)) as u64;
         let (acl, owner) = (node.acl, node.stat.owner);
@@ -512,7 +518,7 @@ impl DataTree {
 
     /// Marks a node's digest as stale. Must be called before changing the node's stat.
     ///
-    /// The update is deferred until another node's stat changes or the digest is read.
+    /// The digest is not recomputed until another node's stat changes or the digest is read.
     fn before_stat_change(&mut self, id: NodeId, path: &str) {
         if self.stale_digest.is_some_and(|(stale, _)| stale == id) || !digest::is_included(path) {
             return;
@@ -533,7 +539,8 @@ impl DataTree {
 
 /// Splits a path into its parent path (empty for the root) and its last component.
 ///
-/// Components are short, so a simple backward scan beats the setup cost of a word-at-a-time search.
+/// Components are short, so a simple byte-by-byte scan is faster than an optimized search with a
+/// higher setup cost.
 pub(crate) fn split_path(path: &str) -> Option<(&str, &str)> {
     let slash = path.bytes().rposition(|byte| byte == b'/')?;
     Some((&path[..slash], &path[slash + 1..]))

@@ -29,7 +29,7 @@ pub struct StatFields {
     pub ctime: i64,
     /// The time of the last data change, in milliseconds since the Unix epoch.
     pub mtime: i64,
-    /// The ephemeral owner in its stored encoding.
+    /// The `ephemeralOwner` value, as encoded on disk.
     pub owner: i64,
     /// The data version.
     pub version: i32,
@@ -39,8 +39,10 @@ pub struct StatFields {
     pub aversion: i32,
 }
 
-/// Stat updates, shared between applying a transaction and the leader's prediction of the resulting
-/// digest so that the two always agree.
+/// Methods that update a stat.
+///
+/// The leader also uses these methods to predict a transaction's digest, so the prediction always
+/// matches the result of applying the transaction.
 impl StatFields {
     /// Returns the stat of a newly created node.
     pub(crate) fn new_node(zxid: Zxid, time: i64, owner: i64) -> Self {
@@ -55,9 +57,10 @@ impl StatFields {
         }
     }
 
-    /// Records a child creation, setting the count to `cversion` or incrementing it if `None`.
+    /// Records the creation of a child.
     ///
-    /// Does nothing unless the count increases, so replay never moves `cversion` or `pzxid`
+    /// Sets the stat's `cversion` to the given value, or increments it if the argument is `None`.
+    /// Does nothing unless the value increases, so replay never moves `cversion` or `pzxid`
     /// backward.
     pub(crate) fn on_child_created(&mut self, cversion: Option<i32>, zxid: Zxid) {
         let cversion = cversion.unwrap_or_else(|| self.cversion.wrapping_add(1));
@@ -97,7 +100,8 @@ pub struct Node {
     /// This node's contribution to the tree digest.
     pub(super) digest: u32,
     pub(super) acl: AclId,
-    /// The number of times this slot has been freed, which distinguishes nodes that share an id.
+    /// The number of times this slot has been freed, used to detect that a `NodeId` has been
+    /// reused.
     pub(super) generation: u32,
     pub(super) name: Box<str>,
     data: Option<Box<[u8]>>,
@@ -221,7 +225,7 @@ impl Slab {
         &mut self.blocks[id.0 as usize / NODES_PER_BLOCK][id.0 as usize % NODES_PER_BLOCK]
     }
 
-    /// Returns the node unless its slot has been freed since `generation` was read.
+    /// Returns the node, or `None` if its slot has been freed since `generation` was read.
     pub(super) fn get_if_current(&self, id: NodeId, generation: u32) -> Option<&Node> {
         Some(self.get(id)).filter(|node| node.generation == generation)
     }

@@ -1,7 +1,7 @@
 //! Keyed hashing of znode paths.
 //!
-//! Clients choose the paths, so each table uses SipHash with a random key to resist HashDoS. The
-//! key never affects results, because no table is iterated.
+//! Clients choose the paths, so each hash table uses SipHash with a random key to resist HashDoS.
+//! The tables are never iterated, so the key does not make the server's behavior nondeterministic.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
@@ -37,7 +37,7 @@ impl PathHasher {
         let mut hashed = 0;
         let slashes = path.match_indices('/').filter(|_| path.len() > 1);
         slashes.map(move |(slash, _)| {
-            // The root is the only path that ends with its slash.
+            // An ancestor's path excludes the trailing slash, except for the root (`/`).
             let end = slash.max(1);
             hasher.write(&path.as_bytes()[hashed..end]);
             hashed = end;

@@ -23,7 +23,7 @@ impl Quotas {
         self.paths.is_empty()
     }
 
-    /// Returns the deepest path with a quota among `path` and its ancestors.
+    /// Returns `path` if it has a quota, or else its nearest ancestor that has one.
     #[must_use]
     pub fn covering<'a>(&self, path: &'a str) -> Option<&'a str> {
         if self.paths.is_empty() {

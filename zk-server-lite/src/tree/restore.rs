@@ -37,7 +37,9 @@ pub enum RestoreError {
 }
 
 impl DataTree {
-    /// Creates a root-only tree for loading a snapshot, which supplies the `/zookeeper` nodes too.
+    /// Creates a tree to load a snapshot into.
+    ///
+    /// The tree contains only the root, because the `/zookeeper` nodes come from the snapshot.
     #[must_use]
     pub fn for_restore(extended_types: bool) -> Self {
         Self::root_only(extended_types)
@@ -119,8 +121,9 @@ impl DataTree {
                 acl
             }
             // The ACL was added after the snapshot's ACL map was written, and log replay will
-            // restore it (ZOOKEEPER-3306). Until then, or permanently if the log lacks it, deny
-            // everyone but `super`. A lost ACL must never leave a node open.
+            // restore it (ZOOKEEPER-3306). Until then, deny access to everyone but `super`, because
+            // a lost ACL must never leave a node unprotected. If the log does not contain the ACL
+            // either, access stays denied.
             None => {
                 tracing::debug!(
                     path,
@@ -140,8 +143,9 @@ impl DataTree {
 
     /// Finishes a restore and returns `true` if it added or removed any nodes.
     ///
-    /// This deletes ephemeral nodes whose session fails `is_alive`, releases unused ACLs, creates
-    /// any missing `/zookeeper` nodes, and activates quotas. No transaction records these changes.
+    /// This deletes the ephemeral nodes of sessions for which `is_alive` returns `false`, releases
+    /// unused ACLs, creates any missing `/zookeeper` nodes, and activates quotas. These changes are
+    /// not logged as transactions.
     pub fn finish_restore(&mut self, is_alive: impl Fn(SessionId) -> bool) -> bool {
         let mut orphans = Vec::new();
         let mut had_ttl = false;
@@ -164,8 +168,8 @@ impl DataTree {
         }
         if had_ttl {
             tracing::warn!(
-                "TTL nodes were deleted as orphaned ephemeral nodes; extendedTypesEnabled=true is \
-                 required to keep TTL nodes"
+                "TTL nodes were treated as orphaned ephemeral nodes and deleted; set \
+                 extendedTypesEnabled=true to keep TTL nodes"
             );
         }
         for acl in std::mem::take(&mut self.restored_acls).into_values() {
@@ -186,10 +190,11 @@ impl DataTree {
         changed
     }
 
-    /// Advances the last zxid to the highest zxid in any restored node, returning `true` if it
-    /// moved.
+    /// Advances the last zxid to the highest zxid in any restored node. Returns `true` if the last
+    /// zxid changed.
     ///
-    /// This applies when a fuzzy snapshot contains transactions that the log lacks. See
+    /// This is needed when a fuzzy snapshot reflects transactions that are missing from the log.
+    /// See
     /// [`Database::finish_standalone_recovery`](crate::pipeline::Database::finish_standalone_recovery)
     /// for why only a standalone server may do this.
     pub(crate) fn advance_to_max_restored_zxid(&mut self) -> bool {

@@ -1,15 +1,15 @@
 //! A sharded hash table that keeps resize pauses short.
 //!
-//! A full hash table moves all of its entries when it grows, which stalls the server for 50 ms with
-//! four million nodes. Shards fill up at different times, and each resize moves only one shard's
-//! entries.
+//! An unsharded hash table moves all of its entries when it grows. With four million nodes, that
+//! stalls the server for 50 ms. Shards fill up at different times, and each resize moves only one
+//! shard's entries.
 
 use hashbrown::HashTable;
 
 /// The number of shards, which must be a power of two no greater than 2^9.
 ///
-/// The shard index comes from hash bits 48 and up, and each table needs the top seven bits. More
-/// shards would also spread a small tree over more cache lines.
+/// Only hash bits 48 to 56 are available for the shard index, because each table uses the top seven
+/// bits internally. More shards would also spread a small tree over more cache lines.
 const SHARD_COUNT: usize = 64;
 
 /// A hash table split into shards that resize independently.

@@ -2,12 +2,12 @@
 //!
 //! The ACLs are written first, followed by the nodes, parents before children. Transactions
 //! continue to modify the tree between chunks, so a snapshot can reflect transactions later than
-//! its zxid. Recovery replays those again, which is safe because they are idempotent. Nodes created
-//! or deleted during the traversal may be omitted, because the log covers them.
+//! its zxid. Recovery replays these transactions anyway, which is safe because they are idempotent.
+//! Nodes created or deleted during the traversal may be omitted, because the log covers them.
 //!
-//! A node may get an ACL that is not in the already written ACL map, in which case log replay
-//! restores it. Such a node is written with a deny-all ACL so that it does not become
-//! world-readable if the log is lost.
+//! After the ACL map has been written, a node may be given an ACL that is not in the map. Log
+//! replay restores that ACL. The snapshot stores such a node with a deny-all ACL, so that the node
+//! does not become world-readable if the log is lost.
 
 use std::collections::VecDeque;
 
@@ -25,7 +25,7 @@ use crate::pipeline::Work;
 /// The progress of an incremental snapshot.
 #[derive(Debug)]
 pub struct SnapshotCursor {
-    /// The zxid of the last transaction applied when the snapshot started, used in its file name.
+    /// The last applied zxid at the time the snapshot started. The snapshot file is named after it.
     pub zxid: Zxid,
     /// The highest zxid that any node could have had when the snapshot started.
     max_zxid: Zxid,
@@ -34,7 +34,8 @@ pub struct SnapshotCursor {
     /// The id of the deny-all ACL, or 0 until it has been written.
     deny_all_acl_id: i64,
     queue: NodeQueue,
-    /// The node whose children are being enqueued, and how many of them are at the back of `queue`.
+    /// The node whose children are being enqueued, and the number of its children that are already
+    /// at the back of `queue`.
     parent: Option<(NodeRef, usize)>,
 }
 
@@ -46,10 +47,11 @@ impl SnapshotCursor {
     }
 }
 
-/// A node id and its generation, which detects whether the slot has since been reused.
+/// A node id and the generation of its slot, used to detect whether the slot has since been reused.
 type NodeRef = (NodeId, u32);
 
-/// The queue of nodes to visit, stored in blocks so that growth never moves millions of entries.
+/// The queue of nodes to visit. It is stored in blocks so that growing the queue never copies
+/// millions of entries.
 #[derive(Debug, Default)]
 struct NodeQueue(VecDeque<VecDeque<NodeRef>>);
 
@@ -232,7 +234,8 @@ impl DataTree {
         false
     }
 
-    /// Returns the digest block for a snapshot that ends at the tree's current state.
+    /// Returns the digest record to write at the end of a snapshot, based on the tree's current
+    /// state.
     #[must_use]
     pub fn snapshot_digest(&self) -> SnapshotDigest {
         SnapshotDigest {

@@ -156,12 +156,16 @@ pub struct WatchManager {
     /// Closed connections whose watches have yet to be removed from the tables. They receive no
     /// events.
     stale: VecDeque<(ConnId, ConnWatches)>,
-    /// The number of recursive watches. While it is zero, triggering skips the ancestor lookups.
+    /// The number of recursive watches. If there are none, events skip the search for watches on
+    /// ancestor paths.
     recursive_count: usize,
     counts: WatchCounts,
 }
 
-/// Watch statistics, maintained incrementally to avoid counting under the engine lock.
+/// Watch statistics.
+///
+/// The counts are updated as watches change, to avoid scanning the tables while holding the engine
+/// lock.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct WatchCounts {
     /// The number of connections with at least one data watch.
@@ -235,10 +239,12 @@ impl WatchManager {
         self.recursive_count > 0
     }
 
-    /// Triggers the watches for an event at `path` and appends each receiver to `into` once.
+    /// Triggers the watches for an event at `path`, and appends the connections to notify to
+    /// `into`.
     ///
-    /// One-shot watches are consumed. Watchers of `path` itself come first, followed (for the data
-    /// table) by recursive watchers of its ancestors. Each group is sorted by connection id.
+    /// Each connection is appended only once, and one-shot watches are consumed. Watchers of `path`
+    /// itself come first, followed (for the data table) by recursive watchers of its ancestors.
+    /// Each group is sorted by connection id.
     ///
     /// The caller must pass each receiver to [`on_delivered`](Self::on_delivered) before that
     /// connection registers another watch.
@@ -306,7 +312,8 @@ impl WatchManager {
         *self.counts.count_mut(table) -= consumed;
     }
 
-    /// Finishes removing any watches on `path` that the event consumed for `receiver`.
+    /// Completes the removal of the one-shot watches on `path` after an event has been delivered to
+    /// `receiver`.
     pub fn on_delivered(&mut self, receiver: EventReceiver, path: &str) {
         if receiver.data_consumed {
             self.remove_conn_path(receiver.conn, TableKind::Data, path);
@@ -372,7 +379,8 @@ impl WatchManager {
 
     /// Clears `modes` from a connection's registration on `path`.
     ///
-    /// Returns the modes that were removed and whether that removed the registration entirely.
+    /// Returns the modes that were cleared, and whether the registration was removed because it had
+    /// no modes left.
     fn unregister(
         &mut self,
         conn: ConnId,

@@ -123,7 +123,7 @@ fn servers_in_one_process_are_isolated_and_release_their_ports_on_drop() {
 #[test]
 fn duplex_connection_works_without_a_port_while_time_is_paused() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    // Pausing the caller's clock does not pause the server's.
+    // Pausing tokio's clock in the test runtime does not pause the server's clock.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)
@@ -141,8 +141,9 @@ fn duplex_connection_works_without_a_port_while_time_is_paused() {
     });
 }
 
-/// This must hold even when the requests span several fsync batches, so that some replies are sent
-/// while later requests are still being persisted.
+/// With tokio's clock paused, a write to the duplex stream must not return until all replies are
+/// ready. This test makes the requests span several fsync batches, so some replies are sent while
+/// later requests are still being persisted.
 #[test]
 fn duplex_write_waits_for_all_replies_when_time_is_paused() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -337,7 +338,7 @@ fn injected_faults_behave_as_documented() {
     server.resume();
     assert!(other.reply().is_some());
 
-    // Blackhole: the connection stays open but gets no replies.
+    // With `Blackhole`, the connection stays open but receives no more replies.
     server.drop_next_reply(Operation::GetData, AfterDrop::Blackhole);
     other
         .send(

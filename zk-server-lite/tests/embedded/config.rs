@@ -180,7 +180,8 @@ fn server_binds_only_to_configured_client_port_and_address() {
     assert_eq!(four_letter(server.address(), "ruok").unwrap(), "imok");
 }
 
-/// Matches Apache ZooKeeper, because Java sockets are dual-stack by default.
+/// Apache ZooKeeper also accepts IPv6 clients on `0.0.0.0`, because Java sockets are dual-stack by
+/// default.
 #[test]
 fn wildcard_address_accepts_ipv4_and_ipv6_clients() {
     let server = TestServer::new("clientPortAddress=0.0.0.0");
@@ -246,7 +247,7 @@ fn connection_is_closed_if_handshake_times_out() {
     RawConnection::open(server.address())
         .unwrap()
         .expect_closed();
-    // The timeout also applies to the `mntr` connection, which may expire and add to the count.
+    // The timeout also applies to the connection that sends `mntr`, so the count may exceed 1.
     wait_until("mntr counts the expired connection", || {
         let report = four_letter(server.address(), "mntr").unwrap_or_default();
         let mut lines = report.lines();
@@ -274,8 +275,8 @@ fn jute_maxbuffer_limits_request_size() {
 
 #[test]
 fn jute_maxbuffer_extrasize_limits_transaction_size() {
-    // The `auth` ACL of each create expands to all five identities, which makes the transaction
-    // much larger than the request.
+    // The server expands each create's `auth` ACL to the client's five identities, which makes the
+    // transaction much larger than the request.
     let run_multi = |lines: &str| {
         let server = TestServer::new(&format!("jute.maxbuffer=1000\n{lines}"));
         let mut client = server.client();
@@ -622,13 +623,14 @@ fn container_settings_control_cleanup_of_empty_containers() {
         client.get("/used").is_none()
     });
     assert!(client.get("/never").is_some());
-    // With this setting, a container that never had a child is deleted too.
+    // With this setting, the server also deletes a container that never had a child.
     let (_server, mut client) = start_with("znode.container.maxNeverUsedIntervalMs=50");
     create_container(&mut client, "/never");
     wait_until("the unused container is deleted", || {
         client.get("/never").is_none()
     });
-    // At two deletions per minute, the second comes 30 seconds after the first.
+    // With a limit of two deletions per minute, the second container is deleted 30 seconds after
+    // the first.
     let (_server, mut client) = start_with("znode.container.maxPerMinute=2");
     let paths = ["/one", "/two"];
     for path in paths {
@@ -646,7 +648,7 @@ fn container_settings_control_cleanup_of_empty_containers() {
     assert_eq!(remaining(&mut client), 1);
 }
 
-/// Each key that the documentation says is in effect stands in a line of a test above.
+/// Checks that every key that the documentation lists as supported appears in a test in this file.
 #[test]
 fn every_documented_key_has_a_test() {
     let read = |path: &str| {
@@ -663,6 +665,6 @@ fn every_documented_key_has_a_test() {
     assert!(keys.len() > 30, "{keys:?}");
     for key in keys {
         let used = tests.contains(&format!("{key}=")) || tests.contains(&format!("\"{key}\""));
-        assert!(used, "{key} has no test of its effect");
+        assert!(used, "no test covers the documented key {key}");
     }
 }

@@ -20,8 +20,8 @@ use zk_server_lite::storage::Disk;
 use zk_server_lite::storage::memory::CrashMode;
 use zk_server_lite::{Failure, ServerConfig, StartError, ZkServer};
 
-/// A data directory for servers that run on a [`FailingDisk`]. Only its lock file is on the real
-/// file system.
+/// A data directory for servers that run on a [`FailingDisk`]. Only the directory's lock file is
+/// stored on the real file system.
 struct TestDataDir {
     runtime: Runtime,
     dir: tempfile::TempDir,
@@ -74,7 +74,7 @@ impl TestDataDir {
         file_names
     }
 
-    /// Starts a server on each post-crash disk and runs `check` against it.
+    /// Starts a server on each of the given crashed disks and runs `check` against that server.
     fn check_after_crashes(
         &self,
         crashes: Vec<(CrashMode, FailingDisk)>,
@@ -88,8 +88,10 @@ impl TestDataDir {
     }
 }
 
-/// Returns the disk states that a crash at this point could leave: all unsynced data lost, all
-/// kept, and twelve torn variants.
+/// Returns the disk states that a crash at this point could leave.
+///
+/// Unsynced data is lost entirely in the first state, kept entirely in the second, and partially
+/// written in the other twelve.
 fn crash_states(disk: &FailingDisk) -> Vec<(CrashMode, FailingDisk)> {
     let crashes = [CrashMode::LoseAll, CrashMode::KeepAll].into_iter();
     let crashes = crashes.chain((0..12).map(CrashMode::Tear));
@@ -118,7 +120,7 @@ fn assert_writes_unacknowledged(client: &mut RawConnection) {
     // Send everything in one write, because the server may shut down before a second one.
     let mut frames = raw::request(Xid(101), OpCode::CREATE, &create("/lost", b"x", 0));
     frames.unsplit(raw::request(Xid(102), OpCode::MULTI, &create_pair()));
-    // This read must observe the preceding writes, so it is queued after them.
+    // This read must observe the preceding writes, so its reply has to wait for them.
     frames.unsplit(raw::request(Xid(103), OpCode::GET_DATA, &get("/kept")));
     client.send_bytes(&frames).unwrap();
     assert!(
@@ -277,7 +279,7 @@ fn fs_d8_acknowledged_writes_are_recovered_after_log_fills_disk() {
     let server = data_dir.start(&disk);
     let (mut client, _) = RawConnection::session(server.addr().unwrap(), 10_000).unwrap();
     assert_eq!(client.create("/n", b"", 0), ErrorCode::OK);
-    // Leave room for only some of the writes. The disk fills at an arbitrary offset within an
+    // Leave room for only some of the writes, so that the disk fills up partway through a log
     // entry.
     let used: usize = data_dir
         .file_names(&disk, "")
@@ -309,8 +311,8 @@ fn fs_d8_acknowledged_writes_are_recovered_after_log_fills_disk() {
         assert!(has_all(client), "{crash:?}")
     });
 
-    // While the disk is still full, the restarted server fails on its first write, which is the
-    // first client's session creation.
+    // If the disk is still full, the restarted server fails on its first write, which happens when
+    // a client creates a session.
     disk.memory.set_capacity(Some(0));
     let server = data_dir.start(&disk);
     let mut client = RawConnection::open(server.addr().unwrap()).unwrap();
@@ -358,7 +360,7 @@ fn fs_d8_first_start_fails_on_full_disk_and_succeeds_once_space_is_free() {
         );
         assert!(
             error.source().is_none(),
-            "the message already includes the cause, so there should be no source"
+            "the error should have no source, because its message already includes the cause"
         );
         for disk in [disk.crash(CrashMode::LoseAll), disk] {
             let server = data_dir.start(&disk);
@@ -448,7 +450,8 @@ fn fs_d9_slow_fsync_does_not_block_other_readers_or_expire_sessions() {
         reader.ping();
         assert_eq!(reader.get("/e").as_deref(), Some(&b"one"[..]));
         assert_eq!(reader.get("/slow"), None);
-        // The ping's reply is queued after the write, but the ping still keeps the session alive.
+        // The reply to a ping has to wait for the pending write, but the ping still keeps the
+        // session alive.
         if started_at.elapsed() > Duration::from_millis(50) * pings {
             writer.send_bytes(&raw::ping()).unwrap();
             pings += 1;
@@ -484,8 +487,8 @@ fn fs_d9_session_throttled_by_slow_disk_does_not_expire() {
     assert_eq!(writer.create("/e", b"", 1), ErrorCode::OK);
     idle.ping();
     disk.stall(FileKind::Log, FileOp::Fsync);
-    // Exceed the outstanding request limit so that the server stops reading from this connection,
-    // including its pings.
+    // Exceed the outstanding request limit so that the server stops reading from this connection
+    // and no longer sees its pings.
     let mut frames = bytes::BytesMut::new();
     for number in 0..20 {
         let request = create("/n-", b"", 2);
@@ -593,8 +596,8 @@ fn fs_d9_fsynced_batch_is_acknowledged_while_next_batch_is_stalled() {
         }
         expect_replies(&mut batches.first, b"one");
         disk.wait_until_stalled();
-        // The second write is neither acknowledged nor visible before its fsync, and it is the only
-        // write that a crash can lose.
+        // The second write is neither acknowledged nor visible until it is fsynced. A crash at this
+        // point can lose only the second write.
         assert!(batches.second.is_silent().unwrap());
         assert_eq!(batches.first.get("/n").as_deref(), Some(&b"one"[..]));
         let crashes = crash_states(&disk);

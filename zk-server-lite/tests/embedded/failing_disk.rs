@@ -110,7 +110,7 @@ impl FailingDisk {
         state.skip = skip;
     }
 
-    /// Resumes the stalled operations and stalls a different kind of operation instead.
+    /// Resumes the stalled operations and starts stalling those that match `kind` and `op` instead.
     pub(crate) fn switch_stall(&self, kind: FileKind, op: FileOp) {
         self.stall(kind, op);
         self.shared.changed.notify_all();
@@ -148,7 +148,7 @@ impl FailingDisk {
         self.shared.state().failure_count
     }
 
-    /// Returns a fault-free disk with the contents that a crash at this point would leave.
+    /// Simulates a crash and returns a new disk with the surviving contents and no injected faults.
     pub(crate) fn crash(&self, crash: CrashMode) -> Self {
         Self {
             memory: self.memory.crash(crash),

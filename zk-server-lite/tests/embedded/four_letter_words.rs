@@ -48,8 +48,8 @@ fn four_letter_words_return_expected_output() {
             "Node count"
         ]
     );
-    // Six nodes: the five initial ones, as Apache ZooKeeper counts them, plus `/e`. Two
-    // transactions: createSession and create.
+    // The node count is 6 because Apache ZooKeeper counts five built-in nodes and the test adds
+    // `/e`. The zxid is 2 because createSession and create are the only transactions.
     assert!(
         srvr.contains("Zxid: 0x2\nMode: standalone\nNode count: 6\n"),
         "{srvr}"
@@ -165,8 +165,8 @@ fn four_letter_words_return_expected_output() {
     client.ping();
 }
 
-/// Listings are copied a few hundred rows at a time so that they do not block clients. No row may
-/// be lost between batches.
+/// The server builds long listings a few hundred rows at a time to avoid blocking other clients. It
+/// must not lose any rows between batches.
 #[test]
 fn long_listings_are_complete() {
     const COUNT: usize = 1234;

@@ -296,8 +296,10 @@ fn session_survives_if_client_reads_slowly_but_expires_if_it_never_reads() {
     non_reader.expect_closed();
 }
 
-/// Connects a client and sends requests without reading the replies until its socket is full. The
-/// server is still reading from the connection on return.
+/// Connects a client that sends requests but never reads the replies, and waits until its socket
+/// buffer is full.
+///
+/// When this function returns, the server is still reading from the connection.
 fn connect_non_reader(address: SocketAddr) -> (RawConnection, ConnectResponse) {
     let (mut client, session) = RawConnection::session(address, 10_000).unwrap();
     let port = client.stream.local_addr().unwrap().port();
@@ -305,7 +307,7 @@ fn connect_non_reader(address: SocketAddr) -> (RawConnection, ConnectResponse) {
         path: "/big".into(),
         watch: false,
     };
-    // The interest bits in `cons` output: 4 (waiting to write) | 1 (reading).
+    // `cons` shows each connection's interest ops. 5 means waiting to write (4) and reading (1).
     let full_marker = format!(":{port}[5]");
     wait_until("the client's socket is full", || {
         client.send(OpCode::GET_DATA, &big).unwrap();
@@ -363,15 +365,15 @@ fn fs_m10_client_cannot_prevent_disconnect_by_not_reading() {
             .find_map(|line| line.strip_prefix("zk_num_alive_connections\t"));
         line.unwrap().parse::<u32>().unwrap()
     };
-    // Four connections remain: the bystander, the watcher, the reconnected session and `mntr`
-    // itself.
+    // Four connections remain: the bystander, the watcher, the reconnected session and the
+    // connection that sends `mntr`.
     wait_until("all non-reading connections are closed", || {
         bystander.client.ping();
         watcher.ping();
         reconnected.ping();
         alive_connections() == 4
     });
-    // A non-reading client does not block shutdown either.
+    // A client that does not read must not block server shutdown either.
     let (_non_reader, _) = connect_non_reader(address);
     drop(server);
     reconnected.expect_closed();

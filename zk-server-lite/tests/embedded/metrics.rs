@@ -1,4 +1,4 @@
-//! Tests that every metric in `mntr` is a live measurement that some action changes.
+//! Tests that every `mntr` metric changes in response to the activity that it measures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,11 +12,11 @@ use zk_server_lite::{ServerConfig, ZkEnsemble, ZkServer};
 
 const MAX_CONNECTIONS: usize = 12;
 
-/// Keys that [`exercise`] does not change, grouped by the test that covers them.
+/// The `mntr` keys that [`exercise`] does not change, grouped by the test that covers them.
 const TESTED_ELSEWHERE: &[&str] = &[
     // A constant, not a metric.
     "version",
-    // `leader_reports_learner_counts_lag_and_sync_modes`
+    // Covered by `leader_reports_learner_counts_lag_and_sync_modes`.
     "quorum_size",
     "learners",
     "synced_followers",
@@ -24,20 +24,21 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "followers_lag",
     "diff_count",
     "snap_count",
-    // `looking_count_increases_after_leader_loss`
+    // Covered by `looking_count_increases_after_leader_loss`.
     "server_state",
     "peer_state",
     "looking_count",
-    // `follower_reports_forwarded_writes_as_outstanding`, and `config.rs`
+    // Covered by `follower_reports_forwarded_writes_as_outstanding` and by `config.rs`.
     "outstanding_requests",
-    // `standalone_server_counts_digest_mismatch_during_replay`, and the ensemble divergence tests
+    // Covered by `standalone_server_counts_digest_mismatch_during_replay` and by the ensemble
+    // divergence tests.
     "digest_mismatches_count",
-    // `fs_d8_failed_snapshot_is_reported_and_retried_without_data_loss`
+    // Covered by `fs_d8_failed_snapshot_is_reported_and_retried_without_data_loss`.
     "snapshot_error_count",
-    // `mntr_reports_open_and_max_file_descriptor_counts`
+    // Covered by `mntr_reports_open_and_max_file_descriptor_counts`.
     "open_file_descriptor_count",
     "max_file_descriptor_count",
-    // `connections_are_counted_as_local_or_remote`
+    // Covered by `connections_are_counted_as_local_or_remote`.
     "non_mtls_remote_conn_count",
 ];
 
@@ -103,7 +104,8 @@ fn connect(addr: SocketAddr) -> RawConnection {
     RawConnection::session(addr, 60_000).unwrap().0
 }
 
-/// Changes every metric not in [`TESTED_ELSEWHERE`], and fails if the server reports any other.
+/// Generates activity on the server and asserts that every metric changes, except those in
+/// [`TESTED_ELSEWHERE`].
 ///
 /// Session expiry is not checked on followers, because only leaders and standalone servers expire
 /// sessions.
@@ -146,7 +148,8 @@ fn exercise(server: &ZkServer, mode: &str) {
     four_letter(addr, "srst").unwrap();
     assert_eq!(monitor.get("cnt_dbinittime"), 0.0);
     monitor.assert_increases(&["min_latency", "avg_latency", "max_latency"], || {
-        // Latency is measured in milliseconds, so only a large request takes long enough.
+        // Latency is reported in whole milliseconds, so it takes a large request to raise it above
+        // zero.
         let ops = vec![MultiOp::Create(create("/m", b"", 2)); 3000];
         let reply = client.call(OpCode::MULTI, &MultiRequest { ops });
         assert_eq!(reply.unwrap().header.err, ErrorCode::OK);
@@ -188,7 +191,8 @@ fn exercise(server: &ZkServer, mode: &str) {
 
     let mut untested: Vec<_> = monitor.read().into_keys().collect();
     untested.retain(|key| {
-        // All keys of a summary derive from the same samples, so a changed count covers them. See
+        // The `avg_`, `min_`, `max_` and `sum_` keys of a summary metric come from the same samples
+        // as its `cnt_` key, so it is enough that the count changed. See
         // `summary_metrics_reflect_samples_and_reset`.
         let mut prefixes = ["avg_", "min_", "max_", "sum_"].iter();
         let summary = prefixes.find_map(|prefix| key.strip_prefix(prefix));
@@ -356,8 +360,8 @@ async fn standalone_server_counts_digest_mismatch_during_replay() {
     let server = builder.configure(configure).start().await.unwrap();
     let monitor = Monitor::new(&server);
     let mut client = connect(monitor.addr);
-    // Digests are only compared after a snapshot that contains one, which the initial snapshot does
-    // not.
+    // Replay compares digests only if it starts from a snapshot that contains a digest. The initial
+    // snapshot has none, so wait for the next one.
     wait_until("a snapshot is written", || {
         assert_eq!(client.create("/n", b"", 2), ErrorCode::OK);
         monitor.get("cnt_snapshottime") > 0.0

@@ -1,5 +1,5 @@
-//! Tests that `autopurge` keeps enough to recover from losing the newest snapshots, or from a power
-//! failure at any point.
+//! Tests that `autopurge` keeps enough files for the server to recover after losing its newest
+//! snapshots, or after a power failure at any point.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use zk_server_lite::ZkServer;
 use zk_server_lite::storage::Disk;
 use zk_server_lite::storage::memory::CrashMode;
 
-/// Starts a server with separate data and log directories that takes frequent snapshots.
+/// Starts a server that takes frequent snapshots and uses separate data and log directories.
 ///
 /// The server purges at startup unless `interval_hours` is 0.
 fn start(dir: &Path, disk: &FailingDisk, interval_hours: u64, retain: usize) -> ZkServer {
@@ -82,7 +82,7 @@ fn purge_at_startup_keeps_newest_snapshots_and_the_logs_they_need() {
     let (temp_dir, disk) = setup();
     let dir = temp_dir.path();
     let mut created = 0;
-    // One retain count below the minimum of 3, and one above it.
+    // Test one retain count that is below the minimum of 3 and one that is above it.
     for (retain, kept) in [(1, 3), (4, 4)] {
         let server = start(dir, &disk, 0, retain);
         created = fill(dir, &disk, &server, created, 12);
@@ -109,7 +109,8 @@ fn purge_at_startup_keeps_newest_snapshots_and_the_logs_they_need() {
         });
         assert_nodes_exist(&server, created);
         drop(server);
-        // Each retained snapshot must be enough to recover without the newer ones.
+        // The server must be able to recover from each retained snapshot if the newer ones are
+        // lost.
         let damaged = disk.crash(CrashMode::KeepAll);
         for lost in remaining.iter().rev().take(kept - 1) {
             let path = dir.join(format!("data/version-2/snapshot.{lost:x}"));

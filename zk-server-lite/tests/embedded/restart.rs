@@ -57,7 +57,8 @@ impl DataDirectory {
         files
     }
 
-    /// Deletes all logs and all snapshots but the newest, which is renamed to the earlier `zxid`.
+    /// Deletes all logs and all snapshots except the newest, then renames that snapshot so that it
+    /// appears to start at the earlier `zxid`.
     ///
     /// This simulates a fuzzy snapshot whose log has been lost.
     fn keep_only_newest_snapshot_as(&self, zxid: i64) {
@@ -145,7 +146,8 @@ fn node_that_replaces_discarded_ttl_node_survives_restart() {
     drop(server);
     let (_server, mut client) = dir.start();
     assert_eq!(&client.get("/place").unwrap()[..], b"mine");
-    // A new snapshot is required, because replaying the whole log would conflict with the old node.
+    // The server must have taken a new snapshot. Replaying the whole log would restore the TTL
+    // node, which conflicts with the new node.
     assert!(dir.files("snapshot.").last().unwrap().0 > 0);
 }
 
@@ -164,7 +166,7 @@ fn trust_empty_is_needed_only_for_first_start_without_snapshot() {
     assert!(client.get("/a").is_some());
 }
 
-/// A standalone server has no epochs, so the counter simply carries into the upper 32 bits.
+/// A standalone server has no epochs, so the zxid counter carries over into the upper 32 bits.
 #[test]
 fn standalone_zxid_continues_past_32_bit_counter_overflow() {
     let dir = DataDirectory::new();
@@ -206,8 +208,8 @@ fn startup_fails_when_zxids_are_exhausted() {
     );
 }
 
-/// Otherwise, with only a few writes per run, the log and the startup time would grow without
-/// bound.
+/// Writes from earlier runs must count toward the snapshot threshold. Otherwise, with only a few
+/// writes per run, the log and the startup time would grow without bound.
 #[test]
 fn frequently_restarted_server_still_takes_snapshots() {
     let by_count = |config: &mut ServerConfig| config.snap_count = 60;
@@ -229,7 +231,8 @@ fn frequently_restarted_server_still_takes_snapshots() {
     }
 }
 
-/// Otherwise a write-heavy server with a large tree would spend most of its I/O on snapshots.
+/// Without this delay, a write-heavy server with a large tree would spend most of its I/O on
+/// snapshots.
 #[test]
 fn snapshot_of_large_tree_is_delayed_until_log_reaches_snapshot_size() {
     let dir = DataDirectory::new();
@@ -246,8 +249,8 @@ fn snapshot_of_large_tree_is_delayed_until_log_reaches_snapshot_size() {
     });
     drop(server);
 
-    // The snapshot size also applies after a restart. Every snapshot rolls the log, so the number
-    // of log files shows whether one was started.
+    // The delay also applies after a restart. Every snapshot starts a new log file, so the number
+    // of log files shows whether a snapshot was started.
     let (_server, mut client) = dir.start_with(by_count);
     let (snapshots, logs) = (dir.files("snapshot."), dir.files("log.").len());
     for _ in 0..100 {

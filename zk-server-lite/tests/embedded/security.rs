@@ -1,4 +1,5 @@
-//! Tests for secrets in `Debug` output, file permissions, and CVEs that need a running server.
+//! Tests that `Debug` output hides secrets and that data files are private, plus regression tests
+//! for CVEs that need a running server.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -63,8 +64,8 @@ async fn debug_output_has_no_secrets_or_node_data() {
     assert_eq!(client.create("/hunter2", b"hunter2", 0), ErrorCode::OK);
     outputs.push(format!("{ensemble:?}"));
     for text in outputs {
-        // The last two patterns match a `secret` field printed as a byte array, and the first bytes
-        // of "hunter2" in decimal.
+        // The last two patterns catch secrets printed as byte arrays: the start of a `secret`
+        // field, and the first three bytes of "hunter2" in decimal.
         for secret in ["hunter2", SUPER_HASH, "secret: Some([", "104, 117, 110"] {
             assert!(!text.contains(secret), "{secret} in {text:.2000}");
         }
@@ -164,7 +165,8 @@ async fn cve_2026_100300_malformed_quota_nodes_do_not_break_server_or_restart() 
         overflow.as_bytes(),
         negative.as_bytes(),
     ];
-    // Suffixes for `/zookeeper/quota`, parents first. The last two lead outside the quota subtree.
+    // These are appended to `/zookeeper/quota`, and parents come before their children. The last
+    // two produce paths outside the quota subtree.
     let suffixes = [
         "",
         "/a",
@@ -176,7 +178,7 @@ async fn cve_2026_100300_malformed_quota_nodes_do_not_break_server_or_restart() 
         "s",
         "s/a",
     ];
-    // The restart either replays the log or loads a snapshot.
+    // Depending on `snap_count`, the restarted server either replays the log or loads a snapshot.
     for snap_count in [100_000, 10] {
         let dir = tempfile::tempdir().unwrap();
         let builder = ZkServer::builder().data_dir(dir.path()).force_sync(false);

@@ -72,7 +72,8 @@ const OWNERS: [i64; 8] = [
     0xff << 56,
     (0xff << 56) | 5,
 ];
-/// Zxids near the maximum are excluded: a server stops long before them, and recovery rejects them.
+/// The zxids to generate. Values near `i64::MAX` are excluded, because a server stops long before
+/// it reaches them and recovery rejects them.
 const ZXIDS: [i64; 7] = [0, 1, -1, i64::MIN, 0xffff_ffff, 0x1_0000_0000, 1 << 61];
 
 fn path() -> impl Strategy<Value = zk_proto::jute::Ustring<'static>> {
@@ -144,7 +145,8 @@ fn txn() -> impl Strategy<Value = Txn<'static>> {
     ]
 }
 
-/// Generates encoded transactions, omitting those that do not decode because startup rejects them.
+/// Generates a log of encoded transactions. Transactions that fail to decode are omitted, because
+/// the server rejects them at startup.
 fn log() -> impl Strategy<Value = Vec<Bytes>> {
     let zxid = prop_oneof![3 => 1..50_i64, 1 => select(&ZXIDS[..])];
     let entry =
@@ -196,7 +198,7 @@ fn take_snapshot(tree: &DataTree, sessions: &BTreeMap<SessionId, i32>) -> Snapsh
     snapshot
 }
 
-/// Returns the part of the tree that must be identical after live apply and after replay.
+/// Returns the nodes that must be identical in the live tree and in the tree rebuilt from the log.
 ///
 /// Quota stats nodes are excluded, because startup recomputes them regardless of what clients
 /// wrote.
@@ -265,8 +267,8 @@ fn request((kind, path, data, number): Action) -> (OpCode, Request<'static>) {
     }
 }
 
-/// Serves `actions` from `database` while the log occasionally lags, then checks that replaying the
-/// new log yields the same tree.
+/// Runs `actions` on an engine started from `database`, sometimes delaying log persistence. Then
+/// checks that replaying the new log yields the same tree.
 fn serve(database: Database, actions: &[Action], extended_types: bool, enforce_quota: bool) {
     let mut harness = Harness::with_database(
         zk_server_lite::pipeline::EngineConfig {

@@ -1,5 +1,5 @@
-//! End-to-end engine tests for sessions, nodes, watches and ordering, with log persistence as an
-//! explicit step.
+//! End-to-end engine tests for sessions, nodes, watches and ordering. Each test controls when the
+//! log is persisted.
 
 use std::collections::BTreeMap;
 
@@ -179,8 +179,8 @@ fn session_expiry_deletes_ephemeral_nodes() {
     );
 }
 
-/// The closeSession transaction must list the nodes that the session will own when it is applied,
-/// not those it owns when it is prepared.
+/// The closeSession transaction must list the ephemeral nodes that the session owns after all
+/// earlier in-flight writes have been applied.
 #[test]
 fn close_session_accounts_for_in_flight_creates_and_deletes() {
     let mut harness = Harness::new(config());
@@ -254,8 +254,8 @@ fn reconnect_requires_correct_password_and_known_zxid() {
     assert_eq!(harness.close_reason(&ahead), Some(CloseReason::ClientAhead));
 }
 
-/// The starting point for session ids is random. Even if it repeats, no id may be reused, including
-/// those of closed sessions, whose clients may still try to reconnect.
+/// Session ids start from a random seed. Even if a restart picks the same seed, the server must not
+/// reuse an id. This includes the ids of closed sessions, whose clients may still try to reconnect.
 #[test]
 fn session_ids_are_not_reused_after_restart_with_same_seed() {
     let mut log = Vec::new();
@@ -295,8 +295,8 @@ fn fs_i9_session_reads_its_own_writes_across_reconnects() {
         watch: false,
     };
     harness.send(&mut client, OpCode::CREATE, &create("/a", "", 0));
-    // While the log is stalled, the client reconnects three times. The server sees the second of
-    // these connections close before the third one opens.
+    // While the log is stalled, the client reconnects three times. The second of the new
+    // connections is closed before the third opens.
     let mut reconnects: Vec<Client> = Vec::new();
     for _ in 0..3 {
         if let [_, second] = &reconnects[..] {

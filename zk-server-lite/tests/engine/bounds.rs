@@ -1,7 +1,7 @@
 //! Tests that each engine call does a bounded batch of work, and that batching does not change the
 //! result.
 //!
-//! Work is counted, never timed.
+//! The tests count units of work instead of measuring time.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ fn set(path: &str, data: Bytes) -> SetDataRequest<'_> {
     }
 }
 
-/// Creates the nodes at `paths`, 1000 per multi.
+/// Creates the nodes at `paths`, using multi requests of 1000 operations each.
 fn create_all(harness: &mut Harness, client: &mut Client, paths: &[String], flags: i32) {
     for paths in paths.chunks(1000) {
         let ops = paths
@@ -49,7 +49,7 @@ fn create_all(harness: &mut Harness, client: &mut Client, paths: &[String], flag
 
 /// Runs `call` and asserts that the engine stays within its work budget.
 ///
-/// The step that exhausts the budget may overshoot it by `slack` items and `slack` KiB.
+/// The last step of a batch may exceed the budget by up to `slack` items and `slack` KiB.
 #[track_caller]
 fn within_budget<T>(harness: &mut Harness, slack: u64, call: impl FnOnce(&mut Harness) -> T) -> T {
     let before = harness.engine.work();
@@ -66,10 +66,10 @@ fn within_budget<T>(harness: &mut Harness, slack: u64, call: impl FnOnce(&mut Ha
     result
 }
 
-/// Persists the log and runs the engine until it is idle, checking the budget of each call.
+/// Persists the log and runs the engine until it is idle, checking the budget of each call. Returns
+/// the number of batches.
 ///
-/// `between` stands in for other threads that take the engine lock between batches. Returns the
-/// number of batches.
+/// Calls `between` between batches to simulate other threads that take the engine lock.
 #[track_caller]
 fn run_until_idle(
     harness: &mut Harness,
@@ -118,7 +118,7 @@ fn mass_session_expiry_does_not_block_other_clients() {
         harness.engine.tick(harness.now(), harness.wall());
     });
     assert!(harness.engine.session_count() > SESSIONS / 2);
-    // A ping cannot revive a session whose expiry is still queued.
+    // A ping cannot revive a session that has timed out and is waiting to be closed.
     let last = clients.last_mut().unwrap();
     harness.send(last, OpCode::PING, &crate::support::Raw(vec![]));
     assert!(matches!(
@@ -153,7 +153,7 @@ fn large_group_commit_is_applied_in_batches_and_in_order() {
     });
     let mut clients = [harness.connect(), harness.connect()];
     harness.call(&mut clients[0], OpCode::CREATE, &create("/a", 0));
-    // Each client follows every write with a read, which must see exactly that write.
+    // Each client sends a read after every write. The read must return the data of that write.
     for number in 0..WRITES {
         let client = &mut clients[number % 2];
         let data = Bytes::from(number.to_string());
@@ -202,8 +202,8 @@ fn event_for_many_watchers_is_delivered_in_batches_and_in_order() {
     );
     let changed = harness.engine.tree().last_zxid();
     let event = Received::Event(3, "/a".to_owned(), changed);
-    // A watcher that sends a request gets the event before the reply. The watch that this request
-    // sets must not fire for the same change.
+    // If a watcher sends a request while its event is still queued, it receives the event before
+    // the reply. The new watch that the request sets must not fire for the same change.
     let (early, late) = (0, WATCHERS - 1);
     for number in [early, late] {
         let watcher = &mut watchers[number];
@@ -212,7 +212,7 @@ fn event_for_many_watchers_is_delivered_in_batches_and_in_order() {
         assert_eq!(received[0], event);
         assert!(matches!(&received[1..], [Received::Reply(..)]));
     }
-    // The event for a later change must not overtake it either.
+    // The event for a later change must not overtake the queued events either.
     harness.send(&mut writer, OpCode::SET_DATA, &set("/a", Bytes::new()));
     let batches = run_until_idle(&mut harness, 50, |_| ());
     assert!(batches >= WATCHERS / 1000, "{batches}");
@@ -320,8 +320,8 @@ fn connections_paused_by_slow_log_resume_in_batches() {
     });
     let clients: Vec<_> = (0..CONNECTIONS).map(|_| harness.connect()).collect();
     harness.engine.take_dirty(&mut Vec::new());
-    // While the log is stalled, every connection gets one request accepted. Only the first few get
-    // a second one in before the limit is reached.
+    // While the log is stalled, the engine accepts one request from every connection. It accepts a
+    // second request only from the first few, until the outstanding request limit is reached.
     let frame = frame(OpCode::CREATE, &create("/a", 0));
     let (now, wall) = (harness.now(), harness.wall());
     let mut accepted = 0;
@@ -365,7 +365,8 @@ fn container_sweep_runs_in_batches() {
         &paths,
         CreateMode::Container.flags(),
     );
-    // Every other container has had a child, which makes it eligible for deletion.
+    // Give every second container a child and delete the child, which makes the container eligible
+    // for deletion.
     for path in paths.iter().step_by(2) {
         let child = format!("{path}/child");
         harness.call(&mut client, OpCode::CREATE, &create(&child, 0));
@@ -408,8 +409,8 @@ fn flood(harness: &mut Harness, client: &Client, frame: &Bytes) {
     {}
 }
 
-/// Under continuous writes there are always durable transactions waiting to be applied. Other work
-/// must still make progress.
+/// Under continuous writes there are always durable transactions waiting to be applied. Watch
+/// events and session expiry must still make progress.
 #[test]
 fn continuous_writes_do_not_starve_events_or_session_expiry() {
     const WATCHERS: usize = 40;
@@ -436,8 +437,8 @@ fn continuous_writes_do_not_starve_events_or_session_expiry() {
     let request = frame(OpCode::MULTI, &MultiRequest { ops: ops.collect() });
     let mut notified = vec![false; WATCHERS];
     for round in 0..ROUNDS {
-        // Mimic the threads of a busy server taking turns on the engine lock: a connection, the
-        // log, then background work.
+        // Simulate a busy server, where a connection thread, the log thread and background work
+        // take the engine lock in turn.
         let writer = &writers[round as usize % 4];
         flood(&mut harness, writer, &request);
         harness.fsync();
@@ -463,8 +464,8 @@ fn continuous_writes_do_not_starve_events_or_session_expiry() {
         }
     }
     panic!(
-        "starved: {} watchers notified, silent client's close reason {:?}, {} outstanding \
-         requests, {} watches",
+        "events or session expiry were starved: {} watchers notified, idle client's close reason \
+         {:?}, {} outstanding requests, {} watches",
         notified.iter().filter(|notified| **notified).count(),
         harness.close_reason(&silent),
         harness.engine.outstanding(),
@@ -472,7 +473,8 @@ fn continuous_writes_do_not_starve_events_or_session_expiry() {
     );
 }
 
-/// A client that continuously pipelines reads after its own write always has a request queued.
+/// A client that sends a write and then keeps pipelining reads always has a request queued. Other
+/// clients' writes must still complete.
 #[test]
 fn continuous_reads_do_not_starve_writes() {
     let mut harness = Harness::new(config());
@@ -552,8 +554,8 @@ fn snapshot_serializes_acls_and_nodes_in_bounded_batches() {
     assert!(batches >= 2 * CHILDREN / 400, "{batches}");
 }
 
-/// An `auth` ACL expands to all of the client's identities when it is logged, here from a few bytes
-/// to about 60 KB.
+/// A small request can produce a large transaction, because an `auth` ACL expands to all of the
+/// client's identities. Here a few bytes expand to about 60 KB.
 #[test]
 fn small_requests_with_large_txns_are_prepared_in_batches() {
     let mut harness = Harness::new(config());
@@ -588,8 +590,8 @@ fn small_requests_with_large_txns_are_prepared_in_batches() {
     );
 }
 
-/// A session with many ephemeral nodes must not block other clients, whether it is closed or
-/// expires.
+/// Deleting a session's many ephemeral nodes must not block other clients, whether the session was
+/// closed or has expired.
 #[test]
 fn ephemerals_of_closed_or_expired_session_are_deleted_in_batches() {
     const NODES: usize = 20_000;
@@ -636,8 +638,8 @@ fn ephemerals_of_closed_or_expired_session_are_deleted_in_batches() {
     }
 }
 
-/// The transactions that delete a session's ephemeral nodes must respect the log's size limit,
-/// however long the paths are.
+/// The transactions that delete a session's ephemeral nodes must stay within the size limit for a
+/// log entry, even if the paths are very long.
 #[test]
 fn txn_size_is_bounded_when_closing_session_with_long_ephemeral_paths() {
     let mut harness = Harness::new(config());

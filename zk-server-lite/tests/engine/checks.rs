@@ -1,7 +1,7 @@
 //! Tests for the order of request validation (client-protocol, 6.2).
 //!
-//! Each table row is a request that violates several rules, with the error code of the rule that is
-//! checked first.
+//! Each table row holds a request that violates several rules. The expected error code belongs to
+//! the rule that is checked first.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ fn set_acl(path: &str, acl: Option<Vec<Acl>>, version: i32) -> Request<'_> {
     })
 }
 
-/// Creates the nodes that most rows need.
+/// Starts an engine and creates the nodes that most test cases need.
 ///
 /// These are `/p` and its child, the inaccessible `/locked` and its child, and the ephemeral `/e`.
 fn setup(config: EngineConfig) -> (Harness, Client) {
@@ -192,8 +192,7 @@ fn create_validation_order_matches_apache() {
                 create(Some("/e/x"), open_acl(), 0),
                 E::NO_CHILDREN_FOR_EPHEMERALS,
             ),
-            // createContainer does not require the container mode, but 7 is not a valid mode at
-            // all.
+            // createContainer accepts non-container modes, but 7 is not a valid create mode.
             (
                 OpCode::CREATE_CONTAINER,
                 create(Some("/x"), open_acl(), 7),
@@ -584,7 +583,7 @@ fn emptied_containers_and_expired_ttl_nodes_are_deleted() {
         ["/used", "/new", "/plain", "/ttl", "/kept"]
             .map(|path| harness.engine.tree().find(path).is_some())
     };
-    // The TTL marker is not exposed as the ephemeral owner.
+    // The TTL is stored in the `ephemeralOwner` field, but clients must see 0 there.
     let stat = harness
         .engine
         .tree()
@@ -607,8 +606,8 @@ fn emptied_containers_and_expired_ttl_nodes_are_deleted() {
     assert_eq!(present(&harness), [false, true, true, false, true]);
 }
 
-/// A limit of two per minute spaces deletions 30 s apart, even if the second container did not
-/// exist yet during the sweep that deleted the first.
+/// With a limit of two per minute, container deletions are 30 s apart. This holds even if the
+/// second container is created after the sweep that deleted the first.
 #[test]
 fn container_deletion_rate_limit_applies_across_sweeps() {
     let mut harness = Harness::new(EngineConfig {
@@ -640,8 +639,8 @@ fn container_deletion_rate_limit_applies_across_sweeps() {
     assert!(!exists(&harness, "/two"));
 }
 
-/// The stored counter never decreases, so it sticks at `i32::MAX` and the last suffix is reused.
-/// Only pipelined creates see it wrap around (client-protocol, 7.2).
+/// The stored sequence counter never decreases, so it stays at `i32::MAX` and the last suffix is
+/// reused. It wraps around only for pipelined creates (client-protocol, 7.2).
 #[test]
 fn sequence_number_overflow_matches_apache() {
     let harness_with_cversion = |cversion| {

@@ -26,7 +26,7 @@ fn connect_as_bob(harness: &mut Harness) -> Client {
     client
 }
 
-/// Returns an ACL that grants Bob all permissions and everyone else `others`.
+/// Returns an ACL that grants all permissions to Bob and the `others` permissions to everyone else.
 fn owned_by_bob(others: Perms) -> Option<Vec<Acl>> {
     let entry = |perms, id| Acl { perms, id };
     Some(vec![
@@ -112,8 +112,8 @@ fn cve_2019_0201_get_acl_checks_permissions_and_masks_hashes() {
 
 #[test]
 fn cve_2024_23944_watch_events_require_read_permission() {
-    // An event for more than eight connections is queued instead of sent immediately, so test both
-    // paths.
+    // An event with more than eight recipients is queued instead of being sent immediately, so test
+    // both cases.
     for (mut harness, count) in [1, 20].into_iter().flat_map(|n| servers().map(|s| (s, n))) {
         let mut bob = connect_as_bob(&mut harness);
         assert_ok(&mut harness, &mut bob, OpCode::CREATE, &create("/p", "", 0));
@@ -198,7 +198,8 @@ fn cve_2026_59739_events_from_set_watches_require_read_permission() {
             assert_eq!(replay(&mut bob, "/secret"), [3, 1, 4]);
             assert_eq!(replay(&mut anonymous, "/secret"), expected);
         }
-        // A missing node has no ACL, and `exists` reveals its absence to everyone.
+        // A missing node has no ACL to check, and any client can learn from `exists` that it is
+        // missing.
         let events = replay_watches(&mut harness, &mut anonymous, OpCode::SET_WATCHES, "/gone");
         assert_eq!(events, [2, 2]);
     }
@@ -272,7 +273,8 @@ fn cve_2026_79993_members_do_not_forward_delete_container() {
     let request = PathRequest { path: "/a".into() };
     let code = harness.code(&mut client, OpCode::DELETE_CONTAINER, &request);
     assert_eq!(code, ErrorCode::BAD_ARGUMENTS);
-    // Every request that reaches the leader is logged as a transaction, even if it is rejected.
+    // The leader logs every request that is forwarded to it, even a rejected one. An unchanged log
+    // therefore shows that the request was not forwarded.
     assert_eq!(harness.log.len(), logged);
 }
 
@@ -283,7 +285,7 @@ fn cve_2026_100235_requests_are_authorized_against_pending_acl_changes() {
         for path in ["/p", "/p/child"] {
             assert_ok(&mut harness, &mut bob, OpCode::CREATE, &create(path, "", 0));
         }
-        // Nothing commits until all of these have been prepared.
+        // Nothing is committed until all of the following requests have been prepared.
         harness.send(&mut bob, OpCode::SET_ACL, &lock_down("/p"));
         harness.send(&mut bob, OpCode::CREATE, &create_owned("/q", Perms(0), 0));
         let check = CheckVersionRequest {
@@ -331,7 +333,7 @@ fn cve_2026_100302_multi_read_reply_is_bounded_while_it_is_built() {
     assert_ok(&mut harness, &mut client, OpCode::CREATE, &large);
     let ops = vec![MultiOp::GetData(read("/a", false)); 200];
     harness.send(&mut client, OpCode::MULTI_READ, &MultiRequest { ops });
-    // The buffer keeps the capacity that it reached before the reply was discarded.
+    // The reply has been discarded, but the buffer's capacity still shows how large the reply grew.
     let peak = harness.engine.output(client.conn).unwrap().capacity();
     assert!(peak < 16 << 20, "{peak} bytes");
     let received = harness.received(&mut client);

@@ -1,5 +1,7 @@
-//! Property test that each transaction in an ensemble carries the digest of the tree it produces,
-//! regardless of what is in flight when it is proposed.
+//! Property test for the digests in an ensemble's transactions.
+//!
+//! Each digest must match the tree after its transaction is applied, no matter which other
+//! transactions were in flight when it was proposed.
 
 use proptest::prelude::*;
 use zk_proto::OpCode;
@@ -30,8 +32,8 @@ fn run(steps: &[(Step, FsyncProgress)]) -> Result<(), TestCaseError> {
             }
             (None, _) => {}
         }
-        // A write may be reported as persisted late, or only implicitly by the report for a later
-        // write.
+        // Sometimes report a write as persisted late, or skip its report. The report for a later
+        // write also covers all earlier writes.
         let last = harness.take_writes();
         let persisted = match pace {
             FsyncProgress::Stalled => None,

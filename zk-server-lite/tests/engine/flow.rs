@@ -1,4 +1,4 @@
-//! Flow control tests for clients that request more than they read.
+//! Flow control tests for clients that send requests faster than they read the replies.
 //!
 //! Unsent replies apply backpressure to requests. Watch events cannot be throttled, so too many
 //! unsent events close the connection. A client that keeps reading, however slowly, keeps its
@@ -14,7 +14,8 @@ use zk_proto::session::*;
 use zk_proto::{ErrorCode, OpCode, Xid};
 use zk_server_lite::pipeline::{CloseReason, EngineConfig};
 
-/// The limit on unsent output, which fits three replies of [`DATA_BYTES`] but not four.
+/// The limit on a connection's unsent output. Three replies of [`DATA_BYTES`] fit within it, but
+/// four do not.
 const WINDOW_BYTES: usize = 100_000;
 const DATA_BYTES: usize = 30_000;
 
@@ -50,7 +51,8 @@ fn set(xid: i32, path: &'static str, length: usize) -> Bytes {
     frame(xid, OpCode::SET_DATA, &request)
 }
 
-/// Submits frames like the driver does, stopping at the first one that the engine does not accept.
+/// Submits frames as the server's I/O driver does, stopping at the first frame that the engine does
+/// not accept.
 fn offer(harness: &mut Harness, client: &Client, frames: &mut VecDeque<Bytes>) {
     let (now, wall) = (harness.now(), harness.wall());
     while let Some(next) = frames.front()
@@ -83,7 +85,7 @@ fn replies_arrive_in_order_when_burst_exceeds_output_limit() {
         harness.code(&mut client, OpCode::CREATE, &create_request),
         ErrorCode::OK
     );
-    // Reads of the large node, a write that shrinks it, then reads of the small node.
+    // Queue 50 reads of the large node, then a write that shrinks the node, then more reads.
     let mut frames: VecDeque<_> = (0..50).map(|xid| get(xid, "/a")).collect();
     frames.push_back(set(50, "/a", 1));
     frames.extend((51..100).map(|xid| get(xid, "/a")));
@@ -140,7 +142,7 @@ fn reads_after_pending_write_are_accepted_only_while_replies_fit() {
     assert_eq!(
         frames.len(),
         5,
-        "three replies fit, and a fourth may exceed the limit"
+        "the engine should accept three reads whose replies fit within the limit, plus one more"
     );
     assert!(!harness.engine.can_read(client.conn));
     harness.commit();
@@ -205,8 +207,8 @@ fn oversized_reply_is_rejected_before_it_is_fully_built() {
         assert_eq!(err, expected, "{count}");
         assert!(written < 300_000, "{written}");
     }
-    // A listing is either complete or rejected, and a rejected one sets no watch. The same limit
-    // applies to getEphemerals.
+    // A getChildren reply is never truncated. If it is too large, the request fails and sets no
+    // watch. The same limit applies to getEphemerals.
     let name = "x".repeat(50_000);
     for number in 0..5 {
         let fits = number < 4;
@@ -260,7 +262,7 @@ fn unread_events_disconnect_slow_client_but_unread_replies_do_not() {
         harness.code(&mut slow, OpCode::ADD_WATCH, &watch),
         ErrorCode::OK
     );
-    // Fill the window with replies. Events have a separate allowance.
+    // Fill the output buffer with replies. Watch events have a separate limit.
     let mut frames: VecDeque<_> = (0..50).map(|xid| get(xid, "/a")).collect();
     offer(&mut harness, &slow, &mut frames);
     assert!(!frames.is_empty());
@@ -293,7 +295,7 @@ fn outstanding_limit_pauses_only_clients_with_requests_in_flight() {
         );
     }
     assert!(!harness.engine.can_read(busy.conn));
-    // A connection with nothing in flight is still read and served.
+    // The server still reads from and serves a connection that has no requests in flight.
     assert!(harness.engine.can_read(other.conn));
     assert_eq!(harness.engine.outstanding(), 11);
     let get = PathWatchRequest {
@@ -328,7 +330,7 @@ fn survives(
 
 #[test]
 fn throttled_client_keeps_its_session_while_it_reads_replies() {
-    // Each case gives the number of unsent bytes that the driver holds at each step.
+    // Each closure maps a step number to the number of bytes that are still unsent at that step.
     let never_reads = |_| 2 * WINDOW_BYTES;
     let reads_slowly = |step: usize| 20 * WINDOW_BYTES - step;
     // This client reads a little at first and then stops.
@@ -348,7 +350,8 @@ fn throttled_client_keeps_its_session_while_it_reads_replies() {
         });
         assert_eq!(survived, expected, "case {number}");
     }
-    // While the connection is not paused, draining output does not replace pings.
+    // If the connection is not paused, reading replies does not keep the session alive. The client
+    // must send pings.
     let mut harness = harness();
     let client = harness.connect_with_timeout(1000);
     let survived = survives(&mut harness, &client, |harness, step| {
@@ -388,7 +391,8 @@ fn session_expiry_is_deferred_only_while_session_waits_for_slow_log() {
         .find(|append| append.payload.windows(5).any(|part| part == b"/dead"));
     let first = first.unwrap().zxid;
     let survived = survives(&mut harness, &waiting, |harness, step| {
-        // Persist only the write from `dead`, so that the server stays over its limit.
+        // Persist only the write from the `dead` client, so that the server stays over its
+        // outstanding request limit.
         if step == 5 {
             assert_eq!(harness.close_reason(&dead), None);
             let now = harness.now();
@@ -409,9 +413,10 @@ fn session_expiry_is_deferred_only_while_session_waits_for_slow_log() {
     );
 }
 
-/// The driver's view of a connection.
+/// A connection as the server's I/O driver sees it.
 ///
-/// It is polled again only when the engine marks it dirty or its output is drained.
+/// The driver polls a connection again only when the engine marks it dirty or its output is
+/// drained.
 struct DriverConn {
     client: Client,
     frames: VecDeque<Bytes>,
@@ -425,7 +430,7 @@ struct DriverConn {
 }
 
 impl DriverConn {
-    /// Services the connection the way the driver does when it is dirty.
+    /// Services the connection as the driver does after the engine marks the connection dirty.
     fn service(&mut self, harness: &mut Harness) {
         assert_eq!(harness.close_reason(&self.client), None);
         if !self.blocked {

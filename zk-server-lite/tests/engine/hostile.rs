@@ -1,7 +1,7 @@
-//! Malformed and abusive client requests (fault scenarios, M).
+//! Tests with malformed and abusive client requests (fault scenarios, section M).
 //!
-//! Every frame must be replied to, deferred, or close its own connection. Other clients must not be
-//! affected.
+//! The engine must reply to each frame, defer it, or close the connection that sent it. Other
+//! clients must not be affected.
 
 use crate::support::{Harness, Raw, Received, config, create};
 use bytes::{Bytes, BytesMut};
@@ -12,7 +12,8 @@ use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid, Zxid};
 use zk_server_lite::pipeline::{CloseReason, Database, EngineConfig};
 use zk_server_lite::tree::DataTree;
 
-/// Returns one request of each shape, including ones with lists and strings.
+/// Returns sample requests with different body layouts, including some that contain lists and
+/// strings.
 fn sample_requests() -> Vec<Request<'static>> {
     let acl = || Some(vec![Acl::open_unsafe()]);
     let paths = || Some(vec!["/a".into(), "/b".into()]);
@@ -91,7 +92,8 @@ fn fs_m3_server_replies_or_disconnects_for_every_truncated_request() {
                 let closed = harness.close_reason(&client).is_some();
                 assert!(
                     replied || closed,
-                    "no reply or close for {op:?} truncated to {len} bytes"
+                    "the server neither replied nor closed the connection for {op:?} truncated to \
+                     {len} bytes"
                 );
                 if closed {
                     harness.engine.detach(client.conn);
@@ -202,7 +204,8 @@ fn fs_m7_huge_acl_is_accepted_but_auth_expansion_is_bounded() {
         "{first_rejected:?}"
     );
     assert_eq!(harness.close_reason(&client), Some(CloseReason::AuthFailed));
-    // So is the ACL that results from expanding `auth` entries to those identities.
+    // The size of an ACL is also bounded after its `auth` entries are expanded to the client's
+    // identities.
     let mut client = harness.connect();
     for index in 0..100 {
         let packet = AuthPacket {
@@ -390,8 +393,8 @@ fn requests_pipelined_after_handshake_get_replies_in_order() {
 
 #[test]
 fn create_is_checked_against_pending_acl_change_on_root() {
-    // The root is both `"/"` and, as the parent of `/a`, `""`. An outstanding change to it must be
-    // visible under both names.
+    // The root is named `"/"` in requests, but `""` when it is looked up as the parent of `/a`. An
+    // outstanding change to the root must be visible under both names.
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let set_read_only = SetAclRequest {
@@ -416,8 +419,8 @@ fn create_is_checked_against_pending_acl_change_on_root() {
     assert_eq!(errors, [ErrorCode::OK, ErrorCode::NO_AUTH]);
 }
 
-/// Clients can overwrite the quota stats node. Java keeps counting from the written value and wraps
-/// on overflow.
+/// Clients can overwrite the quota stats node. Apache ZooKeeper then continues counting from the
+/// written value, and wraps on overflow.
 #[test]
 fn quota_usage_wraps_on_overflow_when_serving_and_replaying() {
     const STATS: &str = "/zookeeper/quota/a/zookeeper_stats";

@@ -18,7 +18,8 @@ const OBSERVER: usize = 1;
 /// A leader and an observer whose messages are delivered by [`deliver_all`](Self::deliver_all).
 struct Pair {
     members: [Harness; 2],
-    /// Maps a member's index and connection id to the peer's id for the same connection.
+    /// Maps a member's index and its id for a quorum connection to the id that the other member
+    /// uses for the same connection.
     peer_conn_ids: BTreeMap<(usize, QuorumConnId), QuorumConnId>,
     /// Whether the leader's disk is stalled, so that none of its writes become durable.
     leader_disk_stalled: bool,
@@ -148,8 +149,11 @@ fn small_limit_config() -> EngineConfig {
     }
 }
 
-/// Returns whether a connection with a pending write is still read after `clients` other clients
-/// each submit a create of `length` bytes, before the leader replies.
+/// Returns whether the observer still reads from a connection that has a pending write while under
+/// load.
+///
+/// The load comes from `clients` other clients. Each sends a create with `length` bytes of data,
+/// which the leader has not yet replied to.
 fn can_read_under_load(clients: usize, length: usize) -> bool {
     let mut pair = Pair::start(small_limit_config);
     let mut others: Vec<_> = (0..clients).map(|_| pair.connect(5000)).collect();

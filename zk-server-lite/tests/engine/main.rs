@@ -1,4 +1,4 @@
-//! Tests that drive the server engine with frames directly, without sockets, disks or a real clock.
+//! Tests that pass frames directly to the server engine, without sockets, disks or a real clock.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

@@ -1,4 +1,4 @@
-//! Results, atomicity and validation of `multi` and `multiRead` (client-protocol, 5).
+//! Tests for the results, atomicity and validation of `multi` and `multiRead` (client-protocol, 5).
 
 use crate::support::{Harness, Raw, config, response};
 use bytes::{Bytes, BytesMut};
@@ -48,7 +48,8 @@ fn multi(ops: Vec<MultiOp<'static>>) -> Request<'static> {
     Request::Multi(MultiRequest { ops })
 }
 
-/// Runs a multi and returns the error code of each operation, or `None` where it succeeded.
+/// Runs a multi and returns the error code of each operation, or `None` for an operation that
+/// succeeded.
 fn result_codes(harness: &mut Harness, ops: Vec<MultiOp<'static>>) -> Vec<Option<ErrorCode>> {
     let mut client = harness.connect();
     let (_, header, body) = harness.call(&mut client, OpCode::MULTI, &multi(ops));
@@ -129,8 +130,8 @@ fn multi_returns_one_result_per_operation() {
     );
 }
 
-/// Java determines the node type from the flags inside a multi, but from the opcode otherwise.
-/// Found by the differential test.
+/// Inside a multi, Apache ZooKeeper takes the node type from the create flags. Outside a multi, it
+/// takes the type from the opcode. The differential test found this behavior.
 #[test]
 fn container_flag_on_plain_create_takes_effect_only_inside_multi() {
     let mut harness = Harness::new(config());
@@ -284,7 +285,8 @@ fn multi_and_multi_read_reject_unsupported_operations() {
     assert_eq!((header.err, body.len()), (ErrorCode::MARSHALLING_ERROR, 0));
     let writes = multi(vec![MultiOp::Create(create("/a", 0)), delete("/a")]);
     let (_, header, body) = harness.call(&mut client, OpCode::MULTI_READ, &writes);
-    // As in Java, the body of this error reply is the terminator of an empty result list.
+    // As in Apache ZooKeeper, the body of this error reply is an empty result list, which consists
+    // of only the terminator.
     assert_eq!(header.err, ErrorCode::MARSHALLING_ERROR);
     assert_eq!(&body[..], [255, 255, 255, 255, 1, 255, 255, 255, 255]);
     // These opcodes are not allowed in either kind of multi.

@@ -1,7 +1,7 @@
-//! Loading of data directories written by Apache ZooKeeper into the engine's database.
+//! Tests that load data directories written by Apache ZooKeeper into the engine's database.
 //!
-//! The digests in the snapshots and logs verify that the tree matches Java's after every
-//! transaction.
+//! The digests in the snapshots and logs are used to verify that the tree matches Apache
+//! ZooKeeper's tree after every transaction.
 
 use std::path::{Path, PathBuf};
 

@@ -1,12 +1,13 @@
 //! Property tests for recovery from a fuzzy snapshot and the log.
 //!
 //! A snapshot is taken while transactions are being applied, so replay may repeat changes that the
-//! snapshot already contains. These tests start a snapshot at every step of a random history and
-//! spread some of them over many steps. Each must recover to the live tree.
+//! snapshot already contains. These tests start a snapshot at every step of a random history, and
+//! some of the snapshots take many steps to finish. Recovery from each snapshot must reproduce the
+//! live tree.
 //!
 //! A running server applies a transaction in its prepared form, whereas recovery applies the logged
-//! form. Every snapshot here, including the initial empty one, catches up from the log alone, so
-//! the tests also compare these two code paths.
+//! form. Every snapshot here, including the initial empty one, is brought up to date from the log
+//! alone, so the tests also compare these two code paths.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +34,7 @@ pub(crate) enum Step {
 }
 
 fn path(number: u8) -> String {
-    // With two levels and few names, parents are often deleted and recreated.
+    // The paths have only two levels and a few names, so parents are often deleted and recreated.
     match number % 13 {
         12 => "/".to_owned(),
         n @ 0..4 => format!("/{n}"),
@@ -177,8 +178,8 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
             }
             (None, _) => {}
         }
-        // Every other snapshot advances by one node per step, so it sees many versions of the tree.
-        // The rest see only the final version.
+        // Half of the snapshots advance by one node per step, so they see many versions of the
+        // tree. The others see only the final version.
         let tree = harness.engine.tree();
         for walk in walks.iter_mut().step_by(2) {
             walk.advance(tree, 1);
@@ -259,10 +260,10 @@ fn advance_fsync(harness: &mut Harness, progress: FsyncProgress) {
     harness.engine.on_persisted(Zxid(up_to), now);
 }
 
-/// Runs the steps with the given fsync progress, limiting the engine to `limit` work per call.
+/// Runs the steps with the given fsync progress, limiting the work of each engine call to `limit`.
 ///
-/// Returns the harness with its log, and what each client received. For the watchers, only events
-/// are included.
+/// Returns the harness, which holds the log, and the messages that each client received. For the
+/// watchers, only events are included.
 fn run_pipelined(steps: &[(Step, FsyncProgress)], limit: Work) -> (Harness, Vec<Vec<Received>>) {
     let mut harness = Harness::new(EngineConfig {
         work_limit: limit,
@@ -319,7 +320,8 @@ fn run_pipelined(steps: &[(Step, FsyncProgress)], limit: Work) -> (Harness, Vec<
     (harness, received)
 }
 
-/// Extracts the events, asserting that each one precedes any reply that reflects its change.
+/// Returns the watch events, asserting that each event arrived before any reply that reflects the
+/// same change.
 fn events(received: Vec<Received>) -> Vec<Received> {
     let mut last_reply_zxid = Zxid(0);
     received
@@ -370,12 +372,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: testkit::scaled(40, 200), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn fuzzy_snapshot_and_log_recover_live_tree(steps in prop::collection::vec(step(), 1..50)) {
+    fn recovery_from_fuzzy_snapshot_reproduces_live_tree(steps in prop::collection::vec(step(), 1..50)) {
         run(&steps)?;
     }
 
     #[test]
-    fn replies_events_and_log_are_independent_of_fsync_and_engine_speed(
+    fn results_do_not_depend_on_fsync_timing_or_batch_size(
         steps in prop::collection::vec((step(), fsync_progress()), 1..80),
         items in prop_oneof![Just(1), 2..100_u64],
     ) {

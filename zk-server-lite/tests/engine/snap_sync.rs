@@ -1,4 +1,4 @@
-//! SNAP sync of a learner while the leader continues to serve clients.
+//! Tests that the leader keeps serving clients while it sends a snapshot to a learner (SNAP sync).
 
 use bytes::Bytes;
 use zk_proto::quorum::{LearnerInfo, QuorumMessage, ServerId};
@@ -12,7 +12,7 @@ use crate::tree_checks::dump_tree;
 
 const NODES: usize = 10_000;
 
-/// Delivers a peer event and returns the work that the engine did to handle it.
+/// Delivers a peer event and returns the amount of work that the engine did to handle it.
 fn deliver(harness: &mut Harness, event: PeerEvent) -> Work {
     let before = harness.engine.work();
     harness

@@ -24,7 +24,7 @@ pub(crate) struct Harness {
     pub(crate) engine: Engine,
     pub(crate) now_ms: u64,
     pub(crate) log: Vec<Append>,
-    /// The commands other than disk writes that an ensemble member has issued.
+    /// The commands that the engine has issued as an ensemble member, excluding disk writes.
     pub(crate) commands: Vec<Command>,
     last_conn_id: u64,
     /// Frames that the engine has not accepted yet.
@@ -75,7 +75,10 @@ impl Harness {
     pub(crate) fn leader(config: EngineConfig) -> Self {
         let mut harness = Self::member(config, ServerId(1));
         harness.commit();
-        assert!(harness.engine.is_serving(), "the only voter elects itself");
+        assert!(
+            harness.engine.is_serving(),
+            "the only voter should elect itself"
+        );
         harness
     }
 
@@ -144,7 +147,8 @@ impl Harness {
         }
     }
 
-    /// Takes an ensemble member's disk writes and returns the ticket of the last one.
+    /// Takes an ensemble member's pending disk writes and returns the `Ticket` that identifies the
+    /// last write.
     ///
     /// The engine treats the writes as in flight until the caller reports the ticket as persisted.
     pub(crate) fn take_writes(&mut self) -> Option<Ticket> {
@@ -199,7 +203,7 @@ impl Harness {
         let mut client = self.attach();
         let response = self
             .handshake(&mut client, timeout, Zxid(0))
-            .expect("the server replies to the handshake");
+            .expect("the server should reply to the handshake");
         assert!(response.timeout > 0);
         client
     }
@@ -226,7 +230,7 @@ impl Harness {
         self.commit();
         let frame = self.next_frame(client)?;
         let response = ConnectResponse::decode(&mut Reader::new(&frame, "test"))
-            .expect("the connect response decodes");
+            .expect("the connect response should decode");
         client.session = response.session_id;
         client.timeout = response.timeout;
         client.passwd = Bytes::copy_from_slice(response.passwd.as_bytes());
@@ -261,7 +265,7 @@ impl Harness {
         accepted
     }
 
-    /// Sends a request without committing it.
+    /// Sends a request without waiting for the reply or persisting the log.
     pub(crate) fn send(&mut self, client: &mut Client, op: OpCode, body: &impl Encode) -> Xid {
         client.xid += 1;
         let mut out = BytesMut::new();
@@ -284,7 +288,7 @@ impl Harness {
         }
         FrameDecoder::new(1 << 24)
             .decode(&mut client.unread)
-            .expect("the server sends valid frames")
+            .expect("the server should send valid frames")
     }
 
     /// Drains the replies and events that the client has received.
@@ -292,9 +296,10 @@ impl Harness {
         let mut all = Vec::new();
         while let Some(frame) = self.next_frame(client) {
             let mut reader = Reader::new(&frame, "test");
-            let header = ReplyHeader::decode(&mut reader).expect("the reply header decodes");
+            let header = ReplyHeader::decode(&mut reader).expect("the reply header should decode");
             if header.xid == Xid::NOTIFICATION {
-                let event = WatcherEvent::decode(&mut reader).expect("the watch event decodes");
+                let event =
+                    WatcherEvent::decode(&mut reader).expect("the watch event should decode");
                 all.push(Received::Event(
                     event.event_type.0,
                     event.path.or_empty().to_owned(),
@@ -307,8 +312,8 @@ impl Harness {
         all
     }
 
-    /// Sends and commits a request. Returns the events that precede the reply, and the reply's
-    /// header and body.
+    /// Sends and commits a request. Returns the events received before the reply, the reply header
+    /// and the reply body.
     pub(crate) fn call(
         &mut self,
         client: &mut Client,
@@ -331,7 +336,7 @@ impl Harness {
             }
         }
         panic!(
-            "no reply to {op:?}, closed: {:?}",
+            "no reply to {op:?}, close reason: {:?}",
             self.engine.close_reason(client.conn)
         );
     }

@@ -1,4 +1,5 @@
-//! Helpers for verifying a data tree: snapshot round trips, field-by-field dumps, and recounts.
+//! Helpers that verify a data tree by restoring it from a snapshot, dumping its fields or
+//! recomputing its counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -77,10 +78,10 @@ impl SnapshotWalk {
     }
 }
 
-/// A snapshot in progress, taken the way Java takes it.
+/// A snapshot in progress that walks the tree as Apache ZooKeeper does.
 ///
-/// Java records a node's child names when it visits the node and looks them up by path later. The
-/// snapshot may therefore contain nodes that are newer than its zxid.
+/// Apache ZooKeeper records a node's child names when it visits the node, and looks the children up
+/// by path later. The snapshot may therefore contain nodes that are newer than its zxid.
 pub(crate) struct JavaSnapshotWalk {
     pub(crate) zxid: Zxid,
     database: Database,
@@ -147,7 +148,8 @@ fn replay(database: &mut Database, after: Zxid, log: &[Append]) {
     }
 }
 
-/// Returns the data, stat and ACL of every node by path, which covers more than the digest does.
+/// Returns the data, stat and ACL of every node, keyed by path. Comparing dumps is stricter than
+/// comparing digests.
 pub(crate) fn dump_tree(tree: &DataTree) -> BTreeMap<String, String> {
     let mut dump = BTreeMap::new();
     let mut todo = vec![String::new()];
@@ -163,8 +165,8 @@ pub(crate) fn dump_tree(tree: &DataTree) -> BTreeMap<String, String> {
     dump
 }
 
-/// Recomputes every counter and index that the tree maintains incrementally, and asserts that they
-/// match.
+/// Recomputes every counter and index that the tree maintains incrementally, and asserts that the
+/// stored values match.
 pub(crate) fn audit(tree: &DataTree, extended_types: bool) {
     let (mut nodes, mut bytes, mut digest) = (0, 0, 0_u64);
     let mut ephemerals: BTreeMap<SessionId, BTreeSet<String>> = BTreeMap::new();

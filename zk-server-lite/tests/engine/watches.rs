@@ -1,4 +1,5 @@
-//! Watch triggers, and the recipients, order and zxids of watch events (client-protocol, 8).
+//! Tests for what triggers a watch, and for the recipients, order and zxids of watch events
+//! (client-protocol, 8).
 
 use crate::support::{Client, Harness, Raw, Received, config, create};
 use bytes::Bytes;
@@ -55,7 +56,7 @@ fn assert_ok(harness: &mut Harness, client: &mut Client, op: OpCode, request: &R
     );
 }
 
-/// Drains the client's events. Panics if it has received a reply.
+/// Drains the client's events. Panics if the client has received a reply.
 fn events(harness: &mut Harness, client: &mut Client) -> Vec<(i32, String)> {
     harness
         .received(client)
@@ -70,7 +71,8 @@ fn events(harness: &mut Harness, client: &mut Client) -> Vec<(i32, String)> {
 /// A write request and its opcode.
 type Change = (OpCode, Request<'static>);
 
-/// A watch registration, whether `/p/t` exists beforehand, a change, and the expected events.
+/// A test case: the opcode and request that set the watch, whether `/p/t` exists beforehand, the
+/// change to make, and the expected events.
 type Case = (
     OpCode,
     Request<'static>,
@@ -100,8 +102,8 @@ fn acl_changed() -> Change {
     (OpCode::SET_ACL, request)
 }
 
-/// A lock's waiters should learn that it is free before the previous holder gets its reply and
-/// contends again.
+/// Clients waiting for a lock should be notified of its release before the previous holder gets its
+/// reply and can try to acquire the lock again.
 #[test]
 fn other_watchers_are_notified_before_writer_gets_reply() {
     let mut harness = Harness::new(config());
@@ -512,7 +514,8 @@ fn fs_m8_watcher_without_read_permission_is_not_notified() {
 
 #[test]
 fn set_watches_request_sends_missed_events_and_restores_other_watches() {
-    // Relative to the client's last seen zxid, one node is unchanged, one modified and one deleted.
+    // Since the client's last seen zxid, one node has been modified, one has been deleted and one
+    // is unchanged.
     let mut harness = Harness::new(config());
     let mut writer = harness.connect();
     for path in ["/old", "/new", "/gone"] {

@@ -1,4 +1,4 @@
-//! Recovery from truncated files, flipped bits and torn writes.
+//! Tests for recovery from truncated files, flipped bits and torn writes.
 //!
 //! Recovery must either restore an exact prefix of the history with a warning, or fail. It must
 //! never return wrong data or silently skip transactions.
@@ -173,7 +173,7 @@ fn fs_d5_corrupt_newest_snapshot_never_yields_wrong_data() {
             flipped[bit / 8] ^= 1 << (bit % 8);
             flipped
         });
-        // A stride of 7 reaches every bit position.
+        // A stride of 7 still covers all eight bit positions within a byte.
         let stride = testkit::scaled(7, 1);
         for (case, corrupted) in truncations.chain(flips).enumerate().step_by(stride) {
             disk.put(&path, &corrupted);
@@ -290,7 +290,8 @@ fn fs_d1_fsynced_transactions_survive_power_loss() {
 
 /// Returns a disk whose log has one complete transaction followed by a torn one.
 ///
-/// The second transaction creates a node with `data`, and `tear` modifies its encoded entry.
+/// The second transaction creates a node that contains `data`. The `tear` closure damages the
+/// encoded log entry of that transaction.
 fn disk_with_torn_entry(data: &[u8], tear: impl FnOnce(&mut Vec<u8>)) -> MemoryDisk {
     let disk = disk_with_log(1, no_preallocation());
     let mut log = TxnLog::open(Arc::new(disk.clone()), "/log".into(), no_preallocation()).unwrap();
@@ -313,7 +314,8 @@ fn disk_with_torn_entry(data: &[u8], tear: impl FnOnce(&mut Vec<u8>)) -> MemoryD
 fn fs_d2_torn_write_with_fake_entries_is_not_reported_as_corruption() {
     let template = disk_with_torn_entry(b"", |_| ());
     let imitated = template.content(Path::new("/log/log.1")).unwrap();
-    // Embed transactions 1 and 2 from another log, then entries that could validly come next.
+    // Fill the node data with transactions 1 and 2 from another log, followed by entries that would
+    // be valid as the next entries of this log.
     let mut data = imitated[16..].to_vec();
     for zxid in 3..40 {
         let other = disk_with_log(0, no_preallocation());
@@ -352,8 +354,9 @@ fn fs_d2_torn_write_with_fake_entries_is_not_reported_as_corruption() {
     }
 }
 
-/// If the first sector of a torn entry is lost, its length is unknown, so recovery scans all of its
-/// data for valid entries. Fully verifying every plausible header would take quadratic time.
+/// If the first sector of a torn entry is lost, the entry's length is unknown, so recovery scans
+/// the whole entry for valid entries that might follow it. Fully verifying every plausible header
+/// in that scan would take quadratic time.
 #[test]
 fn torn_entry_full_of_fake_headers_does_not_slow_recovery() {
     let mut data = Vec::new();

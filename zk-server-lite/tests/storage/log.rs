@@ -129,7 +129,8 @@ fn fs_d7_log_rejects_all_writes_after_failed_fsync() {
             ..
         }
     ));
-    // The device works again, but the data covered by the failed fsync may still be lost.
+    // The disk works again, but the data that the failed fsync should have written may have been
+    // lost.
     assert!(matches!(
         append(&mut log, 3).unwrap_err(),
         StorageError::LogFailed { .. }
@@ -204,7 +205,7 @@ fn fs_d8_log_fails_but_keeps_acknowledged_writes_when_disk_is_full() {
     assert!(matches!(failed.unwrap_err(), StorageError::Io { .. }));
     assert_eq!(disk.list(Path::new(SNAP)).unwrap(), ["snapshot.0"]);
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(1));
-    // A failed epoch write keeps the old epoch.
+    // If writing an epoch file fails, the file keeps the old epoch.
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     disk.set_capacity(None);
     let mut epochs =

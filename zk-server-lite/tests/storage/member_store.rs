@@ -1,4 +1,4 @@
-//! Crash recovery and log reads of an ensemble member's store.
+//! Tests for crash recovery and log reads in an ensemble member's store.
 //!
 //! After a crash at any point, the disk must contain a prefix of the requested writes and nothing
 //! else.
@@ -16,7 +16,7 @@ use zk_zab::{RecoveredState, Txn, Write};
 
 use crate::support::create;
 
-/// The accepted epoch, the current epoch, the last zxid, and the `may_have_lost_log` flag.
+/// The recovered state: accepted epoch, current epoch, last zxid and `may_have_lost_log` flag.
 type State = (u32, u32, Zxid, bool);
 
 fn open(disk: &MemoryDisk) -> Result<(MemberStore, State), StorageError> {
@@ -52,7 +52,7 @@ fn open_with(disk: &MemoryDisk, preallocate: u64) -> Result<(MemberStore, State)
     ))
 }
 
-/// Returns the SNAP payload for an empty tree, which is a snapshot file without its header,
+/// Returns the SNAP payload for an empty tree. The payload is a snapshot file without its header,
 /// checksums and digest.
 fn empty_snapshot() -> Bytes {
     let disk = MemoryDisk::new();
@@ -64,7 +64,8 @@ fn empty_snapshot() -> Bytes {
     snapshot
 }
 
-/// Returns writes that span three successive leaders, each paired with the expected state after it.
+/// Returns the writes of a member that follows three successive leaders. Each write is paired with
+/// the state expected after it.
 fn writes() -> Vec<(Write, State)> {
     let at = Zxid::new;
     let append = |epoch, counter| {
@@ -122,7 +123,7 @@ fn fs_s30_member_recovers_after_crash_at_any_write_step() {
         ];
         for crash in crashes {
             let mut crashed = disk.crash(crash);
-            // Recovery itself may crash, repeatedly.
+            // The member may also crash repeatedly during recovery.
             for restart_steps in 0..12 {
                 crashed.power_off_after(restart_steps);
                 drop(open(&crashed));
@@ -170,8 +171,8 @@ fn store_accepts_writes_after_rebuild() {
     assert_eq!(last, Zxid::new(1, 2));
 }
 
-/// Otherwise an empty learner would have to buffer the entire log in memory and apply it one
-/// transaction at a time.
+/// If the leader sent a long log instead of a smaller snapshot, an empty learner would have to
+/// buffer the entire log in memory and apply it one transaction at a time.
 #[test]
 fn h6_long_log_is_not_read_when_snapshot_is_smaller() {
     let disk = MemoryDisk::new();
@@ -196,15 +197,16 @@ fn h6_long_log_is_not_read_when_snapshot_is_smaller() {
         read.map(|(base, txns)| (base, txns[0].zxid))
     };
     assert_eq!(first(at(1), true), None);
-    // A snapshot is not an option once the learner has received part of the log.
+    // Once the learner has received part of the log, the leader can no longer switch to a snapshot.
     assert_eq!(first(at(1), false), Some((at(1), at(2))));
     assert_eq!(first(at(5), false), Some((at(5), at(6))));
-    // Only files that start after the learner's last zxid count toward the size, and here there are
-    // none.
+    // The log size counts only files that start after the learner's last zxid. There are no such
+    // files here.
     assert_eq!(first(at(11), true), Some((at(11), at(12))));
 }
 
-/// Chunks must stay contiguous even when reads for other learners are interleaved.
+/// Each learner must receive contiguous chunks of the log, even if reads for other learners happen
+/// in between.
 #[test]
 fn read_log_continues_where_previous_chunk_ended() {
     let disk = MemoryDisk::new();
@@ -244,7 +246,7 @@ fn read_log_continues_where_previous_chunk_ended() {
     assert_eq!(read, expected);
 }
 
-/// Returns a store with three epochs, each with two transactions in a separate log file.
+/// Returns a store with three epochs. Each epoch has two transactions and its own log file.
 fn three_epochs(disk: &MemoryDisk) -> MemberStore {
     let (mut store, _) = open(disk).unwrap();
     for epoch in 1..=3 {
@@ -293,7 +295,8 @@ fn h6_purged_log_is_not_treated_as_complete() {
     assert_eq!(read, Some((at(3, 1), vec![at(3, 2)])));
 }
 
-/// The member does not need the old file itself, and learners can be sent a snapshot instead.
+/// The member does not need an old log file for its own recovery, and it can send learners a
+/// snapshot instead.
 #[test]
 fn h6_unreadable_old_log_is_not_fatal() {
     let disk = MemoryDisk::new();
@@ -349,8 +352,8 @@ fn log_size_excludes_preallocated_zeros() {
     assert_eq!(length(Zxid::new(1, 1)), before);
 }
 
-/// The file must also work for a member that has been started before, and its effect must survive
-/// restarts until a leader is elected.
+/// The `initialize` file must also work for a member that has been started before. Its effect must
+/// survive restarts until a leader is elected.
 #[test]
 fn lost_log_flag_is_durably_cleared_by_initialize_file() {
     let disk = MemoryDisk::new();

@@ -1,7 +1,7 @@
-//! Recovery of data that is readable but was never fsynced.
+//! Tests for the recovery of data that is readable but was never fsynced.
 //!
-//! If the process is killed or an fsync fails while the machine stays up, the next start reads such
-//! data from the page cache. It must then survive a later power loss.
+//! If the process is killed or an fsync fails while the machine stays up, the restarted server
+//! reads such data from the page cache. Once recovered, the data must survive a later power loss.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Recovery of sample data directories written by Apache ZooKeeper 3.8.0, some of them corrupted by
-//! hand.
+//! Tests that recover sample data directories written by Apache ZooKeeper 3.8.0, some of which were
+//! corrupted by hand.
 //!
 //! Each sample must be recovered or rejected as documented in the list of samples. Every tree
 //! digest is recomputed.

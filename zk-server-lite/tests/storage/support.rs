@@ -1,5 +1,5 @@
-//! A minimal database model for storage tests that applies recovered transactions and recomputes
-//! Java's digests.
+//! A minimal database model for storage tests. It applies recovered transactions and recomputes
+//! digests as Apache ZooKeeper does.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -355,8 +355,8 @@ pub(crate) fn create(zxid: i64, path: &str, data: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Copies the snapshot and log directories of a sample in `tests/data` to `/snap` and `/log` on a
-/// new in-memory disk.
+/// Loads a sample from `tests/data` onto a new in-memory disk, with its snapshots in `/snap` and
+/// its logs in `/log`.
 pub(crate) fn load_sample(snap: &str, log: &str) -> MemoryDisk {
     let disk = MemoryDisk::new();
     disk.create_dir(Path::new("/snap")).unwrap();

@@ -23,10 +23,12 @@ use votes::Votes;
 
 /// How long to wait for a better vote after a quorum agrees.
 const FINALIZE_WAIT: Duration = Duration::from_millis(200);
-/// The initial idle time before the vote is rebroadcast. It doubles up to the maximum.
+/// The initial time to wait for a notification before rebroadcasting our vote. The interval doubles
+/// after each rebroadcast, up to `MAX_NOTIFICATION_INTERVAL`.
 const MIN_NOTIFICATION_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_NOTIFICATION_INTERVAL: Duration = Duration::from_secs(60);
-/// The upper bound on rounds. Larger values are bogus and could overflow the round counter.
+/// The upper bound on election round numbers. Larger values are invalid and could overflow the
+/// round counter.
 const MAX_ROUND: i64 = 1 << 48;
 /// The zxid that marks a vote as an abstention. Apache ZooKeeper also ignores such votes.
 const ABSTAIN_ZXID: Zxid = Zxid(-1);
@@ -45,9 +47,10 @@ pub struct Candidate {
     pub epoch: i64,
     /// The zxid of the last transaction in the member's log.
     pub last_zxid: Zxid,
-    /// Whether the log is missing or incomplete, and no operator has authorized a fresh start.
+    /// Whether the member may have lost transactions: its log is missing or incomplete, and no
+    /// operator has authorized a fresh start.
     ///
-    /// Such a member abstains unless all other voters have empty logs too (E13).
+    /// Such a member abstains from voting unless all other voters have empty logs (E13).
     pub may_have_lost_log: bool,
 }
 
@@ -58,7 +61,8 @@ pub enum Action {
     Send(ServerId, Notification),
     /// A leader has been elected. It may be this member.
     Elected(Vote),
-    /// This peer has dynamic reconfiguration enabled, so its votes are ignored. For logging only.
+    /// This peer has dynamic reconfiguration enabled, so its votes are ignored. The caller only
+    /// needs to log this.
     PeerReconfigEnabled(ServerId),
 }
 
@@ -92,7 +96,7 @@ struct LookingState {
     out_of_election: Votes,
     /// The voters whose latest notification reported an empty log.
     empty_voters: BTreeSet<ServerId>,
-    /// When the vote that has reached a quorum becomes final.
+    /// When to end the election if no better vote arrives. Set once a quorum agrees with our vote.
     finalize_at: Option<Duration>,
     /// When to rebroadcast the current vote.
     resend_at: Duration,
@@ -131,22 +135,23 @@ impl Election {
             resend_at: now.saturating_add(MIN_NOTIFICATION_INTERVAL),
             ..LookingState::default()
         };
-        // E13: a sole voter need not abstain, since no other voter can have a history.
+        // E13: the only voter in an ensemble never needs to abstain, because no other voter can
+        // have the transactions that it lost.
         self.looking.candidate.may_have_lost_log &= !self.are_other_voters_empty();
         self.update_proposal(self.initial_vote());
-        // A sole voter already has a quorum.
+        // If this member is the only voter, its own vote is already a quorum.
         self.try_finalize(now);
     }
 
     /// Records the epoch that the elected leader has established.
     pub fn on_epoch_established(&mut self, epoch: i64) {
-        // E9: LOOKING peers are sent the established epoch along with the leader.
+        // E9: our replies to LOOKING peers must carry the epoch that the leader established.
         if self.state != PeerState::Looking {
             self.vote.peer_epoch = epoch;
         }
     }
 
-    /// Handles a peer connecting (`is_up`) or disconnecting.
+    /// Handles a peer connecting or disconnecting. `is_up` is `true` if the peer is now connected.
     pub fn on_peer_connectivity(&mut self, now: Duration, peer: ServerId, is_up: bool) {
         if !self.quorum.is_voter(peer) || peer == self.my_id {
             return;
@@ -246,7 +251,8 @@ impl Election {
 
     /// Records whether `voter` has dynamic reconfiguration enabled (E16).
     ///
-    /// A change while LOOKING discards the round's votes, since it affects whether we abstain.
+    /// This setting determines whether we abstain, so if it changes while we are LOOKING, the votes
+    /// of the current round are discarded.
     fn set_peer_reconfig_enabled(&mut self, voter: ServerId, is_enabled: bool) {
         let changed = match is_enabled {
             true => self.reconfig_peers.insert(voter),
@@ -298,7 +304,9 @@ impl Election {
         self.broadcast();
     }
 
-    /// Compares votes by epoch, then zxid, then server id. A zero-weight candidate never wins (E2).
+    /// Returns whether `candidate` beats `other`, comparing epoch, then zxid, then server id.
+    ///
+    /// E2: a candidate with weight 0 never wins.
     fn is_better(&self, candidate: Vote, other: Vote) -> bool {
         let order = |vote: Vote| (vote.peer_epoch, vote.zxid, vote.leader);
         self.quorum.can_lead(candidate.leader) && order(candidate) > order(other)
@@ -331,16 +339,18 @@ impl Election {
             // E5: adopt a better vote from the same round.
             self.update_proposal(notification.vote);
         } else if self.is_better(self.vote, notification.vote) {
-            // E5: resend our vote, since the peer may not have been LOOKING when it first arrived.
+            // E5: the peer's vote is worse, so resend ours. The peer may have missed it if it was
+            // not LOOKING at the time.
             self.send_notification(from);
         }
         self.looking.votes.insert(from, notification);
     }
 
-    /// Tracks which voters have empty logs, and stops abstaining once all of them do (E13).
+    /// Tracks which voters have empty logs, and stops abstaining once every other voter has
+    /// reported an empty log (E13).
     ///
-    /// A member never votes for a history worse than its own, so a vote for an empty log implies
-    /// that the sender's log is empty.
+    /// A member never votes for a candidate whose log is behind its own. A vote for a candidate
+    /// with an empty log therefore implies that the sender's log is empty too.
     fn track_empty_voters(&mut self, from: ServerId, notification: &Notification, is_first: bool) {
         if ![ABSTAIN_ZXID, Zxid(0)].contains(&notification.vote.zxid) {
             self.looking.empty_voters.remove(&from);
@@ -370,7 +380,8 @@ impl Election {
 
     /// Handles a vote from a FOLLOWING or LEADING peer.
     ///
-    /// E7: its leader is accepted once a quorum agrees and the leader itself reports LEADING.
+    /// E7: we accept the leader named in the vote once a quorum agrees and that leader itself
+    /// reports LEADING.
     fn on_established_vote(&mut self, from: ServerId, notification: &Notification) {
         if notification.round == self.round {
             self.looking.votes.insert(from, notification);
@@ -389,7 +400,8 @@ impl Election {
     fn has_confirmed_leader(&self, votes: &Votes, notification: &Notification) -> bool {
         let leader = notification.vote.leader;
         let is_leader_confirmed = if leader == self.my_id {
-            // E8: votes for us from another round may predate our restart.
+            // E8: accept leadership only in the current round. Votes from another round may predate
+            // our restart.
             notification.round == self.round
         } else {
             votes.is_leading(leader)
@@ -398,9 +410,10 @@ impl Election {
         is_leader_confirmed && self.quorum.is_quorum(|id| supporters.contains(&id))
     }
 
-    /// Ends the election if a quorum shares our vote and no better one is expected.
+    /// Ends the election if a quorum agrees with our vote and no better vote is expected.
     ///
-    /// E6: waits `FINALIZE_WAIT` for a better vote, unless all connected voters have voted.
+    /// E6: we wait `FINALIZE_WAIT` for a better vote, unless all connected voters have already
+    /// voted.
     fn try_finalize(&mut self, now: Duration) {
         if self.state != PeerState::Looking || self.round == 0 {
             return;

@@ -42,7 +42,8 @@ fn looking(vote: Vote, round: i64) -> Notification {
     notification(PeerState::Looking, vote, round)
 }
 
-/// Returns server 2 of an ensemble with `voters` voters, LOOKING since time 0.
+/// Returns the election state of server 2 in an ensemble of `voters` voters. The server enters
+/// LOOKING at time 0.
 fn member(voters: i64, own: Candidate) -> Election {
     let quorum = QuorumConfig::majority((1..=voters).map(ServerId));
     let mut election = Election::new(id(2), quorum, Bytes::new());
@@ -138,7 +139,7 @@ fn e5_e6_better_vote_is_adopted_and_wins_after_finalize_wait() {
     assert_eq!(election.next_deadline(), Some(ms(210)));
     election.tick(ms(209));
     assert_eq!(election.state(), PeerState::Looking);
-    // A better vote just before the deadline restarts the finalize wait.
+    // A better vote that arrives just before the deadline restarts the `FINALIZE_WAIT` timer.
     let best = vote(1, candidate(2, 0));
     election.on_notification(ms(209), id(1), &looking(best, 1));
     take_sent(&mut election);
@@ -152,7 +153,8 @@ fn e5_e6_better_vote_is_adopted_and_wins_after_finalize_wait() {
     );
 }
 
-/// The peer may have entered LOOKING after our broadcast, and could help elect a worse leader.
+/// The peer may have missed our broadcast because it was not LOOKING yet. Without a reply, it could
+/// help elect a worse leader.
 #[test]
 fn e5_member_replies_to_a_worse_vote_with_its_own() {
     let own = candidate(1, 5);
@@ -321,7 +323,8 @@ fn e13_member_that_lost_its_log_abstains_unless_all_logs_are_empty() {
         peer_epoch: 0,
     };
     assert_eq!(take_sent(&mut election)[0], (1, abstention, 1));
-    // A peer with a history votes for itself, but has no quorum without the third server.
+    // A peer with a non-empty log votes for itself, but cannot reach a quorum without the third
+    // server.
     let other = vote(1, candidate(1, 5));
     election.on_notification(ms(0), id(1), &looking(other, 1));
     election.tick(ms(1000));
@@ -468,11 +471,12 @@ fn e13_log_without_txns_is_treated_as_empty_even_if_an_epoch_started() {
     assert_eq!(election.state(), PeerState::Looking);
 }
 
-/// A simulated ensemble. As in Apache ZooKeeper, a connection holds only the latest notification.
+/// A simulated ensemble. As in Apache ZooKeeper, each connection buffers only the latest
+/// notification.
 struct Network {
     members: Vec<Election>,
     candidates: Vec<Candidate>,
-    /// Indexed by sender, then receiver, both zero-based.
+    /// The undelivered notification on each connection, indexed as `[sender][receiver]` from zero.
     in_flight: Vec<Vec<Option<Notification>>>,
     partitioned: Vec<Vec<bool>>,
     now: Duration,
@@ -573,7 +577,8 @@ impl Network {
 }
 
 proptest! {
-    /// Once the network heals, one leader emerges and is at least as up to date as a quorum.
+    /// Once the network heals, a single leader is elected, and its log is at least as recent as the
+    /// logs of a quorum.
     #[test]
     fn election_converges_on_one_leader_after_faults_heal(
         histories in prop::collection::vec((0_u32..3, 0_u32..3, any::<bool>()), 3..6),
@@ -581,7 +586,7 @@ proptest! {
     ) {
         let count = histories.len();
         let candidates = histories.iter().enumerate().map(|(index, (epoch, counter, may_have_lost_log))| {
-            // Only a minority may lose their logs, or no leader could be elected.
+            // Limit log loss to a minority of the members. Otherwise no leader could be elected.
             if *may_have_lost_log && index < (count - 1) / 2 {
                 Candidate { may_have_lost_log: true, ..Candidate::default() }
             } else {
@@ -617,8 +622,8 @@ proptest! {
                 let has_any_txn = candidates.iter().any(|it| it.last_zxid != Zxid(0));
                 let voters = (0..count).filter(|index| !has_any_txn || !candidates[*index].may_have_lost_log);
                 let not_ahead = voters.filter(|index| log_position(*index) <= log_position(leader)).count();
-                prop_assert!(not_ahead > count / 2, "leader {leader} is not as up to date as a \
-                    quorum of {candidates:?}");
+                prop_assert!(not_ahead > count / 2, "leader {leader} is not at least as up to date \
+                    as a quorum; candidates: {candidates:?}");
                 prop_assert!(!has_any_txn || !candidates[leader].may_have_lost_log);
                 break;
             }

@@ -34,10 +34,10 @@ impl Votes {
         received.is_some_and(|received| received.state == PeerState::Leading)
     }
 
-    /// Returns the members whose vote matches `other`.
+    /// Returns the members whose vote matches the vote in `other`.
     ///
-    /// If either side is LOOKING, the whole vote and the round must match. Otherwise only the
-    /// leader and its epoch are compared.
+    /// If either vote came from a LOOKING member, the whole vote and the round must match.
+    /// Otherwise only the leader and its epoch are compared.
     pub(super) fn supporters_of(&self, other: &Notification) -> BTreeSet<ServerId> {
         let agrees = |received: &ReceivedVote| {
             if received.state == PeerState::Looking || other.state == PeerState::Looking {

@@ -13,7 +13,8 @@ use crate::disk::{DiskTracker, Ticket, Write};
 use crate::history::{History, Txn, is_successor};
 use crate::quorum_config::QuorumConfig;
 
-/// The timeout cap between peers with extensions, chosen to fail over within two seconds.
+/// The maximum peer timeout between two `zk-zab` members. It is short enough for failover to finish
+/// within two seconds.
 const MAX_EXTENDED_PEER_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// The minimum interval between leader step-downs caused by a digest mismatch.
@@ -27,11 +28,13 @@ pub(super) struct Core {
     pub(super) config: Bytes,
     pub(super) disk: DiskTracker,
     pub(super) history: History,
-    /// The disk holds a snapshot covering this zxid and a complete log after it.
+    /// The earliest zxid from which the on-disk log is complete. A snapshot covers everything up to
+    /// this zxid.
     pub(super) log_start: Zxid,
     /// The zxid of the last transaction delivered to the replica.
     pub(super) last_applied: Zxid,
-    /// Acknowledged transactions may have been lost. Cleared by a complete sync with a leader.
+    /// Whether this member may have lost transactions that it acknowledged. Cleared when a sync
+    /// with a leader completes.
     pub(super) may_have_lost_log: bool,
     /// The highest zxid counter to use within an epoch.
     pub(super) max_zxid_counter: u32,
@@ -41,7 +44,7 @@ pub(super) struct Core {
     pub(super) last_digest_step_down: Option<Duration>,
     /// The epoch in which this member last received a snapshot.
     pub(super) last_snap_epoch: u32,
-    /// The leader to reconnect to for a SNAP, skipping the election.
+    /// If set, the member skips the next election and reconnects to this leader to request a SNAP.
     pub(super) resync_leader: Option<ServerId>,
     pub(super) last_conn_id: u64,
     pub(super) counters: Counters,
@@ -75,7 +78,10 @@ impl Core {
         ticket
     }
 
-    /// Clears the lost-log marker, ordered after the writes of a leader's complete history (W6).
+    /// Clears the on-disk `MayHaveLostLog` marker (W6).
+    ///
+    /// The marker is cleared only after all earlier writes, which contain the leader's complete
+    /// history.
     pub(super) fn mark_log_complete(&mut self) {
         if std::mem::take(&mut self.may_have_lost_log) {
             self.write(Write::MayHaveLostLog(false));
@@ -120,10 +126,11 @@ impl Core {
 
     /// Steps down because the leader's data tree does not match the digest it proposed (H15).
     ///
-    /// Further transactions would be prepared against the corrupt tree. The log is intact, so the
-    /// tree is rebuilt from it or replaced by the next leader's snapshot. If the digests are at
-    /// fault instead, every transaction would trigger an election, so step-downs are limited to one
-    /// per minute.
+    /// Otherwise, further transactions would be prepared against the corrupt tree. The log is
+    /// intact, so the tree is later rebuilt from the log or replaced by the next leader's snapshot.
+    ///
+    /// The leader steps down at most once per minute. If the digests were wrong rather than the
+    /// tree, every transaction would otherwise trigger an election.
     pub(super) fn on_leader_digest_mismatch(&mut self, now: Duration) -> Result<(), EndReason> {
         let cooldown_end = self
             .last_digest_step_down
@@ -142,7 +149,7 @@ impl Core {
     /// Returns how long a leader and a learner may go without a message from each other.
     pub(super) fn peer_timeout(&self, has_extensions: bool) -> Duration {
         let sync_timeout = self.ticks(self.timeouts.sync_limit);
-        // B7: peers with extensions use a shorter timeout for faster failover.
+        // B7: two `zk-zab` members use a shorter timeout for faster failover.
         if has_extensions {
             sync_timeout.min(MAX_EXTENDED_PEER_TIMEOUT)
         } else {

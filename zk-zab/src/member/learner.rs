@@ -18,7 +18,7 @@ use crate::disk::{Ticket, Write};
 use crate::election::{RECONFIG_UNSUPPORTED, has_config_version};
 use crate::history::Txn;
 
-/// The number of attempts to reach a leader that is not accepting learners yet.
+/// The maximum number of attempts to connect to a leader that is not accepting learners yet.
 const MAX_CONNECT_ATTEMPTS: u32 = 5;
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -33,7 +33,7 @@ pub(super) struct Learner {
     last_committed: Zxid,
     /// ACK and ACKEPOCH packets, each waiting for a write to become durable.
     pending_acks: VecDeque<(Ticket, QuorumMessage)>,
-    /// The tokens of local clients' outstanding syncs, oldest first.
+    /// The tokens of outstanding sync requests from local clients, oldest first.
     pending_syncs: VecDeque<u64>,
     connect_attempts: u32,
     /// Whether the leader supports the `zk-zab` protocol extensions.
@@ -42,7 +42,7 @@ pub(super) struct Learner {
     reported_empty_log: bool,
     /// The zxid of the snapshot received on this connection, or 0 if there was none.
     snapshot_zxid: Zxid,
-    /// When the leader times out.
+    /// When to stop waiting for the leader and end this role.
     deadline: Duration,
 }
 
@@ -138,7 +138,8 @@ impl Learner {
         if !self.is_connected(conn_id) {
             return Ok(());
         }
-        // P10: retry until LEADERINFO arrives, since the leader may not know yet that it won.
+        // P10: if LEADERINFO has not arrived yet, retry the connection. The leader may not know yet
+        // that it won the election.
         if self.stage > Stage::AwaitLeaderInfo || self.connect_attempts == MAX_CONNECT_ATTEMPTS {
             return Err("connection to the leader was lost or could not be established");
         }
@@ -172,7 +173,8 @@ impl Learner {
                 .expect("the loop condition checked the front entry");
             let next = self.pending_acks.front();
             let next = next.filter(|(ticket, _)| core.disk.is_durable(*ticket));
-            // B9: with extensions, ACKs are cumulative, so send only the last of a batch.
+            // B9: a `zk-zab` leader treats ACKs as cumulative, so send only the last ACK of a
+            // batch.
             if !(self.leader_has_extensions
                 && is_proposal_ack(&ack)
                 && next.is_some_and(|(_, next)| is_proposal_ack(next)))
@@ -234,8 +236,8 @@ impl Learner {
                 | QuorumMessage::Snap(_)),
                 Stage::AwaitSyncMode,
             ) => self.start_sync(core, message),
-            // E16: reconfiguration may first show up here, since configurations have no version
-            // until a leader is established.
+            // E16: NEWLEADER may be the first sign that dynamic reconfiguration is enabled, because
+            // a configuration has no version until a leader is established.
             (QuorumMessage::NewLeader(_, config), Stage::AwaitNewLeader)
                 if has_config_version(&config) =>
             {
@@ -270,7 +272,8 @@ impl Learner {
                 self.queue_ack(core, QuorumMessage::Ack(Zxid::new(self.epoch, 0)));
                 self.stage = Stage::Following;
                 self.deadline = now.saturating_add(core.peer_timeout(self.leader_has_extensions));
-                // H13: a quorum has the history, so apply the committed part and start serving.
+                // H13: a quorum has the leader's history, so apply the committed transactions and
+                // start serving.
                 core.deliver(self.last_committed);
                 core.outputs.push_back(Output::Role(self.role()));
                 Ok(())
@@ -317,10 +320,10 @@ impl Learner {
         }
     }
 
-    /// Handles LEADERINFO.
+    /// Handles the epoch that the leader proposes in LEADERINFO (P7).
     ///
-    /// P7: a later epoch is accepted, the already accepted epoch is acknowledged with -1, and an
-    /// earlier one is rejected.
+    /// An epoch later than `acceptedEpoch` is accepted, and an earlier one is rejected. If the two
+    /// are equal, the learner sends ACKEPOCH with -1 as its current epoch.
     fn on_leader_info(&mut self, core: &mut Core, epoch: u32) -> Result<(), EndReason> {
         let durable = core.disk.durable();
         if epoch < durable.accepted_epoch || epoch > MAX_EPOCH {
@@ -334,8 +337,8 @@ impl Learner {
             core.write(Write::AcceptedEpoch(epoch));
             current_epoch = Some(durable.current_epoch.cast_signed());
         } else if core.needs_snapshot && core.last_snap_epoch != epoch {
-            // H10: report zxid 0 to force a SNAP. Underreporting is safe here, because a repeated
-            // ACKEPOCH does not count toward the quorum.
+            // H10: report zxid 0 to force a SNAP. Reporting too low a zxid is safe here, because an
+            // ACKEPOCH for an already accepted epoch does not count toward the quorum.
             last_zxid = Zxid(0);
             self.reported_empty_log = true;
         }
@@ -361,8 +364,8 @@ impl Learner {
             "syncing from the leader with {packet}"
         );
         if core.may_have_lost_log {
-            // W6: persist the marker first, so that a partial history cannot win an election after
-            // a crash.
+            // W6: persist the `MayHaveLostLog` marker first. If this member crashes during the
+            // sync, it must not win an election with a partial history.
             core.write(Write::MayHaveLostLog(true));
         }
         match message {
@@ -446,10 +449,11 @@ impl Learner {
         appended.map_err(|reason| self.schedule_snap_sync(core, reason))
     }
 
-    /// Arranges to reconnect to this leader for a SNAP, and returns `reason` (H10).
+    /// Schedules a reconnect to the same leader to request a SNAP (H10). Returns `reason`
+    /// unchanged.
     ///
-    /// At most one snapshot is requested per epoch: if the first did not help, neither would a
-    /// second.
+    /// At most one snapshot is requested per epoch, because a second one would not help if the
+    /// first did not.
     fn schedule_snap_sync(&self, core: &mut Core, reason: EndReason) -> EndReason {
         if core.last_snap_epoch != self.epoch {
             core.needs_snapshot = true;
@@ -469,8 +473,10 @@ impl Learner {
         ))
     }
 
-    /// Handles NEWLEADER, which is acknowledged once the history and then the epoch are durable
-    /// (H12).
+    /// Handles NEWLEADER.
+    ///
+    /// H12: the learner persists the history first and the new epoch second. It sends the ACK once
+    /// both are durable.
     fn on_new_leader(&mut self, core: &mut Core, epoch: Zxid) -> Result<(), EndReason> {
         if epoch != Zxid::new(self.epoch, 0) {
             return Err("NEWLEADER does not match the epoch proposed in LEADERINFO");
@@ -497,7 +503,7 @@ impl Learner {
     fn commit(&mut self, core: &mut Core, zxid: Zxid) -> Result<(), EndReason> {
         let mut uncommitted = core.history.after(self.last_committed);
         let is_expected = match self.leader_has_extensions {
-            // B9: with extensions, a COMMIT covers all proposals up to its zxid.
+            // B9: a COMMIT from a `zk-zab` leader covers all proposals up to its zxid.
             true => zxid > self.last_committed && core.history.contains(zxid),
             false => uncommitted.next().is_some_and(|next| next.zxid == zxid),
         };

@@ -20,10 +20,10 @@
 //!   [`Member::on_log_read`] or [`Member::on_log_unavailable`].
 //! * Replica: execute [`Output::Deliver`], [`Output::Rebuild`] and [`Output::InstallSnapshot`].
 //!   Report divergence with [`Member::on_digest_mismatch`].
-//! * Client writes, and session creation and close: [`Member::forward`] results in an
-//!   [`Output::Deliver`] of the request's transaction.
-//! * Client syncs: [`Member::sync`] results in [`Output::Synced`].
-//! * Sessions that move here from another member: [`Member::revalidate`] results in
+//! * Client writes, including session creation and close: call [`Member::forward`]. The resulting
+//!   transaction arrives as an [`Output::Deliver`].
+//! * Client syncs: call [`Member::sync`] and wait for [`Output::Synced`].
+//! * Sessions that move here from another member: call [`Member::revalidate`] and wait for
 //!   [`Output::Revalidated`].
 //! * Client activity: call [`Member::touch`].
 //! * Request processing on the leader: respond to [`Output::Prepare`] with [`Member::propose`] and
@@ -32,19 +32,20 @@
 //!
 //! The leader submits requests from its local clients through the same calls as any other member.
 //!
-//! **Requests.** The leader emits `Prepare` for each request in the order it arrived on its
-//! connection. The caller must propose exactly one transaction per request, with the request's
-//! session id and cxid in the header, even if the request is rejected or malformed. Proposals may
-//! be deferred but must stay in request order. Drop a request whose connection has
-//! [closed](Member::is_connected) in the meantime. Transactions that the leader originates, such as
-//! session expiry, may be interleaved. If [no zxid is available](Member::next_zxid), the role is
-//! about to end and the request is dropped with it.
+//! **Requests.** The leader emits one `Prepare` per request, in the order in which the requests
+//! arrived on each connection. The caller must propose exactly one transaction per request, with
+//! the request's session id and cxid in the header, even if the request is rejected or malformed.
+//! Proposals may be deferred but must stay in request order. If the connection of a deferred
+//! request has [closed](Member::is_connected), drop the request. Transactions that the leader
+//! originates, such as session expiry, may be interleaved with the requests. If
+//! [no zxid is available](Member::next_zxid), the leader is about to step down, and the request is
+//! dropped.
 //!
-//! **Ordering.** `Deliver` follows zxid order. On a learner, `Synced` comes after the transactions
-//! of all requests forwarded before the sync and before those of all later requests, so a single
-//! FIFO queue can match transactions and syncs to their requests. On the leader, later transactions
-//! may be delivered before `Synced`, which has to wait for a quorum to confirm leadership. Earlier
-//! transactions are always delivered first.
+//! **Ordering.** Transactions are delivered in zxid order. On a learner, `Synced` comes after the
+//! transactions of requests forwarded before the sync, and before the transactions of requests
+//! forwarded after it. A single FIFO queue can therefore match transactions and syncs to their
+//! requests. On the leader, later transactions may be delivered before `Synced`, because the sync
+//! waits for a quorum to confirm leadership. Earlier transactions are always delivered first.
 //!
 //! **Disk.** Writes must be executed in order. A failed write is fatal: restart the member from the
 //! state on disk. The member never blocks on the disk, so it keeps responding to its peers during a
@@ -56,11 +57,12 @@
 //! responding to them is harmless, because the responses are ignored.
 //!
 //! **Keeping clients across a leader change.** When the next role starts, each write forwarded
-//! earlier has either been delivered, is [uncommitted](Member::uncommitted) and will be delivered,
-//! or was lost and can be forwarded again (Q7). The outcome is unknown only if an
-//! [`InstallSnapshot`](Output::InstallSnapshot) or [`Rebuild`](Output::Rebuild) occurred in
-//! between. The caller must `revalidate` a retained session before forwarding requests for it,
-//! because session ownership does not carry over to a new leader or a new connection.
+//! earlier is in one of three states (Q7): it has been delivered, it is
+//! [uncommitted](Member::uncommitted) and will be delivered, or it was lost and can be forwarded
+//! again. The outcome is unknown only if an [`InstallSnapshot`](Output::InstallSnapshot) or
+//! [`Rebuild`](Output::Rebuild) occurred after the write was forwarded. The caller must
+//! `revalidate` each session that it kept before forwarding more requests for it, because session
+//! ownership does not carry over to a new leader or a new connection.
 //!
 //! # Invariants
 //!
@@ -96,13 +98,15 @@ use learner::Learner;
 pub use output::{Counters, LearnerStats, Output, QuorumConnId, RecoveredState, Role};
 use pending_learners::PendingLearners;
 
-/// The marker appended to FOLLOWERINFO, OBSERVERINFO and LEADERINFO to advertise our extensions.
+/// The marker appended to FOLLOWERINFO, OBSERVERINFO and LEADERINFO to advertise the `zk-zab`
+/// protocol extensions.
 ///
 /// The extensions are a shorter peer timeout (B7) and cumulative ACKs and COMMITs (B9). Apache
 /// ZooKeeper ignores the marker.
 const EXTENSION_MARKER: Bytes = Bytes::from_static(b"zk-zab 1");
 
-/// Returns whether the peer sent the marker. Accepts any version number and trailing data.
+/// Returns whether `extension` starts with the `zk-zab` marker. Any version number and trailing
+/// data are accepted.
 fn has_extension_marker(extension: &[u8]) -> bool {
     extension.starts_with(b"zk-zab ")
 }
@@ -117,7 +121,7 @@ pub struct Timeouts {
     pub tick_time: Duration,
     /// The number of ticks allowed for learners to connect and sync with the leader (`initLimit`).
     pub init_limit: u32,
-    /// The number of ticks without a message after which a peer times out (`syncLimit`).
+    /// The number of ticks that a peer may stay silent before it times out (`syncLimit`).
     pub sync_limit: u32,
 }
 
@@ -198,8 +202,9 @@ impl Member {
         member
     }
 
-    /// Sets the highest zxid counter this member uses as leader, so that tests can force a
-    /// rollover.
+    /// Sets the highest zxid counter that this member uses as leader.
+    ///
+    /// Tests use this to force a zxid rollover.
     pub fn set_max_zxid_counter(&mut self, max_zxid_counter: u32) {
         self.core.max_zxid_counter = max_zxid_counter;
     }
@@ -267,15 +272,16 @@ impl Member {
 
     /// Handles a newly established quorum port connection.
     ///
-    /// This is either an outbound connection requested by [`Output::Connect`], or an inbound one
-    /// from a learner, whose id must be greater than all earlier ids.
+    /// The connection is either outbound, requested by [`Output::Connect`], or inbound from a
+    /// learner. The id of an inbound connection must be greater than all earlier connection ids.
     pub fn on_connect(&mut self, now: Duration, conn_id: QuorumConnId) {
         match &mut self.phase {
             Phase::Learning(learner) if learner.is_connecting(conn_id) => {
                 learner.on_connect(&mut self.core);
             }
             Phase::Leading(leader) => leader.on_connect(now, conn_id),
-            // P10: hold the connection briefly, in case this member is about to win the election.
+            // P10: keep the connection open briefly, in case this member is about to win the
+            // election.
             Phase::Draining | Phase::Looking if self.pending_learners.on_connect(now, conn_id) => {}
             _ => self.core.close(conn_id),
         }
@@ -340,17 +346,18 @@ impl Member {
         self.advance(now);
     }
 
-    /// Returns whether this member awaits the snapshot following a SNAP on `conn_id`.
+    /// Returns whether this member has received SNAP on `conn_id` and is waiting for the snapshot
+    /// data.
     ///
-    /// If not, discard any partially received snapshot, regardless of which side closed the
-    /// connection.
+    /// Once this returns `false`, the caller must discard any partially received snapshot,
+    /// regardless of which side closed the connection.
     #[must_use]
     pub fn expects_snapshot(&self, conn_id: QuorumConnId) -> bool {
         matches!(&self.phase, Phase::Learning(learner) if learner.expects_snapshot(conn_id))
     }
 
-    /// Reports that the complete snapshot following a [`Snap`](QuorumMessage::Snap) has been
-    /// received.
+    /// Reports that the snapshot announced by a [`Snap`](QuorumMessage::Snap) packet has been
+    /// received in full.
     ///
     /// Returns `false` if the snapshot is late or unexpected, in which case no
     /// [`InstallSnapshot`](Output::InstallSnapshot) follows.
@@ -373,7 +380,7 @@ impl Member {
         self.advance(now);
     }
 
-    /// Forwards a client's write, session creation or session close to the leader.
+    /// Forwards a client request to the leader: a write, or a request to create or close a session.
     ///
     /// The resulting transaction arrives as a [`Deliver`](Output::Deliver) with the same session id
     /// and cxid. The server must assign the cxid itself, because clients restart their xids on each
@@ -417,7 +424,7 @@ impl Member {
 
     /// Replies to an [`Output::Revalidate`].
     ///
-    /// If the session is valid, the member on connection `from` owns it from now on.
+    /// If the session is valid, the member on connection `from` becomes the session's owner.
     pub fn reply_to_revalidation(
         &mut self,
         from: QuorumConnId,
@@ -429,9 +436,11 @@ impl Member {
         }
     }
 
-    /// Records activity on a local client's session, whose `timeout` is in milliseconds.
+    /// Records activity on a local client's session. `timeout` is the session timeout in
+    /// milliseconds.
     ///
-    /// The leader reports it shortly afterward in [`Touched`](Output::Touched).
+    /// Shortly afterward, the leader emits a [`Touched`](Output::Touched) output that includes the
+    /// session.
     pub fn touch(&mut self, session: SessionId, timeout: i32) {
         if self.role() != Role::Looking {
             self.core.touched_sessions.insert(session, timeout);
@@ -476,10 +485,11 @@ impl Member {
 
     /// Returns the transactions that are logged, or being logged, but not yet committed.
     ///
-    /// When the member starts serving, these may include requests that it forwarded earlier, which
-    /// must not be forwarded again. An observer can rely on this only with a `zk-zab` leader:
-    /// Apache ZooKeeper does not wait for the observer's earlier requests to commit before syncing
-    /// it.
+    /// When the member starts serving, these may include requests that it forwarded earlier. The
+    /// caller must not forward those requests again.
+    ///
+    /// On an observer, the result is reliable only if the leader runs `zk-zab`. An Apache ZooKeeper
+    /// leader syncs an observer without waiting for the observer's earlier requests to commit.
     pub fn uncommitted(&self) -> impl Iterator<Item = &Txn> {
         self.core.history.after(self.core.last_applied)
     }
@@ -504,7 +514,8 @@ impl Member {
         if let Phase::Leading(leader) = &mut self.phase {
             leader.propose(&mut self.core, txn);
         }
-        // No need to advance: nothing can commit until the disk or a learner acknowledges it.
+        // There is no need to call `advance`: the proposal cannot commit until the local disk or a
+        // learner acknowledges it.
         true
     }
 
@@ -525,7 +536,7 @@ impl Member {
         self.advance(now);
     }
 
-    /// Completes a [`ReadLog`](Output::ReadLog) without data.
+    /// Reports that a [`ReadLog`](Output::ReadLog) request will not return any transactions.
     ///
     /// Call this if the requested part of the log is missing or incomplete, or if a snapshot would
     /// be smaller.
@@ -536,14 +547,14 @@ impl Member {
         self.advance(now);
     }
 
-    /// Reports that the replica does not match the last delivered transaction's digest.
+    /// Reports that the replica does not match the digest of the last delivered transaction.
     ///
     /// A learner disconnects and requests a snapshot from its leader. A leader steps down and
     /// starts a new election.
     ///
-    /// Returns whether the role ended. A learner keeps serving if it has already received a
-    /// snapshot in this epoch, since another would not help. A leader keeps serving if it stepped
-    /// down for the same reason within the last minute.
+    /// Returns whether the member's role ended. A learner keeps serving if it has already received
+    /// a snapshot in this epoch, since a second snapshot would not help. A leader keeps serving if
+    /// it stepped down for the same reason within the last minute.
     pub fn on_digest_mismatch(&mut self, now: Duration) -> bool {
         // Replace the replica at the next opportunity, even if the current role continues.
         self.core.needs_snapshot = true;
@@ -606,7 +617,8 @@ impl Member {
         self.advance(now);
     }
 
-    /// Ends the current role and drops its outstanding requests (Q6). Issued writes still complete.
+    /// Ends the current role and drops its outstanding requests (Q6). Disk writes that were already
+    /// issued still complete.
     fn end_role(&mut self) {
         let was_serving = self.role() != Role::Looking;
         match std::mem::replace(&mut self.phase, Phase::Draining) {
@@ -627,7 +639,8 @@ impl Member {
             // H10: reconnect to the same leader for a SNAP, without an election.
             self.phase = Phase::Learning(Learner::new(&mut self.core, now, leader));
         } else if is_drained {
-            // W5: vote only once all writes are durable, using the state on disk.
+            // W5: start the election only after all writes are durable, and base our vote on the
+            // state on disk.
             let durable = self.core.disk.durable();
             self.phase = Phase::Looking;
             self.core.counters.elections += 1;

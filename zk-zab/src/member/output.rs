@@ -20,9 +20,10 @@ impl QuorumConnId {
 pub enum Role {
     /// Electing or syncing with a leader, and not serving clients.
     Looking,
-    /// Leading this epoch and accepting [`Member::propose`](super::Member::propose) calls.
+    /// Serving as the leader of this epoch. [`Member::propose`](super::Member::propose) may be
+    /// called.
     Leading(u32),
-    /// Synced with this leader in this epoch, as a follower or an observer.
+    /// Serving as a follower or an observer, in the given epoch and under the given leader.
     Following(u32, ServerId),
 }
 
@@ -40,19 +41,21 @@ pub enum Output {
     Send(QuorumConnId, QuorumMessage),
     /// Stream a snapshot of the replica after the SNAP packet that was just sent.
     ///
-    /// The snapshot starts now and may be fuzzy: it can include effects of transactions applied in
-    /// the meantime, which the learner replays. Nothing else is sent on this connection until the
-    /// caller reports completion with
+    /// Start taking the snapshot now. It may be fuzzy, that is, include the effects of transactions
+    /// applied while it is being taken. The learner replays those transactions afterward. Nothing
+    /// else is sent on this connection until the caller reports completion with
     /// [`Member::on_snapshot_sent`](super::Member::on_snapshot_sent).
     SendSnapshot(QuorumConnId),
-    /// Read a chunk of the log after this zxid, for a learner too far behind to sync from memory.
+    /// Read a chunk of the log after this zxid, for a learner that is too far behind to be synced
+    /// from memory.
     ///
     /// The caller chooses the chunk size, and may delay the read until the connection has drained.
     /// Respond with [`Member::on_log_read`](super::Member::on_log_read) or
     /// [`Member::on_log_unavailable`](super::Member::on_log_unavailable).
     ///
-    /// The flag is `true` if the learner's sync has not started yet. In that case
-    /// `on_log_unavailable` switches to a snapshot, which may be smaller than the log.
+    /// The flag is `true` if the learner's sync has not started yet. In that case, calling
+    /// `on_log_unavailable` makes the leader send a snapshot instead, which may be smaller than the
+    /// log.
     ReadLog(QuorumConnId, Zxid, bool),
     /// Close this connection after flushing it.
     Close(QuorumConnId),
@@ -87,7 +90,8 @@ pub enum Output {
     ///
     /// The replica has every write that any member had acknowledged to a client before that call.
     Synced(u64),
-    /// Check whether a session being resumed through this connection is valid (leader only).
+    /// Check whether a session is still valid, so that the member on this connection can resume it
+    /// (leader only).
     ///
     /// Respond with [`Member::reply_to_revalidation`](super::Member::reply_to_revalidation).
     Revalidate(QuorumConnId, TouchedSession),
@@ -98,7 +102,8 @@ pub enum Output {
     Touched(Vec<TouchedSession>),
 }
 
-/// Counts of a member's elections and of the learner syncs it has served as leader.
+/// Counters for the elections that a member has entered and the learner syncs that it has started
+/// as leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     /// Transitions to LOOKING, including the one at startup.
@@ -126,8 +131,9 @@ pub struct LearnerStats {
 
 /// The state that a member recovers from disk at startup.
 ///
-/// All of it must be durable, so fsync the log first. A killed process can leave the tail of the
-/// log in the page cache, where it is readable but can still be lost.
+/// The recovered state must be durable, so fsync the log before starting the member. A killed
+/// process can leave the tail of the log in the page cache, where it is readable but can still be
+/// lost.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecoveredState {
     /// The value of the `acceptedEpoch` file.
@@ -136,10 +142,12 @@ pub struct RecoveredState {
     pub current_epoch: u32,
     /// The zxid preceding the first transaction in `txns`.
     pub base_zxid: Zxid,
-    /// The contiguous tail of the log, as far back as memory allows, already applied to the
-    /// replica.
+    /// The most recent transactions in the log, as many as fit in memory.
+    ///
+    /// They must be contiguous and already applied to the replica.
     pub txns: Vec<Txn>,
-    /// The earliest zxid from which the log can be used to sync learners or be truncated.
+    /// The earliest zxid from which learners can be synced using the log. The log can also be
+    /// truncated back to this zxid.
     ///
     /// The disk must hold a snapshot that ends at or before this zxid, and a log without gaps from
     /// there on.

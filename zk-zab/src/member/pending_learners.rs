@@ -1,8 +1,8 @@
 //! Learners that connect before this member knows it has won the election.
 //!
 //! Members learn the election result at slightly different times. An Apache ZooKeeper learner whose
-//! connection is rejected returns to LOOKING, which can cost the new leader its quorum. Early
-//! connections are therefore held briefly, along with their first packet.
+//! connection is rejected returns to LOOKING, which can cost the new leader its quorum. The member
+//! therefore keeps early connections open briefly and buffers their first packet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,10 +11,11 @@ use zk_proto::quorum::QuorumMessage;
 
 use super::output::QuorumConnId;
 
-/// The limit on held connections, chosen to exceed any realistic ensemble size.
+/// The maximum number of pending connections, chosen to exceed any realistic ensemble size.
 const MAX_PENDING_LEARNERS: usize = 100;
 
-/// How long to hold a connection. The winner should know the election result by then.
+/// How long to keep a pending connection open. The new leader should know the election result by
+/// then.
 const PENDING_LEARNER_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
@@ -27,7 +28,7 @@ struct PendingLearner {
 }
 
 impl PendingLearners {
-    /// Holds the connection, or returns `false` if the limit has been reached.
+    /// Adds a pending connection. Returns `false` if there are already too many.
     pub(super) fn on_connect(&mut self, now: Duration, conn_id: QuorumConnId) -> bool {
         let has_capacity = self.0.len() < MAX_PENDING_LEARNERS;
         if has_capacity {
@@ -47,7 +48,9 @@ impl PendingLearners {
         self.0.remove(&conn_id);
     }
 
-    /// Buffers a learner's first packet. Drops the learner and returns `false` on a second one.
+    /// Buffers a learner's first packet.
+    ///
+    /// If the learner sends a second packet, this removes the learner and returns `false`.
     pub(super) fn on_message(&mut self, conn_id: QuorumConnId, message: QuorumMessage) -> bool {
         match self.0.get_mut(&conn_id) {
             Some(PendingLearner { first_message, .. }) if first_message.is_none() => {
@@ -75,7 +78,7 @@ impl PendingLearners {
         expired
     }
 
-    /// Removes all held connections and returns them, oldest first, with their buffered packets.
+    /// Removes all pending connections and returns them, oldest first, with their buffered packets.
     pub(super) fn take_all(&mut self) -> Vec<(QuorumConnId, Option<QuorumMessage>)> {
         let all = std::mem::take(&mut self.0).into_iter();
         all.map(|(conn_id, pending)| (conn_id, pending.first_message))

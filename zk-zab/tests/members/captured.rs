@@ -1,6 +1,7 @@
-//! Replays of traffic captured from Apache ZooKeeper 3.8.0 and 3.9.5, with a `Member` on one side.
+//! Tests that replay traffic captured from Apache ZooKeeper 3.8.0 and 3.9.5. A `Member` takes the
+//! place of either the leader or the learner.
 //!
-//! The frames come from `zk-proto`, whose tests describe them.
+//! The captured frames come from `zk-proto`, and are described in that crate's tests.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -78,8 +79,8 @@ fn learner_state(frames: &[Frame]) -> (u32, u32, Zxid) {
     (accepted, current, last)
 }
 
-/// The learner must accept the leader's packets and send the same ACKEPOCH and epoch ACKs as the
-/// captured learner.
+/// The member must accept the captured leader's packets. It must also send the same ACKEPOCH, and
+/// the same ACKs of the new epoch, as the captured learner.
 #[test]
 fn learner_accepts_traffic_captured_from_apache_leaders() {
     for (name, conversation) in conversations() {

@@ -23,9 +23,10 @@ pub(crate) struct Clients {
     revalidating: VecDeque<SessionId>,
     /// Requests that this server, as leader, has yet to turn into proposals.
     pub(crate) to_prepare: VecDeque<(QuorumConnId, ForwardedRequest)>,
-    /// Whether the final liveness check has submitted its requests in this role.
+    /// Whether the final liveness check has submitted its requests since the server's last role
+    /// change.
     pub(crate) is_probed: bool,
-    /// Writes from earlier roles that may still be delivered.
+    /// Writes submitted before a role change whose outcome is unknown. They may still be delivered.
     unresolved_writes: BTreeSet<Xid>,
     /// Writes that must never be delivered, because the server considers them lost.
     pub(crate) lost: BTreeSet<Xid>,
@@ -34,7 +35,8 @@ pub(crate) struct Clients {
 #[derive(Debug, PartialEq, Eq)]
 enum PendingRequest {
     Write(Xid),
-    /// A sync's token, and the minimum number of transactions in the replica when it completes.
+    /// A sync request, with its token and the minimum number of transactions that the replica must
+    /// have when the sync completes.
     Sync(u64, usize),
 }
 
@@ -75,7 +77,7 @@ pub(crate) fn txn(zxid: Zxid, session: SessionId, cxid: Xid) -> Txn {
     Txn { zxid, bytes }
 }
 
-/// Treats sessions with odd ids as expired.
+/// Returns whether the session is alive. The simulation treats sessions with odd ids as expired.
 fn is_session_alive(session: SessionId) -> bool {
     session.0 % 2 == 0
 }
@@ -85,7 +87,8 @@ impl World {
         SessionId(index as i64 + 1)
     }
 
-    /// Marks in-doubt writes as lost unless they are among the member's uncommitted proposals.
+    /// Marks writes with an unknown outcome as lost, unless they are among the member's uncommitted
+    /// proposals.
     ///
     /// Q7: when a member starts serving, each write that it forwarded earlier has been delivered,
     /// is in its log, or will never commit.
@@ -125,7 +128,8 @@ impl World {
     pub(crate) fn submit_sync(&mut self, index: usize) {
         self.requests += 1;
         let token = self.requests as u64;
-        // A client may have seen any transaction that any replica has applied.
+        // The sync must cover every transaction that any replica has applied, because a client may
+        // have seen it.
         let entry = PendingRequest::Sync(token, self.committed.len());
         let now = self.now;
         self.servers[index].clients.pending.push_back(entry);
@@ -184,12 +188,12 @@ impl World {
         let is_leader = matches!(self.role(index), Role::Leading(_));
         let delivered = PendingRequest::Write(header.cxid);
         let pending = &mut self.servers[index].clients.pending;
-        // A write from an earlier role is no longer in the queue.
+        // A write submitted before a role change is no longer in the queue.
         let Some(position) = pending.iter().position(|entry| *entry == delivered) else {
             return;
         };
         let mut before = pending.iter().take(position);
-        // A leader's own writes may overtake its syncs.
+        // On the leader, a write may complete before an earlier sync.
         assert!(
             before.all(|before| is_leader && matches!(before, PendingRequest::Sync(..))),
             "server {}: {delivered:?} was delivered out of order; pending: {pending:?}",

@@ -11,8 +11,9 @@ use zk_zab::Role;
 use crate::world::{Payload, Server, World};
 
 impl World {
-    /// Performs one random action. `fault_rate` is the chance, out of 20, that a chosen fault
-    /// occurs.
+    /// Performs one random action.
+    ///
+    /// If the action is a fault, it is injected with probability `fault_rate / 20`.
     fn step(&mut self, fault_rate: u8) {
         let count = self.servers.len();
         let (a, b) = (self.rng.usize(..count), self.rng.usize(..count));

@@ -1,4 +1,5 @@
-//! A harness that runs one member of a three-member ensemble while the test plays its peers.
+//! A harness that runs one member of a three-member ensemble. The test acts as the other two
+//! members.
 
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ pub(crate) fn proposal(epoch: u32, counter: u32) -> QuorumMessage {
     QuorumMessage::Proposal(txn.zxid, txn.bytes)
 }
 
-/// Returns the state of a member in epoch 1 whose log holds these transactions of that epoch.
+/// Returns the recovered state of a member in epoch 1, with one logged transaction for each zxid
+/// counter in `counters`.
 pub(crate) fn recovered(counters: impl IntoIterator<Item = u32>) -> RecoveredState {
     RecoveredState {
         accepted_epoch: 1,
@@ -77,8 +79,8 @@ impl Harness {
         }
     }
 
-    /// Elects `leader` with the votes of both peers. If the member follows, it also connects to the
-    /// leader.
+    /// Elects `leader` with the votes of both peers. If the member becomes a follower, it also
+    /// connects to the leader.
     pub(crate) fn elect(&mut self, leader: i64) -> Vec<String> {
         let vote = Vote {
             leader: ServerId(leader),

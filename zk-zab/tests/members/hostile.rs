@@ -77,9 +77,9 @@ fn message() -> impl Strategy<Value = QuorumMessage> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Covers both roles as well as election notifications.
+    /// Covers the leader and learner roles, as well as election notifications.
     #[test]
-    fn arbitrary_peer_messages_never_panic(
+    fn member_does_not_panic_on_arbitrary_peer_messages(
         leads: bool,
         with_requests: bool,
         first_in_memory in 1_u32..4,

@@ -1,4 +1,4 @@
-//! Tests of the leader's protocol rules. The leader is member 2, and the test plays its learners.
+//! Tests of the leader's protocol rules. The leader is member 2, and the test acts as its learners.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn leader_with(state: RecoveredState) -> Harness {
     harness
 }
 
-/// Connects a zk-zab learner that reports this last zxid and current epoch in ACKEPOCH.
+/// Connects a `zk-zab` learner that reports `last` and `epoch` in its ACKEPOCH.
 fn join(
     harness: &mut Harness,
     sid: i64,
@@ -68,8 +68,8 @@ fn p2_repeated_ackepoch_does_not_count_toward_quorum() {
     assert_eq!(outputs[0], "writes currentEpoch 2");
 }
 
-/// Otherwise the ensemble would wait for `initLimit`, because a learner that has already accepted
-/// this epoch can only count toward a later one.
+/// A learner that has already accepted this epoch does not count toward its quorum. If the leader
+/// did not step down, the ensemble would stall until `initLimit` expired.
 #[test]
 fn p2_leader_steps_down_when_ackepoch_quorum_is_impossible() {
     let run = |other_replies: bool| {
@@ -231,8 +231,8 @@ fn h2_h3_new_learner_receives_every_proposal_and_commit() {
     assert_eq!(outputs, ["UPTODATE", "COMMIT 2:3"]);
 }
 
-/// The observer may have forwarded one of these requests on its previous connection, and observers
-/// do not receive proposals.
+/// Observers do not receive proposals, and an outstanding proposal may be for a request that the
+/// observer forwarded on its previous connection.
 #[test]
 fn h2_observer_sync_waits_for_earlier_proposals_to_commit() {
     let mut harness = leader();
@@ -353,7 +353,8 @@ fn h8_diverged_apache_learner_gets_trunc_then_snap() {
         let message = QuorumMessage::AckEpoch(last, Some(1));
         (conn_id, harness.recv_on(conn_id, message))
     };
-    // The learner has 1:4, which the leader lacks, and the leader has a quorum without it.
+    // The learner has transaction 1:4, which the leader lacks. The leader has a quorum without this
+    // learner.
     let mut harness = leader();
     assert_eq!(
         join_apache(&mut harness, zxid(1, 4)).1,
@@ -401,8 +402,8 @@ fn h8_resync_is_deferred_while_learner_is_needed_for_quorum() {
     assert_eq!(outputs, ["TRUNC 1:3", "closes connection"]);
 }
 
-/// Here the point of divergence is unknown, so the learner first gets a SNAP. A snapshot does not
-/// remove the diverged transactions from its log, so it still needs the two-step resync.
+/// The leader cannot determine where the histories diverge, so the learner first gets a SNAP. That
+/// leaves the diverged transactions in the learner's log, so it still needs the two-step resync.
 #[test]
 fn h8_diverged_apache_learner_is_resynced_even_after_snap() {
     let mut state = recovered(1..4);
@@ -456,7 +457,8 @@ fn b1_proposal_is_rejected_unless_it_has_the_next_zxid() {
     assert_eq!(harness.member.next_zxid(), Some(zxid(2, 1)));
     assert!(!harness.member.propose(txn(2, 2)));
     assert!(!harness.member.propose(txn(3, 1)));
-    // `b1_new_epoch_starts_when_zxid_counter_is_exhausted` in `transcripts.rs` covers the rest of this rule.
+    // `b1_new_epoch_starts_when_zxid_counter_is_exhausted` in `transcripts.rs` covers the rest of
+    // rule B1.
 }
 
 #[test]
@@ -476,7 +478,7 @@ fn b2_b3_proposal_is_committed_once_any_quorum_acknowledges_it() {
     let outputs = harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 1)));
     assert_eq!(
         outputs[0], "applies 2:1",
-        "two followers form a quorum without the leader's disk"
+        "ACKs from two followers must commit a proposal before the leader has logged it"
     );
     assert_eq!(harness.complete_writes()[0], "applies 2:2");
     assert!(!propose(&mut harness, 3).contains(&"applies 2:3".to_owned()));
@@ -539,7 +541,8 @@ fn b8_follower_that_never_acks_is_disconnected() {
     assert_eq!(harness.member.role(), Role::Leading(2));
 }
 
-/// The learner forwards the request again on its next connection, and it must not be applied twice.
+/// The leader drops the request, because the learner forwards it again on its next connection and
+/// it must not be applied twice.
 #[test]
 fn q6_request_from_closed_connection_does_not_block_sync() {
     let mut harness = leader();
@@ -573,8 +576,8 @@ fn q6_request_from_closed_connection_does_not_block_sync() {
     assert_eq!(outputs, ["PING 1:3", "completes sync 7"]);
 }
 
-/// The leader must not prepare further transactions from a bad tree. Stepping down is rate limited
-/// because, if the digests were wrong rather than the tree, every transaction would cause an
+/// The leader must not prepare further transactions from a corrupt data tree. Step-downs are rate
+/// limited: if the digests were wrong rather than the tree, every transaction would cause an
 /// election.
 #[test]
 fn h15_leader_steps_down_on_digest_mismatch_at_most_once_per_minute() {
@@ -626,7 +629,7 @@ fn h7_txns_committed_during_snapshot_transfer_are_sent_afterward() {
 }
 
 /// A learner that requests a snapshot may have acknowledged transactions that the leader has logged
-/// but not applied. Installing a snapshot without them would lose them.
+/// but not applied. The learner would lose these transactions if the snapshot did not include them.
 #[test]
 fn h16_snapshot_includes_everything_learner_may_have_acked() {
     for (epoch, expected) in [

@@ -1,4 +1,4 @@
-//! Tests of the learner's protocol rules. The test plays the leader, member 3.
+//! Tests of the learner's protocol rules. The test acts as the leader, member 3.
 
 use bytes::Bytes;
 use zk_proto::Zxid;
@@ -224,7 +224,7 @@ fn h11_learner_requests_snapshot_from_next_leader_if_digest_still_differs() {
     harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
     harness.recv(QuorumMessage::UpToDate);
     harness.member.on_digest_mismatch(harness.now);
-    // Reconnecting within the same epoch does not trigger another request.
+    // Reconnecting within the same epoch does not trigger another SNAP request.
     harness.member.on_disconnect(harness.now, harness.conn_id);
     harness.elect(3);
     assert_eq!(
@@ -283,7 +283,7 @@ fn h12_h13_history_is_durable_before_newleader_is_acked() {
     let outputs = harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
     assert_eq!(outputs, ["writes currentEpoch 2"]);
     assert_eq!(harness.complete_writes(), ["ACK 2:0", "ACK 1:5"]);
-    // UPTODATE applies only committed transactions, so 1:5 waits for its COMMIT.
+    // On UPTODATE, the learner applies only committed transactions, so 1:5 waits for its COMMIT.
     let outputs = harness.recv(QuorumMessage::UpToDate);
     assert_eq!(outputs, ["applies 1:4", "follows 3 in epoch 2", "ACK 2:0"]);
     assert_eq!(

@@ -29,7 +29,7 @@ fn q3_deposed_leader_does_not_complete_sync() {
     world.submit_sync(old);
     assert!(matches!(world.role(old), Role::Leading(1)));
     assert!(!world.servers[old].clients.is_idle());
-    // Once it follows the new leader, a sync makes the new leader's write visible.
+    // Once the old leader has become a follower, a sync makes the new leader's write visible on it.
     world.run_until(|world| matches!(world.role(old), Role::Following(2, _)).then_some(()));
     world.submit_sync(old);
     world.run_until(|world| world.servers[old].clients.is_idle().then_some(()));
@@ -93,7 +93,8 @@ fn q6_requests_are_dropped_when_there_is_no_leader() {
     );
 }
 
-/// Uses the usual `zoo.cfg` timeouts, with which `syncLimit` alone would take ten seconds.
+/// Uses the usual `zoo.cfg` timeouts. With these, relying on `syncLimit` would take ten seconds to
+/// detect the failure.
 #[test]
 fn b7_failover_from_silent_leader_takes_under_two_seconds() {
     let timeouts = Timeouts {

@@ -86,9 +86,11 @@ pub(crate) fn message(message: &QuorumMessage) -> String {
     }
 }
 
-/// Formats an output, or returns `None` for election notifications and session touches.
+/// Formats an output as a trace line, or returns `None` for election notifications and
+/// `Output::Touched`.
 ///
-/// Packets start with their uppercase name, and everything else starts with a lowercase letter.
+/// A line for a packet starts with the packet's uppercase name. All other lines start with a
+/// lowercase letter.
 pub(crate) fn output(output: &Output) -> Option<String> {
     Some(match output {
         Output::SendNotification(..) | Output::Touched(_) => return None,

@@ -53,7 +53,7 @@ impl Disk {
             Write::Truncate(last) => {
                 assert!(
                     self.snapshot.0 <= last,
-                    "cannot truncate into the snapshot {:?}",
+                    "cannot truncate to a zxid earlier than the snapshot {:?}",
                     self.snapshot
                 );
                 self.log.retain(|txn| txn.zxid <= last);
@@ -89,8 +89,8 @@ impl Disk {
         self.snapshot.1.extend(compacted);
     }
 
-    /// Returns the last zxid at or before `after`, and up to `max_count` transactions that follow
-    /// it.
+    /// Reads up to `max_count` transactions that follow `after`, and returns them with the zxid
+    /// that precedes them in the log.
     fn read(&self, after: Zxid, max_count: usize) -> Option<(Zxid, Vec<Txn>)> {
         if after < self.snapshot.0 {
             return None;
@@ -109,8 +109,8 @@ impl Disk {
 pub(crate) struct Server {
     pub(crate) id: ServerId,
     pub(crate) member: Option<Member>,
-    /// Whether peers see this server as Apache ZooKeeper, because its handshake extension is
-    /// stripped.
+    /// Whether this server poses as Apache ZooKeeper. If so, the extension marker is stripped from
+    /// its handshake.
     pub(crate) is_apache: bool,
     /// Whether the process is paused, so that it receives no messages and its timers do not fire.
     pub(crate) is_paused: bool,
@@ -306,7 +306,8 @@ impl World {
         let config = QuorumConfig::majority((1..).map(ServerId).take(self.voters));
         let server = &mut self.servers[index];
         let disk = &mut server.disk;
-        // With random faults, sometimes compact the log, and load only a suffix of it into memory.
+        // If random faults are enabled, sometimes compact the log, and load only the tail of the
+        // log into memory.
         if self.random_faults && self.rng.u8(..4) == 0 {
             disk.compact(self.rng.usize(..=disk.log.len()));
         }
@@ -571,8 +572,8 @@ impl World {
             }
             Some(Payload::Snapshot(snapshot)) => {
                 self.servers[to].received_snapshot = snapshot;
-                // The sender kept running during the transfer, and now sends the rest of the
-                // history.
+                // Notify the sender that the transfer is complete, so that it sends the rest of the
+                // history. The sender kept running during the transfer.
                 let back = self.servers[to].conns.get(&conn_id);
                 if let Some(back) = back.and_then(|back| self.pipes.get(back))
                     && back.incarnation == self.servers[back.to].incarnation
@@ -661,7 +662,8 @@ impl World {
         self.drain_outputs(index);
     }
 
-    /// Proposes a transaction that belongs to no client, if this server is the leader.
+    /// Proposes a transaction that is not tied to a client request. Does nothing unless this server
+    /// is the leader.
     pub(crate) fn propose_internal(&mut self, index: usize) {
         if let Some(zxid) = self.servers[index]
             .member

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The active worker of each partition.
+/// A record of which worker is currently processing each partition.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     active: BTreeMap<usize, String>,
@@ -13,8 +13,8 @@ impl Ledger {
     /// Records a line of worker output, such as `ada starts 3 ...` or `ada stops 3`.
     ///
     /// # Errors
-    /// Fails if two workers overlap, a worker stops a partition it never started, or the line is
-    /// malformed.
+    /// Fails if two workers process the same partition at once, if a worker stops a partition it
+    /// never started, or if the line is malformed.
     pub(crate) fn record(&mut self, line: &str) -> Result<(), String> {
         let mut fields = line.split(' ');
         let (Some(name), Some(verb), Some(Ok(partition))) =
@@ -31,7 +31,7 @@ impl Ledger {
                 Some(owner) if owner == name => None,
                 _ => {
                     return Err(format!(
-                        "{name} stops {partition} without having started it"
+                        "{name} stopped processing partition {partition} without having started it"
                     ));
                 }
             },
@@ -39,18 +39,20 @@ impl Ledger {
         };
         before.map_or(Ok(()), |other| {
             Err(format!(
-                "{name} starts {partition} while {other} is working on it"
+                "{name} started processing partition {partition} while {other} was still \
+                 processing it"
             ))
         })
     }
 
-    /// Clears the partitions of a worker that is about to be killed, and ignores its later output.
+    /// Removes a worker that is about to be killed from all of its partitions. Any later output
+    /// from that worker is ignored.
     pub(crate) fn killed(&mut self, name: &str) {
         self.active.retain(|_, worker| worker != name);
         self.killed.insert(name.to_owned());
     }
 
-    /// Returns the active worker of each partition.
+    /// Returns the worker that is currently processing each partition.
     pub(crate) fn active(&self) -> &BTreeMap<usize, String> {
         &self.active
     }
@@ -76,7 +78,10 @@ mod tests {
     #[test]
     fn record_fails_if_partition_has_two_workers_or_line_is_invalid() {
         let error = replay(&["ada starts 3", "ben starts 3"]).unwrap_err();
-        assert_eq!(error, "ben starts 3 while ada is working on it");
+        assert_eq!(
+            error,
+            "ben started processing partition 3 while ada was still processing it"
+        );
         assert!(replay(&["ada starts 3", "ben stops 3"]).is_err());
         assert!(replay(&["a panic"]).is_err());
     }

@@ -1,8 +1,9 @@
 //! Distributing partitions across workers with `GroupMember` and one lock per partition.
 //!
-//! [`worker`] is the code to copy. This file is a harness that starts, pauses, stops and kills
-//! worker processes. It checks that no partition ever has two workers, and that every partition is
-//! reassigned within the failover time.
+//! The [`worker`] module contains the code to copy into your application. This file is a harness
+//! that starts, pauses, stops and kills worker processes. It checks that no partition is ever
+//! processed by two workers at once, and that every partition is reassigned within the maximum
+//! failover time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::PipeWriter;
@@ -69,7 +70,7 @@ async fn run_demo(connect: Option<String>) -> Result<(), BoxError> {
     fleet.wait_rebalanced().await?;
     fleet.stop("ben").await?;
     fleet.wait_rebalanced().await?;
-    // Two changes at once.
+    // Make two membership changes at once: one worker joins while another crashes.
     fleet.start("dan")?;
     fleet.kill("ada").await?;
     fleet.wait_rebalanced().await?;
@@ -78,7 +79,8 @@ async fn run_demo(connect: Option<String>) -> Result<(), BoxError> {
     fleet.stop("cleo").await?;
     fleet.wait_rebalanced().await?;
     println!(
-        "correct: no overlap, and every partition was reassigned after {} membership changes",
+        "correct: no partition had two workers at once, and the partitions were rebalanced across \
+         {} membership changes",
         fleet.changes
     );
     Ok(())
@@ -86,11 +88,12 @@ async fn run_demo(connect: Option<String>) -> Result<(), BoxError> {
 
 /// The worker processes and their output.
 struct Fleet {
-    /// Uses the same session timeout as the workers.
+    /// The harness's client, which uses the same session timeout as the workers.
     client: Client,
     hosts: String,
     workers: BTreeMap<&'static str, Process>,
-    /// Shared by all workers, so that their lines arrive in the order they were written.
+    /// The pipe that all workers use as standard output, so that their lines arrive in the order
+    /// they were written.
     pipe: PipeWriter,
     lines: Lines<BufReader<Receiver>>,
     ledger: Ledger,
@@ -124,9 +127,9 @@ impl Fleet {
         Ok(())
     }
 
-    /// Starts a worker while another is paused and cannot see the membership change.
+    /// Starts a worker while another worker is paused and cannot see the membership change.
     ///
-    /// Only the partition locks prevent the two from overlapping.
+    /// Only the partition locks then prevent the two workers from processing the same partition.
     async fn start_while_paused(
         &mut self,
         name: &'static str,
@@ -142,7 +145,10 @@ impl Fleet {
                 && worker::owner(*partition, &after) == Some(name)
         };
         let partition = (0..worker::PARTITIONS).find(changes_hands);
-        let path = worker::lock_path(partition.ok_or("no partition moves to the new worker")?);
+        let path = worker::lock_path(
+            partition
+                .ok_or("no partition is reassigned from the paused worker to the new worker")?,
+        );
         let lock = InterProcessMutex::new(&self.client, path)?;
         let waits = async {
             while lock.participants().await?.len() < 2 {
@@ -151,7 +157,9 @@ impl Fleet {
             Ok::<_, BoxError>(())
         };
         let waits = tokio::time::timeout(max_failover_time(&self.client), waits).await;
-        waits.map_err(|_| format!("{name} did not queue behind {paused}"))??;
+        waits.map_err(|_| {
+            format!("timed out waiting for {name} to queue for a lock held by {paused}")
+        })??;
         println!("{paused} resumes");
         Ok(self.workers[paused].signal(Signal::SIGCONT)?)
     }
@@ -192,7 +200,11 @@ impl Fleet {
         let limit = max_failover_time(&self.client);
         let rebalanced = async {
             while *self.ledger.active() != expected {
-                let line = self.lines.next_line().await?.ok_or("the pipe is closed")?;
+                let line = self
+                    .lines
+                    .next_line()
+                    .await?
+                    .ok_or("the workers' output pipe was closed")?;
                 println!("  {line}");
                 self.ledger.record(&line)?;
             }

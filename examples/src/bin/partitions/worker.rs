@@ -1,11 +1,13 @@
 //! A worker that processes its share of a fixed set of partitions.
 //!
 //! * The **group** lists the live workers. Workers see membership changes at different times.
-//! * [`owner`] maps partitions to workers, so workers with the same view agree without
-//!   communicating. While views differ, a partition can have two claimants or none.
-//! * A **lock** per partition makes the new owner wait until the previous owner releases it or
-//!   loses its session.
-//! * The [`FencingToken`] lets storage reject a worker that was paused past its session timeout.
+//! * [`owner`] maps partitions to workers, so workers that see the same members agree on the
+//!   assignment without communicating. While their views differ, a partition may be claimed by two
+//!   workers or by none.
+//! * A **lock** per partition makes the new owner wait until the previous owner releases the lock
+//!   or loses its session.
+//! * The [`FencingToken`] lets the storage system reject writes from a worker that was paused for
+//!   longer than its session timeout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,9 +21,10 @@ use zk_recipes::{FencingToken, GroupMember, InterProcessMutex};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Must be the same for all workers.
+/// The number of partitions, which must be the same for all workers.
 pub(crate) const PARTITIONS: usize = 6;
-/// A crashed worker's partitions are idle for up to this long, plus one server tick.
+/// The workers' session timeout. After a worker crashes, its partitions are idle for up to this
+/// long, plus one server tick.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 const WORKERS: &str = "/examples/partitions/workers";
 
@@ -62,7 +65,7 @@ pub(crate) async fn run(name: &str, hosts: &str) -> Result<(), BoxError> {
         result = follow::workers(&client, WORKERS, &sender) => result.map_err(BoxError::from),
         Some(result) = partitions.join_next() => result.map_err(BoxError::from).flatten(),
     };
-    // Stop all work before closing the session releases the locks.
+    // Stop all work first, because closing the session releases the locks.
     partitions.shutdown().await;
     member.leave().await?;
     client.close().await?;
@@ -80,7 +83,8 @@ async fn manage_partition(
     loop {
         drop(workers.wait_for(is_mine).await?);
         tokio::select! {
-            // Cancels the pending acquisition, or cancels the work and then releases the lock.
+            // The partition was reassigned. Stop waiting for the lock or, if it is already held,
+            // cancel the work and then release the lock.
             result = async { workers.wait_for(|now| !is_mine(now)).await.map(drop) } => result?,
             result = work_with_lock(&lock, partition, &name) => return result,
         }
@@ -111,7 +115,7 @@ async fn work(partition: usize, name: &str, token: FencingToken) {
     std::future::pending().await
 }
 
-/// Reports the end of the work when dropped.
+/// A guard that prints the worker's `stops` line when the work is dropped.
 struct ReportStop<'w> {
     partition: usize,
     name: &'w str,

@@ -1,9 +1,11 @@
-//! An atomic change across two services with two-phase commit.
+//! Updating two services atomically with two-phase commit.
 //!
-//! An order is accepted if and only if its apples are taken from stock. [`orders`] and [`stock`]
-//! are the code to copy; each has a separate [`store`]. This file is a harness that kills each
-//! service at every step, restarts it, and checks that the stores agree and that no transaction
-//! remains in ZooKeeper.
+//! A shop accepts an order for apples if and only if the apples are also taken from stock. The
+//! [`orders`] and [`stock`] modules contain the code to copy into your application; each service
+//! has a separate [`store`].
+//!
+//! This file is a harness that kills and restarts each service at every step of the protocol. It
+//! then checks that the two stores agree and that no transaction remains in ZooKeeper.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
@@ -33,7 +35,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default voting timeout, which leaves enough time to restart a service.
 const VOTE_TIMEOUT_MS: u64 = 120_000;
 
-/// The crash points, and whether a rejected order is also guaranteed to reach each one.
+/// The steps at which the harness crashes each service.
+///
+/// The flag is `true` if the service is guaranteed to reach the step even when the order is
+/// rejected.
 const CRASH_POINTS: [(Service, &str, bool); 17] = [
     (Service::Orders, "ordered", true),
     (Service::Orders, "started", true),
@@ -69,7 +74,7 @@ impl Service {
     }
 }
 
-/// Commit orders across two services that crash at every step.
+/// Commit orders across two services, crashing each service at every step of the protocol.
 #[derive(Debug, Parser)]
 #[command(name = "two_phase_commit")]
 struct Args {
@@ -141,7 +146,7 @@ async fn run_demo(connect: Option<String>) -> Result<(), BoxError> {
         hosts: server.hosts().to_owned(),
         directory: TempDir::new()?,
     };
-    // Clean up after an interrupted run.
+    // Delete any nodes left behind by an interrupted run.
     let cleanup = shop.client.delete(PATH).with_children();
     cleanup.quietly().await?;
     let mut number = 0;
@@ -165,16 +170,22 @@ async fn run_demo(connect: Option<String>) -> Result<(), BoxError> {
             }
             let restarted = shop.start(service, &order, None)?;
             let outcome = shop.wait_for_outcome(&order).await?;
-            println!("{service:?} killed at step {step}: order {number} {outcome}");
+            println!(
+                "killed the {service:?} service at step {step}; outcome of order {number}: \
+                 {outcome}"
+            );
             if outcome.starts_with("accepted") != (apples == 1) {
-                return Err(format!("order {number} of {apples} apples is {outcome}").into());
+                return Err(format!(
+                    "unexpected outcome for order {number} ({apples} apples): {outcome}"
+                )
+                .into());
             }
             restarted.stop(Signal::SIGKILL).await?;
             other.stop(Signal::SIGKILL).await?;
         }
     }
 
-    // The order service requests votes, then stays down past the voting timeout.
+    // The order service requests votes, crashes, and stays down until the voting timeout expires.
     let order = Order {
         id: "late".to_owned(),
         apples: 1,
@@ -182,7 +193,7 @@ async fn run_demo(connect: Option<String>) -> Result<(), BoxError> {
     };
     let crashing = shop.start(Service::Orders, &order, Some("vote-requested"))?;
     let result = tokio::time::timeout(STEP_TIMEOUT, crashing.wait()).await;
-    result.map_err(|_| "the order service timed out before it requested the votes")??;
+    result.map_err(|_| "timed out waiting for the order service to request votes")??;
     let stock = shop.start(Service::Stock, &order, None)?;
     shop.poll_until("the stock service to abort", async || {
         let tasks = shop.children("participants/stock").await?;
@@ -191,13 +202,16 @@ async fn run_demo(connect: Option<String>) -> Result<(), BoxError> {
     .await?;
     let orders = shop.start(Service::Orders, &order, None)?;
     let outcome = shop.wait_for_outcome(&order).await?;
-    println!("Orders down past the voting timeout: order late {outcome}");
+    println!(
+        "the order service was down until the voting timeout expired; outcome of the order: \
+         {outcome}"
+    );
     if !outcome.starts_with("rejected") {
         return Err("the order committed without the order service's vote".into());
     }
     drop((stock, orders));
     println!(
-        "correct: the stores agree on {} orders, with each service killed at every step",
+        "correct: the stores agree on all {} orders after each service was killed at every step",
         number + 1
     );
     Ok(())
@@ -209,7 +223,7 @@ struct Order {
     vote_timeout: u64,
 }
 
-/// Starts the two services and inspects their state.
+/// A harness that starts the two services and inspects their state.
 struct Shop {
     client: Client,
     hosts: String,
@@ -248,7 +262,8 @@ impl Shop {
                     return Ok(None);
                 }
             }
-            // An empty list can also mean that the transaction has not started yet.
+            // The lists are also empty before the transaction starts, so check that the order is no
+            // longer pending.
             let orders = Store::open(&self.store(Service::Orders))?.entries();
             let order = orders.get(&order.id);
             Ok(order
@@ -260,7 +275,10 @@ impl Shop {
             let store = Store::open(&self.store(service));
             store.map(|store| store.entries().remove(&order.id))
         });
-        let (orders, stock) = (orders?.ok_or("the order is lost")?, stock?);
+        let (orders, stock) = (
+            orders?.ok_or("the order is missing from the order service's store")?,
+            stock?,
+        );
         let sold = stock.as_ref().and_then(|stock| stock.strip_prefix("sold "));
         let agree = match orders.strip_prefix("accepted ") {
             Some(apples) => sold == Some(apples),

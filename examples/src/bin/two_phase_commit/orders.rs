@@ -10,7 +10,7 @@ use zk_recipes::{
 use super::store::Store;
 use super::{BoxError, PATH, crash_point};
 
-/// Records an order, then runs the coordinator and the participant until one fails.
+/// Records an order, then runs the coordinator and the participant until either of them fails.
 pub(crate) async fn run(
     client: &Client,
     store: Store,
@@ -30,7 +30,8 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Drives every undecided order to a decision, including orders from before a restart.
+/// Runs a transaction to completion for every undecided order, including orders placed before a
+/// restart.
 async fn coordinate(
     client: &Client,
     store: &Store,
@@ -41,8 +42,8 @@ async fn coordinate(
         let Some(apples) = apples(&order) else {
             continue;
         };
-        // Decisions are stored before `finish`, so an undecided order without a transaction was
-        // never started.
+        // A decision is always stored before `finish` deletes its transaction. If an undecided
+        // order has no transaction, the transaction was therefore never started.
         if coordinator.resume(&id).await?.is_none() {
             let transaction = coordinator.begin(&id).timeout(vote_timeout);
             let transaction = transaction.participant("orders", "");
@@ -61,13 +62,14 @@ async fn coordinate(
     Ok(())
 }
 
-/// Returns the quantity of an undecided order.
+/// Returns the number of apples ordered, or `None` if the order has already been decided.
 fn apples(order: &str) -> Option<&str> {
     let prepared = order.strip_prefix("prepared ");
     prepared.or_else(|| order.strip_prefix("pending "))
 }
 
-/// Stores a decision. Idempotent, because both the coordinator and the participant call it.
+/// Stores the decision for an order. This must be idempotent, because both the coordinator and the
+/// participant call it.
 fn decide(store: &Store, id: &str, decision: &TransactionDecision) -> Result<(), BoxError> {
     store.update(|orders| {
         if let Some(order) = orders.get_mut(id)

@@ -8,10 +8,10 @@ use zk_recipes::{TransactionParticipant, TransactionTask};
 use super::store::Store;
 use super::{BoxError, PATH, crash_point};
 
-/// The initial stock.
+/// The number of apples initially in stock.
 pub(crate) const APPLES: u32 = 100;
 
-/// Handles transaction tasks until an error occurs.
+/// Votes on transactions and applies their decisions until an error occurs.
 pub(crate) async fn run(client: &Client, store: Store) -> Result<(), BoxError> {
     let mut tasks = TransactionParticipant::start(client, PATH, "stock")?;
     while let Some(task) = tasks.next().await.transpose()? {
@@ -43,7 +43,8 @@ pub(crate) async fn run(client: &Client, store: Store) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Reserves apples. Idempotent, because a crash before the vote repeats the request.
+/// Reserves apples for an order. This must be idempotent, because the vote request is redelivered
+/// if the service crashes before voting.
 fn reserve(stock: &mut BTreeMap<String, String>, id: &str, apples: u32) -> Result<(), String> {
     if stock.contains_key(id) {
         return Ok(());
@@ -57,7 +58,8 @@ fn reserve(stock: &mut BTreeMap<String, String>, id: &str, apples: u32) -> Resul
     Ok(())
 }
 
-/// Sells or releases a reservation. Idempotent, because a decision can be redelivered.
+/// Marks the reserved apples as sold on commit, or returns them to stock on abort. This must be
+/// idempotent, because a decision can be redelivered.
 fn apply(stock: &mut BTreeMap<String, String>, id: &str, is_committed: bool) {
     if !is_committed {
         stock.remove(id);

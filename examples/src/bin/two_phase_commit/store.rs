@@ -1,6 +1,6 @@
-//! A crash-safe store with one line per order, standing in for a database.
+//! A crash-safe file store that stands in for a database.
 //!
-//! Each update replaces the whole file atomically.
+//! The file has one line per order. Each update replaces the whole file atomically.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

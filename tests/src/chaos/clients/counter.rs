@@ -74,8 +74,8 @@ fn check(sums: &Sums, sum: i64) -> Result<String, String> {
         _ if acked_count == 0 => Err("no increment was acknowledged".to_owned()),
         true => Ok(format!("{acked_count} increments")),
         false => Err(format!(
-            "the counter is {sum} after {acked_count} acknowledged increments and {in_doubt} in \
-             doubt; the highest value returned was {:?}",
+            "the counter is {sum} after {acked_count} acknowledged increments and {in_doubt} \
+             increments with an unknown outcome; the highest value returned was {:?}",
             acked.last()
         )),
     }

@@ -1,4 +1,6 @@
-//! A workload that checks that acknowledged creates are durable and rejected ones have no effect.
+//! A workload that checks the durability of creates.
+//!
+//! Every acknowledged create must persist, and a rejected create must have no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +37,8 @@ pub async fn run(scenario: Scenario) -> Result<String, String> {
     check(&requested, &existing.into_iter().collect())
 }
 
-/// Formats an error. `NoNode` means data loss, because the parent's create was acknowledged.
+/// Formats an error. `NoNode` is reported as data loss, because the server had acknowledged
+/// creating the parent node.
 fn describe_error(error: &zk_client::Error) -> String {
     match error.is_no_node() {
         true => format!("{PATH} {LOST_MESSAGE}"),
@@ -74,14 +77,18 @@ fn check(
                 return Err(format!("{PATH}/{name} {LOST_MESSAGE}"));
             }
             (Outcome::NotDone, true) => {
-                return Err(format!("{PATH}/{name} was rejected but exists"));
+                return Err(format!(
+                    "{PATH}/{name} exists, but its create request was rejected"
+                ));
             }
             (Outcome::Done, true) => acked += 1,
             (Outcome::Unknown | Outcome::NotDone, _) => {}
         }
     }
     match existing.iter().find(|name| !requested.contains_key(*name)) {
-        Some(name) => Err(format!("{PATH}/{name} exists but was never requested")),
+        Some(name) => Err(format!(
+            "{PATH}/{name} exists, but no client tried to create it"
+        )),
         None if acked == 0 => Err("no create was acknowledged".to_owned()),
         None => Ok(format!("{acked} of {} creates", requested.len())),
     }

@@ -24,7 +24,7 @@ struct LockLedger {
     violation: Option<String>,
 }
 
-/// Records a holder in the ledger until dropped.
+/// A guard that marks a client as the lock holder in the [`LockLedger`] until it is dropped.
 struct CriticalSection<'a>(&'a Mutex<LockLedger>);
 
 impl<'a> CriticalSection<'a> {
@@ -32,12 +32,13 @@ impl<'a> CriticalSection<'a> {
         let mut state = ledger.lock();
         if let Some(other) = state.holder {
             state.violation = Some(format!(
-                "token {token} acquired the lock while the holder of token {other} was still \
-                 working"
+                "the lock was acquired with token {token} while the holder of token {other} was \
+                 still in the critical section"
             ));
         } else if let Some(last) = state.last.filter(|last| *last > token) {
             state.violation = Some(format!(
-                "token {token} acquired the lock after the newer token {last}"
+                "the lock was acquired with token {token}, which is older than the previous \
+                 holder's token {last}"
             ));
         }
         (state.holder, state.last) = (Some(token), Some(token));

@@ -17,7 +17,7 @@ pub mod roaming;
 pub mod sequence;
 pub mod watches;
 
-/// The session timeout. Pauses and partitions can last longer.
+/// The session timeout of the workload clients. Pauses and partitions can last longer than this.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(8);
 /// The delay between a client's requests. Keeps the final data trees small enough to compare
 /// quickly.
@@ -59,7 +59,7 @@ impl Scenario {
     }
 }
 
-/// Returns the outcome of a failed request.
+/// Returns whether a failed request may have taken effect, as an [`Outcome`].
 ///
 /// # Errors
 /// If no injected fault can explain the failure.

@@ -1,7 +1,8 @@
-//! A workload that checks that writes and synced reads of a register are linearizable.
+//! A workload that checks a single node (the register) for linearizability.
 //!
-//! Each read returns the zxid of the write that it saw. That gives the order of the writes, so the
-//! checker does not have to search for one.
+//! Clients write the node, and read it after a `sync`. Each read returns the zxid of the write that
+//! it saw. The zxids give the order of the writes, so the checker does not have to search for a
+//! valid order.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ const PATH: &str = "/register";
 #[derive(Debug, Clone)]
 struct Operation<T> {
     start: T,
-    /// `None` if no reply arrived, in which case the operation may still take effect.
+    /// When the reply arrived. `None` if there was no reply, in which case the operation may still
+    /// take effect.
     end: Option<T>,
     is_write: bool,
     /// The value written or read. Every write uses a unique value.
@@ -83,8 +85,8 @@ async fn work(
                 zxid,
             });
         } else {
-            // Failed reads constrain nothing, so they are not recorded. Without retries, the sync
-            // and the read go to the same member.
+            // Failed reads are not recorded, because they reveal nothing about the register.
+            // Retries are disabled so that the sync and the read go to the same member.
             let read = async {
                 no_retry.sync(PATH).await?;
                 no_retry.get_data(PATH).await
@@ -129,13 +131,14 @@ fn check_linearizable<T: Ord + Copy + std::fmt::Debug>(
             Some(start) if Some(*start) <= read.end => {}
             Some(_) => {
                 return Err(format!(
-                    "{read:?} returned a value before its write started"
+                    "{read:?} returned a value before the write of that value started"
                 ));
             }
             None => return Err(format!("{read:?} returned a value that was never written")),
         }
     }
-    // Keep in-doubt writes only if a read saw them, and take their zxid from that read.
+    // Keep a write with an unknown outcome only if a read saw its value, and take its zxid from
+    // that read.
     for op in &mut ops {
         op.zxid = written.get(&op.value).copied();
     }
@@ -213,7 +216,7 @@ mod tests {
             b.clone(),
             read(2, 3, "b", 2)
         ]));
-        // Once a read has returned the new value, later reads must too.
+        // Once a read has returned the new value, later reads must not return the old value.
         let (new, old) = (read(5, 5, "b", 2), read(6, 7, "a", 1));
         assert!(!is_linearizable(&[a.clone(), b.clone(), new, old]));
         assert!(!is_linearizable(&[a, b, read(9, 10, "c", 3)]));

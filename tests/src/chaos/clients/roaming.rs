@@ -18,13 +18,15 @@ use super::Scenario;
 const PATH: &str = "/roaming";
 /// How long to wait for a member before moving to another one.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
-/// How many old connections stay open. The oldest gets one more write, like a delayed packet.
+/// The number of abandoned connections to keep open. Before the oldest is closed, one more write is
+/// sent on it to simulate a delayed packet.
 const OLD_CONNECTIONS: usize = 32;
 
 /// Moves the session between members until the scenario stops, and returns a summary.
 ///
 /// # Errors
-/// If a write takes effect after a newer connection of its session was served.
+/// If a write sent on an old connection takes effect after a request on a newer connection was
+/// served.
 pub async fn run(scenario: Scenario, addrs: Vec<SocketAddr>) -> Result<String, String> {
     let client = scenario.client().await?;
     let created = client.create(PATH, "").await;
@@ -35,7 +37,7 @@ pub async fn run(scenario: Scenario, addrs: Vec<SocketAddr>) -> Result<String, S
         session = blocking(move || session.visit(addr).map(|()| session)).await?;
     }
     match session.moves {
-        0 => Err("the session never moved".to_owned()),
+        0 => Err("the session never moved to another member".to_owned()),
         moves => Ok(format!("{moves} session moves")),
     }
 }
@@ -45,13 +47,15 @@ struct Session {
     handshake: ConnectRequest,
     old: VecDeque<RawConnection>,
     /// The node's version after the last acknowledged write, and the number of unacknowledged
-    /// writes since. `None` in a new session, which is not ordered after the previous one.
+    /// writes since then. `None` in a new session, because requests are not ordered across
+    /// sessions.
     expected: Option<(i32, i32)>,
     moves: usize,
 }
 
 impl Session {
-    /// Attaches to a member, uses the connection, and abandons it with a write in flight.
+    /// Connects the session to a member, reads and writes the node, then abandons the connection
+    /// with a write in flight.
     fn visit(&mut self, addr: SocketAddr) -> Result<(), String> {
         let Some(mut connection) = self.attach(addr) else {
             return Ok(());
@@ -60,7 +64,8 @@ impl Session {
         if self.old.len() >= OLD_CONNECTIONS
             && let Some(mut oldest) = self.old.pop_front()
         {
-            // Fails if the member has closed the connection, which is one way to fence it.
+            // Ignore send errors: the member may have closed the old connection, which is a valid
+            // way to reject late writes.
             drop(oldest.send(OpCode::SET_DATA, &write()));
         }
         self.read_and_write(&mut connection)?;
@@ -105,7 +110,8 @@ impl Session {
         Ok(())
     }
 
-    /// Sends a request and returns the version in its reply, or `None` if it fails or times out.
+    /// Sends a request and returns the node version from the reply, or `None` if the request fails
+    /// or times out.
     fn call(
         &mut self,
         connection: &mut RawConnection,
@@ -136,8 +142,8 @@ fn check(actual: i32, expected: i32, in_doubt: i32) -> Result<(), String> {
     match (expected..=expected + in_doubt).contains(&actual) {
         true => Ok(()),
         false => Err(format!(
-            "{PATH} has version {actual}, but its only writer expected {expected} with {in_doubt} \
-             writes in doubt: requests were reordered across connections"
+            "requests were reordered across connections: {PATH} has version {actual}, but its only \
+             writer expected {expected} plus at most {in_doubt} unacknowledged writes"
         )),
     }
 }

@@ -76,7 +76,8 @@ fn check(mut acked: AckedCreates, existing: &BTreeMap<String, String>) -> Result
         if existing.get(path) != Some(data) {
             let actual = existing.get(path);
             return Err(format!(
-                "{path} was acknowledged at zxid {zxid} with data {data}, but now has {actual:?}"
+                "the create of {path} with data {data} was acknowledged at zxid {zxid}, but the \
+                 node's data is now {actual:?}"
             ));
         }
     }

@@ -12,7 +12,7 @@ use super::{Scenario, outcome};
 use crate::cache_checker::{ChangeReplayer, server_nodes};
 
 const PATH: &str = "/watched";
-/// Kept small so that each node changes often.
+/// The number of nodes that the writer modifies. Kept small so that each node changes often.
 const NODES: usize = 20;
 /// How long to wait for a change before checking whether the scenario has stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -6,7 +6,7 @@ use zk_proto::{Acl, Id, Perms};
 use super::Generator;
 use crate::differential::ApacheVersion;
 
-/// A kind of watch. Against 3.8.0, each path is used for only one kind.
+/// A kind of watch. When testing against 3.8.0, each path gets only one kind of watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WatchKind {
     OneShot,
@@ -86,7 +86,8 @@ impl Generator {
         path
     }
 
-    /// Returns a path for `exists`. Against 3.8.0, it must be readable by every connection.
+    /// Returns a path for `exists`. When testing against 3.8.0, returns only paths that every
+    /// connection can read.
     pub(super) fn readable_path(&mut self) -> String {
         loop {
             let path = self.path();
@@ -144,7 +145,7 @@ impl Generator {
         }
     }
 
-    /// Returns a random ACL for the node at `path`. Outside `/l`, it never denies READ.
+    /// Returns a random ACL for the node at `path`. The ACL can deny READ only under `/l`.
     pub(super) fn acl(&mut self, path: &str) -> Option<Vec<Acl>> {
         if self.chance(55) {
             return Some(vec![Acl::open_unsafe()]);
@@ -208,7 +209,7 @@ impl Generator {
 pub(super) fn may_deny_read(path: &str) -> bool {
     path == "/l" || path.starts_with("/l/")
 }
-/// Returns the only kind of watch that `path` is used for against 3.8.0.
+/// Returns the only kind of watch that may be set on `path` when testing against 3.8.0.
 fn watch_kind_of(path: &str) -> WatchKind {
     match path.bytes().fold(0u32, |sum, byte| {
         sum.wrapping_mul(31).wrapping_add(byte.into())

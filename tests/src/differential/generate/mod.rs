@@ -3,11 +3,12 @@
 //! A history mixes valid and invalid operations, both single and pipelined. It uses only a few
 //! paths so that operations interact:
 //!
-//! * `/o`: all operations; readable by everyone.
-//! * `/l`: ACLs that deny READ. Excluded from `setWatches` and, against 3.8.0, from `exists` (see
-//!   `DEVIATIONS_38`).
-//! * `/q`: a quota. Never pipelined, because Apache's quota checks then depend on thread timing.
-//! * `/zookeeper` and invalid paths: requests that should be rejected.
+//! * `/o`: used for all operations, and readable by everyone.
+//! * `/l`: has nodes whose ACLs deny READ. These are never used in `setWatches`, nor in `exists`
+//!   when testing against 3.8.0 (see `DEVIATIONS_38`).
+//! * `/q`: has a quota. Requests are never pipelined here, because Apache's quota checks would then
+//!   depend on thread timing.
+//! * `/zookeeper` and invalid paths: used for requests that should be rejected.
 //!
 //! Generation is deterministic. `HAZARDS` lists the requests that are never sent.
 
@@ -31,7 +32,8 @@ use testkit::dump::SUPER_PASSWORD;
 /// The number of clients in a history.
 pub const CLIENTS: usize = 4;
 
-/// Kept low because each restart of Apache ZooKeeper takes a second.
+/// The average number of server restarts per 1000 steps. Kept low because restarting Apache
+/// ZooKeeper takes about a second.
 const RESTARTS_PER_1000_STEPS: u32 = 2;
 
 /// Generates a history of about `count` operations.
@@ -155,8 +157,8 @@ impl Generator {
         }
     }
 
-    /// Generates an operation that must not be pipelined, because its reply can overtake others or
-    /// close the connection.
+    /// Generates an operation that must not be pipelined, because its reply can overtake other
+    /// replies or the server may close the connection.
     fn unpipelined_op(&mut self) -> Op {
         match self.rng.u32(..100) {
             0..=31 => {

@@ -1,4 +1,4 @@
-//! Generators for create, read, setACL and multi requests.
+//! Generators for read requests and for `create`, `setACL` and `multi` requests.
 
 use zk_proto::OpCode;
 use zk_proto::jute::Ustring;
@@ -222,11 +222,13 @@ impl Generator {
         }
     }
 
-    /// Generates a create for a multi, avoiding inputs that Apache versions reject differently.
+    /// Generates a create operation for use in a multi. Avoids invalid inputs that 3.8.0 and 3.9
+    /// reject in different ways.
     fn multi_create(&mut self) -> CreateRequest<'static> {
         loop {
             let body = self.create_body(false);
-            // Known differences `null-path-in-multi` and `null-acl-in-multi`.
+            // Skip null paths and null ACLs (known differences `null-path-in-multi` and
+            // `null-acl-in-multi`).
             if body.path.0.is_some() && body.acl.is_some() {
                 return body;
             }

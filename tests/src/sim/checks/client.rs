@@ -1,7 +1,7 @@
 //! Validation of one client's replies and events against the [`History`] (I6, I8, I9, I10, I12).
 //!
-//! Every reply carries a zxid and must match the state at that zxid, so it is checked as soon as
-//! that transaction is known to be committed.
+//! Every reply carries a zxid and must match the state at that zxid. A reply is checked as soon as
+//! the transaction with that zxid is known to be committed.
 
 use std::collections::VecDeque;
 
@@ -72,13 +72,15 @@ pub enum Read {
 pub enum Request {
     /// A single write.
     Write(Write),
-    /// An atomic batch of writes. No write may touch another write's node or its parent.
+    /// An atomic batch of writes. The writes must be independent: none may touch another write's
+    /// node or that node's parent.
     Multi(Vec<Write>),
-    /// A read of the given path, and whether it sets a watch.
+    /// A read of the given path. The flag is `true` if the read also sets a watch.
     Read(Read, String, bool),
     /// A sync, which brings the client's member up to date with the leader.
     Sync,
-    /// A request for a persistent watch on the given path, and whether it is recursive.
+    /// A request for a persistent watch on the given path. The flag is `true` if the watch is
+    /// recursive.
     AddWatch(String, bool),
     /// A request to restore watches after a reconnect, with the last zxid that the client saw.
     SetWatches(Zxid, Watches),
@@ -137,21 +139,22 @@ pub enum Observation {
 #[derive(Debug, Default)]
 pub struct ClientChecker {
     session: SessionId,
-    /// Observations waiting for the history to reach their zxid.
+    /// Observations that cannot be checked until the history reaches their zxid.
     unchecked: VecDeque<Observation>,
     /// The watches that the server should hold for this connection.
     watches: Watches,
-    /// Events have been verified for all changes up to this zxid.
+    /// The zxid up to which watch events have been checked.
     events_checked_up_to: Zxid,
     /// Events received since the last reply.
     events: VecDeque<(Zxid, Event)>,
     /// The payloads of writes in flight at each disconnect, grouped by connection and in send
     /// order.
     lost_writes: Vec<Vec<Bytes>>,
-    /// The payloads of this session's writes that have lost their connection since its last reply.
+    /// The payloads of this session's writes with an unknown outcome: their connection closed, and
+    /// the session has received no reply since.
     in_doubt: Vec<Bytes>,
-    /// Formerly in-doubt payloads, each with the zxid of the session's first reply on a later
-    /// connection.
+    /// Payloads moved out of `in_doubt` when the session received a reply on a newer connection,
+    /// each with the zxid of that reply. These writes must not commit after that zxid (I12).
     superseded: Vec<(Bytes, Zxid)>,
     /// Sessions that a server reported as expired.
     expired: Vec<SessionId>,
@@ -205,7 +208,8 @@ impl ClientChecker {
                     Request::SetWatches(since, watches) if reply.err == ErrorCode::OK => {
                         self.check_set_watches(history, *since, watches, reply.zxid)
                     }
-                    // The reply carries no zxid, so it implies no events.
+                    // Without a zxid in the reply, there is no way to know which events should
+                    // precede it.
                     _ if reply.zxid <= Zxid(0) => Ok(()),
                     _ => self.check_events(history, reply.zxid, false),
                 };
@@ -232,8 +236,8 @@ impl ClientChecker {
         Ok(())
     }
 
-    /// Checks that the client received exactly the events for changes up to `zxid`. If it has
-    /// disconnected, a prefix of them is enough.
+    /// Checks that the client received exactly the expected watch events for the changes up to
+    /// `zxid`. A client that has disconnected only needs to have received a prefix of those events.
     fn check_events(
         &mut self,
         history: &History,
@@ -312,13 +316,14 @@ impl ClientChecker {
         );
         if is_write && zxid <= *global_zxid || *request == Request::Sync && zxid < *global_zxid {
             return Err(format!(
-                "linearizability violation: a client saw {global_zxid} before this request was \
-                 sent: {reply:?}"
+                "linearizability violation: the reply is ordered before zxid {global_zxid}, which \
+                 a client had already seen when the request was sent: {reply:?}"
             ));
         }
         if is_write && history.origin(zxid).map(|(session, _)| session) != Some(self.session) {
             return Err(format!(
-                "I6: {zxid} does not belong to session {}, which received {reply:?}",
+                "I6: transaction {zxid} was not issued by session {}, but that session received \
+                 {reply:?}",
                 self.session
             ));
         }
@@ -368,7 +373,7 @@ impl ClientChecker {
             Request::CloseSession => {
                 if history.origin(zxid) != Some((self.session, OpCode::CLOSE_SESSION)) {
                     return Err(format!(
-                        "I8: {zxid} does not close session {}: {reply:?}",
+                        "I8: transaction {zxid} does not close session {}: {reply:?}",
                         self.session
                     ));
                 }
@@ -489,8 +494,8 @@ impl ClientChecker {
         for (data, seen) in &self.superseded {
             if let Some(zxid) = history.zxid_of_write(data).filter(|zxid| zxid > seen) {
                 return Err(format!(
-                    "I12: a write from an old connection committed as {zxid}, after a newer \
-                     connection of its session had seen {seen}"
+                    "I12: a write from an old connection committed at zxid {zxid}, after the same \
+                     session had seen zxid {seen} on a newer connection"
                 ));
             }
         }
@@ -520,7 +525,8 @@ fn check_error_code(expected: ErrorCode, reply: &Reply) -> Result<(), String> {
     }
 }
 
-/// Returns the data that a request writes, which identifies it in the history.
+/// Returns the payloads that a request writes. Payloads are unique, so they identify the request in
+/// the history.
 fn payloads(request: &Request) -> impl Iterator<Item = Bytes> {
     let writes = match request {
         Request::Write(write) => std::slice::from_ref(write),
@@ -533,8 +539,8 @@ fn payloads(request: &Request) -> impl Iterator<Item = Bytes> {
     })
 }
 
-/// Returns the payload of a write that cannot fail while its session is live, namely a sequential
-/// create.
+/// Returns the payload of `request` if it is a sequential create, which cannot fail while its
+/// session is live.
 fn infallible_payload(request: Request) -> Option<Bytes> {
     match request {
         Request::Write(Write::Create {

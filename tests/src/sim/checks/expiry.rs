@@ -50,7 +50,8 @@ impl ExpiryChecker {
                 }
                 self.on_touch(member, session, now);
             }
-            // A cxid of 0 marks an expiry; a client's own closeSession has a nonzero one.
+            // A cxid of 0 means that the leader expired the session. A closeSession sent by the
+            // client has a nonzero cxid.
             OpCode::CLOSE_SESSION if header.cxid == Xid(0) => {
                 let last_touch = self
                     .last_touch

@@ -34,7 +34,8 @@ pub struct Children {
     pub count: usize,
     /// The wrapping sum of [`hash_name`] over the children's names.
     pub name_hash_sum: u64,
-    /// The zxid that last created or deleted a child, or the node's `czxid` if there is none.
+    /// The zxid that last created or deleted a child, or the node's `czxid` if it never had
+    /// children.
     pub pzxid: Zxid,
 }
 
@@ -66,7 +67,7 @@ struct Session {
     ephemerals: BTreeSet<Box<str>>,
 }
 
-/// The successive values of an item, each with the zxid at which it took effect.
+/// The values that an item has had over time, each with the zxid at which that value took effect.
 type Versions<T> = Vec<(Zxid, T)>;
 
 /// The committed history, which can be queried for the state at any zxid.
@@ -208,7 +209,8 @@ impl History {
         }
         self.last_zxid = zxid;
         let session = header.client_id;
-        // The leader's own transactions have no positive cxid.
+        // Only client requests have a positive cxid, so skip transactions that the leader
+        // initiated.
         if header.cxid.0 > 0 && !self.requests.insert((session, header.cxid)) {
             return Err(format!(
                 "I3: {zxid} commits request {} of session {session} a second time",
@@ -386,8 +388,8 @@ impl History {
         Ok(())
     }
 
-    /// Updates the child summary of the parent of `path`. `change` receives the hash of the child's
-    /// name.
+    /// Applies `change` to the [`Children`] summary of the parent of `path`. The second argument to
+    /// `change` is the hash of the child's name.
     fn update_children(&mut self, zxid: Zxid, path: &str, change: impl FnOnce(&mut Children, u64)) {
         let parent_path = parent(path);
         let mut children = self.children(parent_path, zxid);

@@ -47,8 +47,10 @@ struct Member {
     durable: DiskState,
     /// The state that results from each unacknowledged write.
     pending: VecDeque<(Ticket, DiskState)>,
-    /// The highest zxid on any disk that this member has lost. It still counts as a copy: a commit
-    /// may have relied on it, and the member does not vote until it has caught up.
+    /// The highest zxid that was durable on this member before its disk was wiped.
+    ///
+    /// The lost log still counts toward a majority, because a commit may have relied on it. This is
+    /// safe because the member does not vote until it has caught up.
     wiped_zxid: Zxid,
     role: Option<Role>,
 }
@@ -80,7 +82,8 @@ pub struct LogChecker {
 }
 
 impl LogChecker {
-    /// Creates a checker for `members` members with empty disks. The first `voters` of them vote.
+    /// Creates a checker for an ensemble of `members` members with empty disks. The first `voters`
+    /// members are voters, and the rest are observers.
     #[must_use]
     pub fn new(members: usize, voters: usize) -> Self {
         let members = (0..members).map(|index| Member {
@@ -105,13 +108,15 @@ impl LogChecker {
 
     /// Checks the state that a member recovered at startup.
     ///
-    /// It must consist of every acknowledged write, plus any prefix of the unacknowledged ones.
+    /// The state must include every acknowledged write. It may also include a prefix of the
+    /// unacknowledged writes.
     ///
     /// # Errors
     ///
     /// Fails if the member recovered any other state.
     pub fn on_start(&mut self, index: usize, recovered: DiskState) -> Result<(), String> {
-        // A log truncated to the start of an epoch ends with the preceding transaction.
+        // If a log was truncated to the start of an epoch, compare it by the last transaction
+        // before that epoch.
         let normalize = |state: DiskState| {
             let last = self.last_txn_zxid(state.last_zxid);
             DiskState {
@@ -162,8 +167,9 @@ impl LogChecker {
     ///
     /// # Errors
     ///
-    /// Fails if an epoch decreases or was never accepted, or if the transaction skips a zxid,
-    /// differs from other logs in content or position, or was not proposed by a leader.
+    /// Fails if an epoch decreases or was never accepted. Also fails if the transaction skips a
+    /// zxid, was not proposed by a leader, or has different content or a different position in
+    /// another member's log.
     pub fn on_write(
         &mut self,
         index: usize,
@@ -261,8 +267,8 @@ impl LogChecker {
             return match is_known {
                 true => Ok(Vec::new()),
                 false => Err(format!(
-                    "I1: member {index} exposed {last}, which is not in the committed history up \
-                     to {newest}"
+                    "I1: member {index} made {last} visible to clients, but it is not in the \
+                     committed history, which ends at {newest}"
                 )),
             };
         }
@@ -270,7 +276,7 @@ impl LogChecker {
         while next > newest {
             let Some(entry) = self.entries.get(&next) else {
                 return Err(format!(
-                    "I3: member {index} exposed {next}, which no member logged"
+                    "I3: member {index} made {next} visible to clients, but no member logged it"
                 ));
             };
             newly_committed.push((next, entry.bytes.clone()));
@@ -291,8 +297,8 @@ impl LogChecker {
         let copies = self.members.iter().filter(is_durable_on).count();
         if copies <= voters / 2 {
             return Err(format!(
-                "I6: member {index} exposed {last}, which is durable on only {copies} of {voters} \
-                 voters"
+                "I6: member {index} made {last} visible to clients, but it is durable on only \
+                 {copies} of {voters} voters"
             ));
         }
         newly_committed.reverse();

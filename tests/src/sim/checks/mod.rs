@@ -54,7 +54,7 @@ use super::World;
 pub struct Checks {
     /// The transactions that have become visible to clients.
     history: History,
-    /// The state digest after each zxid, as first observed on any member.
+    /// The digest of the state at each zxid, taken from the first member observed at that zxid.
     digests: BTreeMap<Zxid, u64>,
     /// Each member's last zxid at the previous check.
     last_checked: Vec<Zxid>,
@@ -82,7 +82,7 @@ impl Checks {
                     "I7: member {member} reported a digest mismatch with the leader"
                 ));
             }
-            // Skip members that are electing or syncing, since they may hold uncommitted
+            // Skip members that are in an election or syncing, since they may hold uncommitted
             // transactions.
             let Some(engine) = world.engine(member).filter(|engine| engine.is_serving()) else {
                 self.last_checked[member] = Zxid(-1);
@@ -96,7 +96,8 @@ impl Checks {
             let digest = digest(engine)?;
             if *self.digests.entry(last).or_insert(digest) != digest {
                 return Err(format!(
-                    "I7: member {member} has a different data tree at {last} than other members"
+                    "I7: member {member} and another member have different data trees at zxid \
+                     {last}"
                 ));
             }
             for (zxid, bytes) in world.recorder.logs.on_visible(member, last)? {
@@ -189,8 +190,8 @@ impl Checks {
                 });
                 let unexpected: Vec<_> = unexpected.collect();
                 return Err(format!(
-                    "{path} has {actual:?}; expected {children:?} (unexpected children: \
-                     {unexpected:?})"
+                    "{path} has children {actual:?}, but expected {children:?} (unexpected \
+                     children: {unexpected:?})"
                 ));
             }
             format!("{:?}", tree.acl(id)).hash(&mut acl_hasher);

@@ -1,5 +1,7 @@
-//! Tests for the checkers: a short valid sequence of events passes, and the same sequence with one
-//! violation fails.
+//! Tests for the checkers.
+//!
+//! Each test checks that a short, valid sequence of events passes, and that the sequence fails once
+//! a violation is added.
 
 use std::time::Duration;
 
@@ -18,7 +20,8 @@ fn zx(epoch: u32, counter: u32) -> Zxid {
     Zxid::new(epoch, counter)
 }
 
-/// Encodes a transaction as it is logged. A `cxid` of 0 marks one that the leader initiated.
+/// Encodes a transaction in its log format. A `cxid` of 0 means that the leader initiated the
+/// transaction.
 fn txn(zxid: Zxid, cxid: i32, txn: &Txn<'_>) -> Bytes {
     let header = TxnHeader {
         client_id: SESSION,
@@ -385,8 +388,8 @@ fn event(zxid: u32, kind: EventType, path: &str) -> Observation {
     Observation::Event(zx(1, zxid), kind, path.to_owned())
 }
 
-/// Returns a history of five transactions: create a session, then create, set, delete and recreate
-/// `/a`.
+/// Returns a history of five transactions. The first creates a session, and the rest create, set,
+/// delete and recreate `/a`.
 fn sample_history() -> History {
     let txns = [
         create("/a", "one", false),
@@ -397,7 +400,8 @@ fn sample_history() -> History {
     history(&txns).unwrap()
 }
 
-/// Returns the body of a read of `/a` as last modified by transaction `mzxid` (2 or 3).
+/// Returns the reply body for a read of `/a` when the node was last modified by transaction `mzxid`
+/// (2 or 3).
 fn node_a(mzxid: u32, data: &'static str) -> ReplyBody {
     let stat = Stat {
         czxid: zx(1, 2),

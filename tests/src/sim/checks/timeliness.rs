@@ -1,12 +1,17 @@
-//! Timeliness (I14): a client's view is current within a bound, or it loses its connection.
+//! Detection of stale replies (I14).
+//!
+//! A client's view may lag behind only for a bounded time. After that, the client must catch up or
+//! be disconnected.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use zk_proto::Zxid;
 
-/// The bound on staleness. An isolated leader steps down within `syncLimit`, and its learners
-/// notice that within another one.
+/// The longest time that a client's view may lag behind.
+///
+/// An isolated leader steps down within `syncLimit`, and its learners can take another `syncLimit`
+/// to notice.
 const MAX_STALENESS: Duration = Duration::from_secs(5);
 
 /// The checker for stale replies, which tracks the transactions that every reply must reflect.
@@ -29,7 +34,8 @@ impl TimelinessChecker {
     ///
     /// # Errors
     ///
-    /// Fails if the reply misses a transaction that a client saw more than the staleness bound ago.
+    /// Fails if the reply does not reflect a transaction that some client saw more than
+    /// `MAX_STALENESS` ago.
     pub fn check(&mut self, now: Duration, zxid: Zxid) -> Result<(), String> {
         while let Some(&(since, seen)) = self.recent.front()
             && since + MAX_STALENESS < now

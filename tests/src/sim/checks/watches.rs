@@ -82,7 +82,8 @@ impl Watches {
         }
     }
 
-    /// Models `setWatches` for a client that last saw `since` and reconnects to a member at `now`.
+    /// Models `setWatches` for a client that last saw zxid `since` and reconnects to a member that
+    /// is at zxid `now`.
     ///
     /// Returns the missed events and removes the one-shot watches that they consume. Events missed
     /// by persistent watches are not replayed.

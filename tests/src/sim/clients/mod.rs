@@ -35,7 +35,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 const MAX_IN_FLIGHT: usize = 4;
 /// The maximum pause between requests, in microseconds.
 const MAX_THINK_TIME_US: u64 = 20_000;
-/// The longest delay of a frame, or of a FIN, on an abandoned connection.
+/// The longest time that a frame or a TCP FIN can be delayed on an abandoned connection.
 const MAX_DELAY: Duration = Duration::from_secs(3);
 
 /// State shared by all clients.
@@ -69,21 +69,22 @@ pub struct Client {
     workload: Workload,
     checker: ClientChecker,
     conn: Option<ClientConnId>,
-    /// Connections that this client has abandoned, each with the time at which its member notices.
+    /// Connections that this client has abandoned, each with the time at which the member will see
+    /// it close.
     abandoned: Vec<(ClientConnId, Time)>,
     /// The member at the other end of `conn`.
     member: usize,
     is_connected: bool,
     /// Whether the client is deliberately staying disconnected.
     is_offline: bool,
-    /// The current session or the one to resume, or 0 if there is none.
+    /// The id of the session that the client is using or will resume, or 0 if there is none.
     session: SessionId,
     passwd: Bytes,
     timeout: Duration,
     /// The zxid of the last reply. A counter of 0 denotes the start of an epoch and covers all
     /// earlier transactions.
     last_zxid_seen: Zxid,
-    /// The last zxid seen that belongs to a real transaction.
+    /// The last zxid seen that identifies a transaction rather than the start of an epoch.
     last_txn_zxid: Zxid,
     xid: i32,
     watches: Watches,
@@ -138,7 +139,8 @@ impl Client {
         self.is_connected || self.is_offline
     }
 
-    /// Returns whether the client is connected and has a reply to a write sent after `since`.
+    /// Returns whether the client is connected and has received a reply to a write that it sent
+    /// after `since`.
     #[must_use]
     pub fn has_acked_write_since(&self, since: Time) -> bool {
         self.is_connected && self.last_acked_write_sent_at > since
@@ -224,7 +226,8 @@ impl Client {
         Ok(())
     }
 
-    /// Returns `false` if a closeSession request is in flight.
+    /// Returns whether the client intends to keep its session, that is, no closeSession request is
+    /// in flight.
     fn keeps_session(&self) -> bool {
         let mut in_flight = self.in_flight.iter();
         !in_flight.any(|entry| entry.request == Request::CloseSession)
@@ -257,8 +260,8 @@ impl Client {
         if self.session == SessionId(0) || self.rng.u8(0..8) > 0 {
             return world.send_frame(conn, out.freeze());
         }
-        // Pipeline a write after the handshake, as the Java client does on Netty. Both are delayed
-        // so that they arrive after the next connection attempt.
+        // Pipeline a write after the handshake, as the Java client does with Netty. Delay the
+        // handshake and the write so that they arrive after the next connection attempt.
         let delay = self.late_delay();
         world.send_frame_delayed(conn, out.freeze(), delay);
         self.send_late_write(world, conn, delay, shared);
@@ -334,7 +337,7 @@ impl Client {
         true
     }
 
-    /// Sends a write that is still in the network when the client reconnects.
+    /// Sends a write with a delay, so that it is still in transit when the client reconnects.
     fn send_late_write(
         &mut self,
         world: &mut World,
@@ -504,8 +507,8 @@ impl Client {
     ) -> Result<(), String> {
         let (requested, granted) = (self.session, response.session_id);
         if granted == SessionId(0) {
-            // The session has expired. The server closes the connection, and the next one creates a
-            // new session.
+            // The session has expired. The server closes the connection, and the client requests a
+            // new session when it reconnects.
             if requested == SessionId(0) {
                 return Err("I8: the server rejected a request for a new session".to_owned());
             }
@@ -585,7 +588,7 @@ impl Client {
         }
     }
 
-    /// Checks this client's observations as far as `history` covers them.
+    /// Checks the observations of this client that `history` already covers.
     ///
     /// # Errors
     ///
@@ -595,7 +598,8 @@ impl Client {
         result.map_err(|reason| format!("client {}: {reason}", self.id))
     }
 
-    /// Like [`check`](Self::check), but for the end of the run, when nothing may be outstanding.
+    /// Like [`check`](Self::check), but for the end of the run, when all replies and events must
+    /// have arrived.
     ///
     /// # Errors
     ///

@@ -1,4 +1,6 @@
-//! The simulated clients' workload: a realistic mix of requests on few nodes, to create contention.
+//! The workload of the simulated clients: a realistic mix of requests.
+//!
+//! It uses only a few nodes, to create contention.
 
 use std::collections::VecDeque;
 
@@ -7,7 +9,7 @@ use fastrand::Rng;
 
 use crate::sim::checks::{Read, Request, Write};
 
-/// The path of a node that all clients write, and read after a `sync`.
+/// The path of a node shared by all clients. They write to it, and read it after a `sync`.
 pub const REGISTER: &str = "/register";
 /// The root of a subtree in which all clients create, modify, delete and watch nodes.
 const SHARED: &str = "/shared";
@@ -17,7 +19,7 @@ const QUEUE: &str = "/line";
 /// The nodes that must exist before the workload starts.
 pub(super) const SETUP_PATHS: [&str; 3] = [REGISTER, SHARED, QUEUE];
 
-/// The number of children of [`SHARED`], and of each of those children.
+/// The number of children per node in the first and second level below [`SHARED`].
 const FANOUT: [usize; 2] = [5, 3];
 
 /// A random request generator for one client.
@@ -134,7 +136,7 @@ impl Workload {
 
     fn write_below(&mut self, subtree: usize, counter: &mut u64) -> Write {
         let path = self.path_below(subtree);
-        // Versions stay low because nodes are often deleted and recreated.
+        // Use a low expected version, because nodes are often deleted and recreated.
         let version = match self.rng.u8(0..4) {
             0 => self.rng.i32(0..3),
             _ => -1,

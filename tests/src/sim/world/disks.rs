@@ -26,7 +26,7 @@ impl World {
         });
     }
 
-    /// Makes an fsync on `member` fail after `after` successful ones, which crashes the member.
+    /// Schedules an fsync failure, which crashes `member`. The next `after` fsyncs still succeed.
     pub fn fail_disk(&mut self, member: usize, after: u64) {
         self.hosts[member].disk.fail_sync_after(after);
         self.recorder.trace(self.now, || {
@@ -34,7 +34,8 @@ impl World {
         });
     }
 
-    /// Crashes `member` after `after` more disk operations, possibly in the middle of a write.
+    /// Crashes `member` once it has performed `after` more disk operations, possibly in the middle
+    /// of a write.
     ///
     /// The crash mode determines which unsynced writes survive.
     pub fn crash_after_disk_steps(&mut self, member: usize, after: u64, crash: CrashMode) {

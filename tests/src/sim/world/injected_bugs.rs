@@ -1,7 +1,7 @@
 //! Implementations of the injectable bugs in the simulated disks and network.
 //!
-//! Each bug counts a trigger whenever it changes the simulation's behavior. A bug that is never
-//! triggered cannot be detected.
+//! `World::bug_triggers` counts how often a bug actually changes the simulation's behavior. A bug
+//! that is never triggered cannot be detected.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -45,7 +45,8 @@ impl World {
         self.bug == Some(bug)
     }
 
-    /// Queues a write, which `bug` may defer, acknowledge early or follow with a stale append.
+    /// Queues a write. Depending on `bug`, the write may be deferred, acknowledged early, or
+    /// followed by a stale append.
     pub(super) fn queue_write_with_bug(
         &mut self,
         bug: Bug,
@@ -138,7 +139,8 @@ impl World {
 
     /// Disposes of the deferred writes when the member steps down.
     pub(super) fn abandon_deferred(&mut self, member: MemberIndex) {
-        // Lost writes exist only in memory, but are still reported as persisted.
+        // Except with `EpochBeforeHistory`, the deferred writes never reach the disk, but are still
+        // reported as persisted.
         let is_lost = !self.has_bug(Bug::EpochBeforeHistory);
         let incarnation = self.hosts[member].incarnation;
         let Some(running) = self.running(member, incarnation) else {
@@ -223,7 +225,8 @@ impl World {
         }
     }
 
-    /// Returns the stale database that the bug substitutes for a reload from disk, if any.
+    /// Returns the stale database that the injected bug uses instead of reloading from disk, if
+    /// any.
     pub(super) fn rebuild_with_bug(&mut self, member: MemberIndex) -> Option<Database> {
         let running = self.hosts[member].running.as_mut()?;
         let stale_database = running.bug_state.stale_database.take()?;
@@ -231,8 +234,8 @@ impl World {
         Some(stale_database)
     }
 
-    /// Counts a trigger if a member crashes with writes that were acknowledged but not yet
-    /// persisted.
+    /// Counts the bug as triggered if a member crashes with writes that were acknowledged but not
+    /// yet persisted.
     pub(super) fn on_crash_with_bug(&mut self, member: MemberIndex) {
         let running = self.hosts[member].running.as_ref();
         let is_early = self.has_bug(Bug::AckBeforeFsync)
@@ -245,7 +248,7 @@ impl World {
     /// Returns the disk that a member starts from.
     ///
     /// If the injected bug suppresses fsync during startup, also returns the flag that re-enables
-    /// it.
+    /// fsync.
     pub(super) fn startup_disk(
         &mut self,
         member: MemberIndex,
@@ -276,8 +279,8 @@ impl World {
         }
     }
 
-    /// Returns whether to send `message`, or `false` if it falls into the gap in the leader's
-    /// committed log.
+    /// Returns whether to send `message`. Returns `false` for transactions that
+    /// [`Bug::CommittedLogGap`] removes from the leader's committed log.
     pub(super) fn should_send_with_bug(
         &mut self,
         member: MemberIndex,

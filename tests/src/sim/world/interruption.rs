@@ -16,7 +16,7 @@ pub enum Interruption {
     Leader(u32),
     /// The learner crashes after this many disk operations.
     Learner(u64),
-    /// An fsync on the learner fails after this many successful ones.
+    /// The learner completes this many fsyncs, and the next one fails.
     Write(u64),
 }
 
@@ -25,7 +25,8 @@ pub enum Interruption {
 pub(super) struct Interruptions {
     next: Option<Interruption>,
     next_trunc_or_snap: Option<Interruption>,
-    /// The connection whose messages are being counted down to an interruption.
+    /// The connection that is about to be interrupted. The `Interruption` holds the number of
+    /// messages left.
     countdown: Option<(MemberIndex, QuorumConnId, Interruption)>,
     /// Connections on which all further messages are dropped.
     broken: BTreeSet<(MemberIndex, QuorumConnId)>,
@@ -34,7 +35,8 @@ pub(super) struct Interruptions {
 }
 
 impl Interruptions {
-    /// Clears the state of a restarted member, which reuses connection ids.
+    /// Clears the state for a member that has restarted, because the new process reuses connection
+    /// ids.
     pub(super) fn on_start(&mut self, member: MemberIndex) {
         self.broken.retain(|(to, _)| *to != member);
         self.countdown.take_if(|(to, ..)| *to == member);
@@ -49,7 +51,8 @@ impl World {
         self.interruptions.last = None;
     }
 
-    /// Schedules an interruption of the next TRUNC or SNAP sync, which are much rarer than DIFF.
+    /// Schedules an interruption of the next TRUNC or SNAP sync. These syncs are much rarer than
+    /// DIFF syncs.
     pub fn interrupt_next_trunc_or_snap(&mut self, interruption: Option<Interruption>) {
         self.interruptions.next_trunc_or_snap = interruption;
     }

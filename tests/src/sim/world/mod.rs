@@ -59,8 +59,10 @@ const EXPECTED_STEP_DOWN_REASONS: [&str; 10] = [
 /// A member's index in `World::hosts`.
 type MemberIndex = usize;
 
-/// A scheduled event. The `u64` is the member's incarnation, which keeps stale events from reaching
-/// a restarted member.
+/// A scheduled event.
+///
+/// The `u64` field is the member's incarnation, which increases on every start. It keeps events
+/// meant for an earlier process from reaching a restarted member.
 #[derive(Debug)]
 enum Event {
     /// An event for a member's engine.
@@ -90,12 +92,12 @@ struct Host {
     disk_latency: Duration,
     /// The crash mode to apply when the disk's scheduled power failure occurs.
     pending_crash: Option<CrashMode>,
-    /// The process is paused until this time.
+    /// The time at which the process resumes, if it is paused.
     paused_until: Time,
     /// Events that arrived during a pause, in order.
     deferred: VecDeque<Event>,
     running: Option<RunningMember>,
-    /// Incremented on every start.
+    /// The number of times that the member has been started.
     incarnation: u64,
 }
 
@@ -170,10 +172,11 @@ impl World {
         self.now
     }
 
-    /// Returns the elapsed time excluding pauses, during which a member's timeouts cannot fire.
+    /// Returns the elapsed time, excluding the time that members spent paused. A paused member's
+    /// timeouts cannot fire.
     #[must_use]
     pub fn unpaused_time(&self) -> Duration {
-        // The offset keeps a pause that has only just started from making this negative.
+        // A pause is counted in full as soon as it starts, so add an offset to avoid underflow.
         self.now.since(Time::default()) + Duration::from_secs(3600) - self.paused
     }
 
@@ -259,8 +262,8 @@ impl World {
         if let Some(fsync_enabled) = fsync_enabled {
             fsync_enabled.store(true, Ordering::Relaxed);
         }
-        // Deferred events were meant for the previous process, but connection attempts among them
-        // reach the new one.
+        // Reschedule the events deferred while the previous process was paused. Only connection
+        // attempts will reach the new process.
         for event in std::mem::take(&mut self.hosts[member].deferred) {
             self.schedule_at(self.now, event);
         }
@@ -360,8 +363,8 @@ impl World {
         }
     }
 
-    /// Returns the target of `event` if delivery must wait, because the member is paused or still
-    /// has earlier deferred events.
+    /// Returns the member that `event` is for, if the event must be deferred. Events are deferred
+    /// while the member is paused or has earlier deferred events.
     fn paused_target(&self, event: &Event) -> Option<MemberIndex> {
         let member = match event {
             Event::Peer(member, ..)
@@ -465,7 +468,8 @@ impl World {
             && running.next_wakeup.is_none_or(|scheduled| time < scheduled)
         {
             running.next_wakeup = Some(time);
-            // Always advance the clock, or a deadline that is already due would loop forever.
+            // Schedule the wakeup in the future, since a deadline that has already passed would
+            // otherwise cause an infinite loop.
             let time = time.max(now + Duration::from_micros(1));
             self.schedule_at(time, Event::Wakeup(member, incarnation));
         }
@@ -515,7 +519,8 @@ impl World {
             }
             Command::ReadLog(conn_id, last, or_snapshot) => {
                 if let Some(running) = self.running(member, incarnation) {
-                    // A disk that is gone ends the member with its next write.
+                    // A disk failure needs no handling here, because the member will crash on its
+                    // next write.
                     let read = running.store.read_log(last, or_snapshot);
                     let event = Event::Peer(member, incarnation, PeerEvent::LogRead(conn_id, read));
                     self.schedule(Duration::from_micros(300), event);

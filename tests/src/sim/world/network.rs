@@ -14,8 +14,8 @@ use crate::sim::bugs::Bug;
 use crate::sim::member::SyncPhase;
 use crate::sim::tamper::Tamper;
 
-/// A quorum connection. Each end consists of a member, its incarnation and its id for the
-/// connection.
+/// A quorum connection. Each end is identified by the member, its incarnation, and the id that the
+/// member uses for the connection.
 #[derive(Debug, Clone, Copy)]
 struct QuorumConn {
     ends: [(MemberIndex, u64, QuorumConnId); 2],
@@ -48,7 +48,7 @@ impl World {
         self.network.partitioned.contains(&(from, to))
     }
 
-    /// Delivers `event` after a random delay, and after everything sent earlier from `from` to
+    /// Delivers `event` after a random delay, preserving the order of events sent from `from` to
     /// `to`.
     fn send(&mut self, from: MemberIndex, to: MemberIndex, event: Event) {
         let delay = Duration::from_micros(self.rng.u64(50..2000));
@@ -76,8 +76,8 @@ impl World {
         }
     }
 
-    /// Closes a crashed member's connections and notifies its peers. If the host failed, its last
-    /// messages may be lost.
+    /// Closes a crashed member's connections and notifies its peers. If the whole host failed, the
+    /// last messages that the member sent may be lost.
     pub(super) fn disconnect(&mut self, member: MemberIndex, host_failed: bool) {
         let ends = self.network.conns.iter().map(|conn| conn.ends);
         let ends = ends.filter(|ends| host_failed && ends.iter().any(|end| end.0 == member));
@@ -219,8 +219,9 @@ impl World {
         mut message: QuorumMessage,
     ) {
         match &mut message {
-            // Make the learner look like an Apache one, so that it is sent a COMMIT per
-            // transaction. Otherwise the next cumulative COMMIT would mask the skipped one (B9).
+            // Make the learner look like an Apache ZooKeeper learner, so that the leader sends one
+            // COMMIT per transaction. Otherwise the next cumulative COMMIT would mask the skipped
+            // one (B9).
             QuorumMessage::FollowerInfo(_, info) | QuorumMessage::ObserverInfo(_, info)
                 if self.bug == Some(Bug::CommitSkipped) && self.rng.u8(0..4) == 0 =>
             {
@@ -249,7 +250,7 @@ impl World {
         }
     }
 
-    /// Sends the delayed UPTODATE on each connection that `is_due` selects.
+    /// Sends the delayed UPTODATE on each connection for which `is_due` returns `true`.
     pub(super) fn flush_up_to_date(
         &mut self,
         member: MemberIndex,

@@ -63,7 +63,8 @@ async fn run_until_uses_different_deadline_for_each_stop_condition() {
         (client.healthy_for(), safe),
         (SESSION_TIMEOUT * 2 / 3, SESSION_TIMEOUT - age)
     );
-    // The heartbeat is sent with half the timeout left, and times out after a sixth.
+    // The client sends a heartbeat when half of the session timeout remains. The heartbeat times
+    // out after another sixth, which leaves a third.
     let suspend_after = safe - SESSION_TIMEOUT / 3;
     let ((at_suspended, suspended), (at_may_have_expired, may_have_expired), (at_loss, lost)) = tokio::join!(
         run_until_stopped(&guard, StopWhen::Suspended),
@@ -92,7 +93,7 @@ async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
     assert_eq!(query_safe_for(guard.watcher()).await, SESSION_TIMEOUT);
     proxy.blackhole(true);
     wait_state(&client, |state| !state.is_connected()).await;
-    // Suspended but still safe: no other client can hold the lock yet.
+    // The lock is suspended but still safe, because no other client can acquire it yet.
     assert!(!guard.is_held());
     let remaining = guard.safe_for();
     assert_about(remaining, SESSION_TIMEOUT / 3);
@@ -112,7 +113,7 @@ async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
     assert!(watcher.safe_for().is_zero() && !client.safe_for().is_zero());
 }
 
-/// Each reconnect extends the deadline before it is reached.
+/// Each reconnect extends the safety deadline before it expires.
 #[tokio::test(start_paused = true)]
 async fn brief_suspensions_do_not_interrupt_work() {
     let server = SimulatedServer::start(TICK);
@@ -154,8 +155,8 @@ async fn work_stops_earlier_if_reconnect_shortens_session_timeout() {
     assert!(matches!(error.kind(), ErrorKind::MayHaveExpired), "{error}");
 }
 
-/// Rising latency suspends the lock while the connection stays up. Only a timely reply can resolve
-/// that.
+/// High latency suspends the lock even though the connection stays up. The lock remains suspended
+/// until a reply arrives quickly enough.
 #[tokio::test(start_paused = true)]
 async fn lock_is_suspended_while_latency_is_too_high() {
     let server = SimulatedServer::start(TICK);
@@ -169,7 +170,7 @@ async fn lock_is_suspended_while_latency_is_too_high() {
     assert!(client.state().is_connected() && !guard.is_held());
     let mut changes = client.state_changes();
     changes.next().await.unwrap();
-    // A reply this stale must not grant a new lock either.
+    // Acquiring a free lock must not complete either while replies are this slow.
     let free = InterProcessMutex::new(&client, "/locks/free").unwrap();
     let acquiring = tokio::spawn(async move {
         let acquired = free.acquire().await.unwrap();
@@ -181,8 +182,8 @@ async fn lock_is_suspended_while_latency_is_too_high() {
     let recovered_at = Instant::now();
     with_timeout(guard.wait_resolved()).await.unwrap();
     assert!(guard.is_held());
-    // In-flight requests keep their latency, and a fresh reply takes one ping interval to count as
-    // proof that the session is alive.
+    // Requests that are already in flight still see the old latency. After that, it can take one
+    // ping interval before a new reply proves that the session is alive.
     let elapsed = recovered_at.elapsed();
     assert!(elapsed <= latency * 2 + SESSION_TIMEOUT / 3, "{elapsed:?}");
     assert!(with_timeout(acquiring).await.unwrap());
@@ -193,8 +194,8 @@ async fn lock_is_suspended_while_latency_is_too_high() {
     );
 }
 
-/// A server partitioned from the quorum still replies, but the quorum expires the session
-/// regardless.
+/// A server that is partitioned from the quorum still replies to the client, but those replies do
+/// not stop the quorum from expiring the session.
 #[tokio::test(start_paused = true)]
 async fn replies_from_read_only_server_do_not_extend_deadline() {
     let server = SimulatedServer::start(TICK);
@@ -225,8 +226,8 @@ async fn replies_from_read_only_server_do_not_extend_deadline() {
     assert_eq!(guard.run(async { 7 }).await.unwrap(), 7);
 }
 
-/// Recipes treat a read-only connection as a disconnection: writes wait for a writable server
-/// instead of failing.
+/// Recipes treat a read-only connection like being disconnected, so their writes wait for a
+/// writable server instead of failing.
 #[tokio::test(start_paused = true)]
 async fn acquire_and_release_wait_for_writable_server() {
     let server = SimulatedServer::start(TICK);
@@ -355,8 +356,8 @@ async fn work_overlaps_only_if_it_runs_until_lock_is_lost() {
         Duration::ZERO,
         "seed {seed}"
     );
-    // `StopWhen::Lost` permits overlap, which also proves that this test can detect it. A short run
-    // may have none.
+    // `StopWhen::Lost` allows work to overlap, so this case also proves that the test can detect
+    // overlap. A short run might not produce any.
     assert!(
         measure_overlap(StopWhen::Lost, seed).await
             >= testkit::scaled(Duration::ZERO, SESSION_TIMEOUT / 3),

@@ -1,7 +1,8 @@
-//! Tests that no mutex operation hangs on an unresponsive server, in simulated time.
+//! Tests that no mutex operation hangs when the server is unresponsive. The tests use simulated
+//! time.
 //!
-//! Session-scoped operations fail when the session expires, and all operations fail when the client
-//! is closed.
+//! Operations that are tied to a session fail when it expires, and all operations fail when the
+//! client is closed.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -112,7 +113,7 @@ impl Scenario {
         ops
     }
 
-    /// Returns the operations that outlive a session and continue on the next one.
+    /// Returns the operations that survive session expiry and continue in the next session.
     fn client_scoped_ops(&self) -> Vec<PendingOp> {
         let mutex = || super::mutex(&self.client);
         let (one, two, three, four, five, six) =
@@ -172,8 +173,8 @@ async fn pending_ops_fail_on_session_expiry_if_server_is_unresponsive() {
         };
         assert!(expected, "{name}: {error}");
     }
-    // The background worker now owns the lock nodes. It deletes them after reconnecting, even
-    // though the server kept the session alive.
+    // The server has kept the session alive, so the lock nodes still exist. The background worker
+    // must delete them once the client reconnects.
     scenario.proxy.blackhole(false);
     let mutex = InterProcessMutex::new(&scenario.client, "/held/release").unwrap();
     let next = with_timeout(mutex.acquire()).await.unwrap();
@@ -197,7 +198,7 @@ async fn pending_ops_fail_on_client_close_if_server_is_unresponsive() {
             proxy.blackhole(true);
             assert!(
                 client.close().await.is_err(),
-                "close must fail without a reply from the server"
+                "close must fail when the server does not reply"
             );
         });
         let errors = expect_all_fail(ops, SESSION_TIMEOUT / 3 + TOLERANCE).await;
@@ -262,7 +263,8 @@ async fn service_shuts_down_in_bounded_time_during_outage() {
         let max_elapsed = (SESSION_TIMEOUT * tenths / 10).max(SESSION_TIMEOUT * 4 / 3);
         assert!(
             elapsed <= max_elapsed + TOLERANCE,
-            "took {elapsed:?} with shutdown at {tenths}/10 of the session timeout"
+            "the service took {elapsed:?} to exit when shut down {tenths}/10 of a session timeout \
+             into the outage"
         );
         // The lock may have been lost before it was released.
         assert!(result.is_ok() || result.unwrap_err().is_lost());
@@ -273,8 +275,8 @@ async fn service_shuts_down_in_bounded_time_during_outage() {
     }
 }
 
-/// Dropping a guard, a waiter and the client during an outage must not leak background tasks beyond
-/// session expiry.
+/// If a guard, a waiter and the client are dropped during an outage, their background tasks must
+/// exit once the session has expired.
 #[tokio::test(start_paused = true)]
 async fn client_dropped_during_outage_leaks_no_tasks() {
     let tasks = || {
@@ -292,7 +294,7 @@ async fn client_dropped_during_outage_leaks_no_tasks() {
     proxy.blackhole(true);
     waiting.abort();
     drop((guard, client));
-    // The server side of the connection only sees the close once the network recovers.
+    // The server does not notice that the connection is closed until the network recovers.
     tokio::time::sleep(SESSION_TIMEOUT * 4 / 3 + Duration::from_secs(1) + TOLERANCE).await;
     proxy.blackhole(false);
     eventually(

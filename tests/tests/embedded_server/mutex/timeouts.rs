@@ -32,8 +32,8 @@ async fn acquire_timeout_excludes_time_spent_on_round_trips() {
     let client = proxy.client(SESSION_TIMEOUT).await;
     let (mutex, other) = (super::mutex(&client), super::mutex(&other));
     proxy.latency(LATENCY);
-    // A zero timeout acquires a free lock, even if parent nodes must be created or the previous
-    // guard's node is still being deleted.
+    // A call with a zero timeout still acquires a free lock, even if parent nodes must be created
+    // or the previous guard's node is still being deleted.
     for _ in 0..3 {
         assert!(timed_acquire(&mutex, Duration::ZERO).await.0);
     }

@@ -1,7 +1,9 @@
-//! The client library load: `window` tasks that repeatedly read one node over a shared session.
+//! The workload for client libraries: concurrent tasks repeatedly read one node over a shared
+//! session.
 //!
-//! Everything runs on one thread. `zk-bench/peers` compiles this same file so that all client
-//! libraries are measured identically, so it may depend only on `tokio` and `serde_json`.
+//! Everything runs on one thread. `zk-bench/peers` also compiles this file, so that all client
+//! libraries are measured identically. The file may therefore depend only on `tokio` and
+//! `serde_json`.
 
 use std::cell::{Cell, RefCell};
 use std::error::Error;
@@ -15,7 +17,7 @@ use serde_json::{Value, json};
 const DATA_LEN: usize = 1024;
 /// Initial period that is excluded from the measurement.
 const WARM_UP: Duration = Duration::from_millis(300);
-/// With several requests in flight, only one latency in this many is recorded.
+/// When several requests are in flight, latency is recorded for only one in this many requests.
 const LATENCY_SAMPLE_INTERVAL: u64 = 64;
 
 type BoxError = Box<dyn Error>;
@@ -27,7 +29,8 @@ struct Stats {
     latencies: RefCell<Vec<Duration>>,
 }
 
-/// Runs the load and returns the rate, CPU time per request, median latency and resident memory.
+/// Runs the workload with `window` concurrent tasks. Returns the request rate, CPU time per
+/// request, median latency and resident memory.
 ///
 /// Must be called inside a `LocalSet`.
 pub(crate) async fn load(

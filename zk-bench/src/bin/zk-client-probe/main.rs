@@ -1,8 +1,8 @@
-//! Benchmark probe for `zk-client`.
+//! A standalone program that benchmarks `zk-client`.
 //!
-//! `zk-client-probe HOST:PORT WINDOW SECONDS` runs the load and prints the result as one line of
-//! JSON. Like the probe for the other client libraries, it is a separate binary so that its
-//! resident memory reflects only the client and the load.
+//! `zk-client-probe HOST:PORT WINDOW SECONDS` keeps `WINDOW` requests in flight and prints the
+//! result as one line of JSON. Like `zk-bench-peers`, which measures the other client libraries, it
+//! is a separate binary so that its resident memory reflects only the client and the workload.
 
 mod client_load;
 

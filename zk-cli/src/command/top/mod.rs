@@ -137,7 +137,8 @@ impl Sample {
         Ok(())
     }
 
-    /// Returns `None` if `word` is not on the server's whitelist.
+    /// Sends a four-letter word and returns the reply, or `None` if the word is not on the server's
+    /// whitelist.
     async fn query_word(
         &mut self,
         session: &Session,
@@ -156,7 +157,7 @@ impl Sample {
 fn compute_load(previous: &[Sample], current: &[Sample]) -> Load {
     let (mut servers, mut busiest) = (Vec::new(), Vec::new());
     for (index, sample) in current.iter().enumerate() {
-        // A server that was down may have restarted and reset its counters.
+        // Ignore the previous sample if the server was down, because a restart resets its counters.
         let previous = previous
             .get(index)
             .filter(|previous| previous.error.is_none());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// Part of the reply from a server that has no quorum or is still starting.
+/// Text that appears in the reply of a server that has no quorum or is still starting.
 const NOT_SERVING_MESSAGE: &str = "not currently serving requests";
 
 /// A server's statistics at one point in time. Values that it does not report are `None`.

@@ -13,12 +13,13 @@ use clap::Args;
 
 /// Copy a node or subtree
 ///
-/// Copies data and ACLs. Destination nodes that are already identical are left unchanged. If one
-/// differs, the copy fails unless --overwrite is given. Writes are pipelined, so some later nodes
-/// may have been written by then; the error reports the number written. A failed copy can be rerun.
+/// Copies data and ACLs. Destination nodes that are already identical are left unchanged. If a
+/// destination node differs, the copy fails unless --overwrite is given. Writes are pipelined, so a
+/// failed copy may already have written some later nodes. The error reports how many nodes were
+/// written, and the copy can be rerun.
 ///
-/// Ephemeral nodes, which belong to a session, and /zookeeper are skipped. Nodes that exist only at
-/// the destination are kept; use diff to list them.
+/// /zookeeper is skipped. Ephemeral nodes are skipped because they belong to a session. Nodes that
+/// exist only at the destination are kept; use diff to list them.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -27,7 +28,9 @@ use clap::Args;
 pub(crate) struct Copy {
     /// Source path
     from: String,
-    /// Destination path; missing parents are created. With --to, defaults to the source path
+    /// Destination path [default with --to: same as FROM]
+    ///
+    /// Missing parents are created.
     #[arg(required_unless_present = "others")]
     to: Option<String>,
     /// Also copy all descendants
@@ -59,8 +62,8 @@ impl Copy {
         let (client, from) = (session.client()?, self.from.as_str());
         let to = self.to.as_deref().unwrap_or(from);
         if to != "/" && to.ends_with('/') {
-            // Unix `cp` would copy into the directory. Here the copy would instead overwrite the
-            // data of the intended parent.
+            // With a trailing slash, Unix `cp` copies into the directory. This command would
+            // instead overwrite the data of the node that the user meant as the parent.
             let message = "the destination must be the full path of the copy, without a trailing /";
             return Err(Failure::usage(format!("{to}: {message}")));
         }

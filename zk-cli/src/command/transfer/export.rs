@@ -26,7 +26,9 @@ use crate::session::Session;
 pub(crate) struct Export {
     /// Root of the subtree to export
     path: String,
-    /// Output file, put in place once the export is complete; - for standard output
+    /// Output file, or - for standard output
+    ///
+    /// The file is created or replaced only after the export is complete.
     #[arg(default_value = STDIO_PATH)]
     file: PathBuf,
 }
@@ -102,8 +104,9 @@ impl Destination {
         // Resolve symlinks, so that the link is kept and its target is replaced.
         let path = file.canonicalize().unwrap_or_else(|_| file.to_owned());
         let dir = path.parent().filter(|dir| *dir != Path::new(""));
-        // The random name cannot collide with a user's file or another export. The file holds node
-        // data and password hashes, so it is private even if the file it replaces was not.
+        // The random name cannot collide with a user's file or another export. The export contains
+        // node data and password hashes, so use mode 0600 even when replacing a file that others
+        // can read.
         let temp = tempfile::Builder::new()
             .prefix("zk-export-")
             .permissions(Permissions::from_mode(0o600))

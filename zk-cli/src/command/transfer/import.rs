@@ -14,9 +14,10 @@ use crate::session::Session;
 
 /// Import a subtree from the output of export
 ///
-/// Existing nodes with the same data and ACL are left unchanged. If one differs, the import fails
-/// unless --overwrite is given. Writes are pipelined, so some later nodes may have been written by
-/// then; the error reports the number written. A failed import can be rerun.
+/// Existing nodes with the same data and ACL are left unchanged. If an existing node differs, the
+/// import fails unless --overwrite is given. Writes are pipelined, so a failed import may already
+/// have written some later nodes. The error reports how many nodes were written, and the import can
+/// be rerun.
 ///
 /// Ephemeral nodes are skipped because they belonged to a session. Nodes that are not in the file
 /// are kept.

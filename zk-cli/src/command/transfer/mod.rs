@@ -24,8 +24,8 @@ pub(super) use record::Record;
 
 /// Reads the data and ACL of `nodes` into records with paths relative to `root`.
 ///
-/// Deleted nodes yield `None`. A masked ACL is an error, because it can be neither compared nor
-/// copied.
+/// Deleted nodes yield `None`. Fails if the server masks a password hash in an ACL, because such an
+/// ACL cannot be compared or copied.
 pub(super) async fn read_records(
     client: &Client,
     root: &str,
@@ -36,8 +36,8 @@ pub(super) async fn read_records(
         match tokio::try_join!(data.send(), acl.send()) {
             Ok((_, acl)) if acl.acl.iter().any(is_masked) => {
                 let message = format!(
-                    "{}: the server masks the node's ACL; specify a user with --auth who has ADMIN \
-                     permission on the node",
+                    "{}: the server masks the node's ACL; authenticate with --auth as a user who \
+                     has ADMIN permission on the node",
                     node.path
                 );
                 Err(Failure::new(message))

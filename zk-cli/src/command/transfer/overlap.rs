@@ -11,7 +11,7 @@ use super::join_path;
 use crate::failure::Failure;
 use crate::session::Session;
 
-/// A path in a session, together with its full path including the chroot.
+/// A path, the session used to access it, and the full path including the session's chroot.
 pub(super) struct Location<'a> {
     session: &'a Session,
     path: &'a str,
@@ -96,14 +96,15 @@ async fn is_same_ensemble(from: &Location<'_>, to: &Location<'_>) -> Result<bool
     {
         return Ok(false);
     }
-    // A matching czxid and ctime are not proof: nodes created in one transaction share them, and so
-    // do ensembles cloned from the same data files. Only a newly created node is conclusive.
+    // A matching czxid and ctime do not prove that the ensembles are the same. Nodes created in one
+    // transaction share both values, as do nodes in ensembles cloned from the same data files. To
+    // be sure, create a node on the target and look for it on the source.
     let marker = create_marker(target, &to.full_path)
         .await
         .map_err(|error| {
             target_failure(error).with_note(
-                "a temporary node is needed there to check whether source and destination are the \
-                 same ensemble",
+                "zk must create a temporary node on the --to servers to check whether they are the \
+                 same ensemble as the source",
             )
         })?;
     let is_visible = exists_after_sync(source, &marker).await;
@@ -118,7 +119,8 @@ fn creation_id(stat: &Stat) -> (i64, i64) {
 
 /// Creates a uniquely named ephemeral node and returns its path.
 ///
-/// The node is created as close to the root along `path` as the ACLs allow.
+/// Tries the root as the parent first, then each node down to `path`, until an ACL allows the
+/// creation.
 async fn create_marker(client: &Client, path: &str) -> Result<String, Error> {
     let ends = path.match_indices('/').skip(1).map(|(end, _)| end);
     let mut ancestors = ends.chain([path.len()]).map(|end| &path[..end]);
@@ -146,8 +148,8 @@ async fn create_marker(client: &Client, path: &str) -> Result<String, Error> {
 
 async fn exists_after_sync(client: &Client, path: &str) -> Result<bool, Error> {
     match client.sync("/").await {
-        // The source server is read-only, which the user opted into. It is partitioned from the
-        // quorum, so the copy cannot reach it.
+        // The source server is read-only, which the user allowed with `--read-only`. It is
+        // partitioned from the quorum, so it will not see the writes of the copy.
         Err(error) if error.code() == Some(ErrorCode::NOT_READ_ONLY) => return Ok(false),
         synced => synced?,
     };

@@ -10,8 +10,8 @@ pub(super) struct Progress(ProgressBar);
 impl Progress {
     /// Creates a progress bar, or a spinner if `total` is unknown.
     ///
-    /// It is hidden if `quiet` is set, stderr is not a terminal, or it would interleave with output
-    /// that the command writes to a terminal on stdout.
+    /// The bar is hidden if `quiet` is set or stderr is not a terminal. It is also hidden if the
+    /// command writes to stdout and stdout is a terminal, because the bar would garble that output.
     pub(super) fn new(total: Option<u64>, quiet: bool, writes_stdout: bool) -> Self {
         let would_interleave = writes_stdout && io::stdout().is_terminal();
         let bar = if quiet || !io::stderr().is_terminal() || would_interleave {

@@ -21,9 +21,9 @@ enum WriteResult {
 const CONFLICT_DIFFERS: &str =
     "node already exists with different data or a different ACL; use --overwrite to replace them";
 const CONFLICT_ACL_MASKED: &str = "node already exists and the server masks its ACL, so it cannot \
-    be compared; specify a user with --auth who has ADMIN permission on the node";
-const CONFLICT_EPHEMERAL: &str = "node already exists and is ephemeral, so the copy would be \
-    deleted with its session; close that session or choose another destination";
+    be compared; authenticate with --auth as a user who has ADMIN permission on the node";
+const CONFLICT_EPHEMERAL: &str = "node already exists and is ephemeral, so the copied data would \
+    be deleted when the owning session ends; close that session or choose another destination";
 
 /// A failure to write one record.
 struct WriteError {
@@ -72,7 +72,8 @@ impl<'a> Writer<'a> {
         let results = join_all(writes).await;
         let mut first_failure = None;
         for (record, mut result) in records.iter().zip(results) {
-            // Connection loss may have failed this write or its parent's. Retry in order.
+            // A connection loss may have caused this write, or the creation of the parent, to fail.
+            // Retry the failed writes one at a time, in order.
             if let Err(WriteError { error, .. }) = &result
                 && (error.is_transient() || error.is_no_node())
                 && first_failure.is_none()
@@ -160,8 +161,10 @@ impl<'a> Writer<'a> {
 
     /// Replaces a node's data and ACL with those of `record`.
     ///
-    /// No transaction can change both, so an interim ACL limits reads to clients that both ACLs
-    /// allow. The old data is never exposed under the new ACL, nor the new data under the old one.
+    /// ZooKeeper cannot change data and ACL in one transaction. While the data is written, the node
+    /// therefore has an interim ACL that grants READ only to clients that both the old and the new
+    /// ACL allow. This way, the old data is never readable under the new ACL, and the new data is
+    /// never readable under the old ACL.
     async fn replace(
         &self,
         path: &str,
@@ -208,7 +211,7 @@ fn partial_if_outcome_unknown(error: Error) -> WriteError {
     WriteError { error, is_partial }
 }
 
-/// Returns `old` with READ removed from every ID that `new` does not allow to read.
+/// Returns a copy of `old` in which an ID keeps READ permission only if `new` also grants it.
 fn readable_by_both(old: &[Acl], new: &[Acl]) -> Vec<Acl> {
     let may_read = |id: &Id| {
         let mut readers = new.iter().filter(|entry| entry.perms.contains(Perms::READ));

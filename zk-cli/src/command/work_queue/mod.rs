@@ -40,8 +40,9 @@ pub(crate) struct Queue {
     /// Queue kind, which determines the order of items
     #[arg(long, global = true, value_enum, default_value_t)]
     kind: Kind,
-    /// Path under which consumers lock items, like Curator's lockPath [default: the queue path
-    /// followed by -locks]
+    /// Path under which consumers lock items [default: queue path + "-locks"]
+    ///
+    /// Corresponds to Curator's lockPath.
     #[arg(long, global = true, value_name = "PATH")]
     lock_path: Option<String>,
     #[command(subcommand)]
@@ -59,7 +60,7 @@ enum Kind {
     Delay,
     /// Like plain, but each item has an --id
     Id,
-    /// ZooKeeper's own queue recipe: like plain, but items are removed before they are printed
+    /// ZooKeeper's FIFO queue recipe; removes items before printing them
     Simple,
 }
 

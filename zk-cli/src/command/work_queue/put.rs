@@ -1,9 +1,9 @@
 //! The `queue put` command, which enqueues one item or each line of stdin.
 //!
-//! Lines that are already available are batched into one transaction. The start of a long input is
-//! therefore enqueued before its end is read, and lines from a followed log are enqueued
-//! immediately. Batches are sent in order, each only after the previous one has committed, so a
-//! single line number identifies where to resume after a failure.
+//! Lines that have already been read are batched into one transaction, without waiting for more
+//! input. Long inputs are therefore streamed, and lines from `tail -f` are enqueued immediately.
+//! Each batch is sent only after the previous one has committed, so a single line number identifies
+//! where to resume after a failure.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -41,7 +41,7 @@ pub(super) struct Put {
     /// ID by which Java programs can remove the item (for --kind id)
     #[arg(long)]
     id: Option<String>,
-    /// Time until the item becomes available, such as 500ms, 5s or 2m (for --kind delay)
+    /// Time until the item becomes available, such as 5s (for --kind delay)
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     delay: Option<Duration>,
 }
@@ -186,7 +186,7 @@ fn interrupted_failure(path: &str, signal: Signal) -> Failure {
 #[derive(Debug, Default)]
 struct Progress {
     committed: usize,
-    /// The number of lines after the committed ones whose outcome is unknown.
+    /// The number of further lines that were sent but may or may not have been enqueued.
     in_doubt: usize,
 }
 

@@ -30,7 +30,7 @@ pub(super) struct Take {
     /// Number of items to take, printed one per line
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
-    /// Maximum time to wait for all items (500ms, 5s, 2m); exit with status 75 on timeout
+    /// Maximum time to wait for all items; exit with status 75 on timeout
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     timeout: Option<Duration>,
 }
@@ -79,7 +79,8 @@ impl Take {
             };
             let item = match item {
                 Ok(item) => item,
-                // Only this kind removes an item before delivering it.
+                // Only a simple queue removes an item before delivering it, so an item may need to
+                // be put back.
                 Err(failure) if spec.kind == Kind::Simple => {
                     requeue_in_flight(path, consumer).await?;
                     return Err(failure);
@@ -107,7 +108,7 @@ impl Take {
 const IN_DOUBT_MESSAGE: &str =
     "the item may have been printed and may also be delivered to another consumer";
 
-/// Requeues an item whose delete was in flight when the wait ended.
+/// Closes the consumer and requeues any item that it removed but did not deliver.
 async fn requeue_in_flight(path: &str, mut consumer: QueueConsumer) -> Result<(), Failure> {
     let requeue = async {
         for item in consumer.close().await {

@@ -21,7 +21,8 @@ const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct Difference<'a> {
     /// The path relative to the compared roots; empty for the roots themselves.
     pub(crate) path: &'a str,
-    /// The display names of both nodes: their paths, prefixed with the servers if those differ.
+    /// The display names of the two nodes. Each is a path, prefixed with the connect string if the
+    /// node is on the `--to` ensemble.
     pub(crate) names: [String; 2],
     pub(crate) kind: DifferenceKind<'a>,
     /// Whether the text reports only that the nodes differ, without details.

@@ -173,7 +173,8 @@ impl View for Explanation<'_> {
     }
 }
 
-/// Returns the stable, single-word reason that scripts can match on.
+/// Returns the single-word label for a loss reason. Scripts match on these labels, so they must not
+/// change.
 fn reason_label(reason: Option<LossReason>) -> &'static str {
     match reason {
         None => "no-answer",

@@ -118,7 +118,8 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    /// Appends one line per descendant to `text`, each prefixed with its branch lines.
+    /// Appends one line per descendant to `text`, each prefixed with the characters that draw the
+    /// tree.
     fn write_branches(&self, prefix: &str, text: &mut String) {
         for (index, child) in self.children.iter().enumerate() {
             let (branch, indent) = if index + 1 == self.children.len() {

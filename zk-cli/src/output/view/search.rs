@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{View, colorize, with_bytes};
 
-/// Matches in longer lines are not highlighted.
+/// The maximum length of a line in which matches are highlighted.
 const MAX_HIGHLIGHTED_LINE_BYTES: usize = 4_096;
 
 /// A `grep` match.

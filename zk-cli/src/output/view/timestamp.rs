@@ -16,7 +16,7 @@ impl fmt::Display for Timestamp {
             let time = UNIX_EPOCH + Duration::from_millis(self.0.cast_unsigned());
             humantime::format_rfc3339_millis(time).fmt(f)
         } else {
-            // Only a broken server clock gets here.
+            // Out of range for RFC 3339, which happens only if the server's clock is wrong.
             write!(f, "{} ms since 1970", self.0)
         }
     }

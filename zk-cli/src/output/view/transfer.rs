@@ -4,16 +4,18 @@ use serde_json::{Value, json};
 
 use super::View;
 
-/// Node counts by outcome. Each node is counted once.
+/// The number of nodes with each outcome. Each node is counted once.
 #[derive(Debug, Default)]
 pub(crate) struct CopySummary {
     pub(crate) path: String,
     pub(crate) created: usize,
     pub(crate) unchanged: usize,
     pub(crate) overwritten: usize,
-    /// Ephemeral nodes, which are skipped because they belong to the session that created them.
+    /// The number of ephemeral nodes. They are skipped because they belong to the session that
+    /// created them.
     pub(crate) ephemeral: usize,
-    /// Whether uncounted nodes may have been written, due to connection loss or a partial write.
+    /// Whether more nodes may have been written than were counted, because of a connection loss or
+    /// a partial write.
     pub(crate) may_have_written_more: bool,
 }
 

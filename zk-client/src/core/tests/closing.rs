@@ -45,7 +45,7 @@ fn fs_c16_closed_state_is_published_before_close_request_is_sent() {
     let mut script = Script::connected(config(1));
     script.input(Input::Close);
     assert_eq!(script.states(), [SessionState::Closed]);
-    // Reconnecting to finish the close publishes no further states.
+    // Reconnecting to finish closing the session does not publish another state change.
     script.disconnect();
     script.attach(SESSION);
     assert_eq!(script.ops(), [OpCode::CLOSE_SESSION]);
@@ -54,8 +54,8 @@ fn fs_c16_closed_state_is_published_before_close_request_is_sent() {
     assert_eq!(script.states(), [SessionState::Closed]);
 }
 
-/// A read-only server cannot forward the close to the quorum, and may not know about a live
-/// session.
+/// A read-only server cannot forward the close request to the quorum, and may not recognize a
+/// session that is still alive.
 #[test]
 fn fs_c17_close_is_resent_if_read_only_server_replies() {
     let mut script = Script::connected(Config {
@@ -115,7 +115,8 @@ fn fs_c16_client_can_be_closed_in_every_connection_phase() {
         script.log.last(),
         Some(Output::Terminated { confirmed: false })
     ));
-    // The connection drops before the reply. The next handshake shows whether the close arrived.
+    // The connection drops before the reply. The next handshake shows whether the server received
+    // the close request.
     let mut script = Script::connected(config(1));
     script.input(Input::Close);
     script.disconnect();
@@ -130,7 +131,8 @@ fn fs_c16_client_can_be_closed_in_every_connection_phase() {
     script.disconnect();
     script.attach(SESSION);
     assert_eq!(script.ops(), [OpCode::CLOSE_SESSION]);
-    // While reconnecting, the close is sent on the next connection.
+    // If the client is closed while reconnecting, it sends the close request on the next
+    // connection.
     let mut script = Script::connected(config(1));
     script.disconnect();
     script.input(Input::Close);

@@ -136,7 +136,7 @@ fn fs_c17_client_moves_from_read_only_to_writable_server() {
     assert_eq!(script.ops(), [OpCode::SET_WATCHES]);
 }
 
-/// Attaches and calls `disconnect` 12 times, and returns the delay before each reconnect.
+/// Connects and then calls `disconnect`, 12 times over. Returns the delay before each reconnect.
 fn measure_backoffs(script: &mut Script, mut disconnect: impl FnMut(&mut Script)) -> Vec<u64> {
     let mut backoffs = Vec::new();
     for _ in 0..12 {
@@ -154,7 +154,7 @@ fn fs_c13_backoff_grows_when_server_closes_after_handshake() {
     let mut script = Script::new(config(1));
     let backoffs = measure_backoffs(&mut script, Script::disconnect);
     assert!(backoffs[0] <= 300 && backoffs[11] >= 2_500, "{backoffs:?}");
-    // The backoff does not reset when the server also expires the session each time.
+    // The backoff is not reset even if the server expires the session on every reconnect.
     let backoffs = measure_backoffs(&mut script, |script| {
         script.disconnect();
         script.start_handshake();

@@ -1,4 +1,4 @@
-//! Tests for the connection timeout, its error message and the write ordering it preserves.
+//! Tests for the connection timeout, including its error message and its effect on write ordering.
 
 use super::*;
 
@@ -58,7 +58,7 @@ fn fs_c13_requests_time_out_if_client_never_connects() {
     script.now += 5_000;
     let later = script.submit(OpCode::EXISTS, "/a", None);
     let deadline = script.now + CONNECTION_TIMEOUT_MS;
-    // Leave more time than the maximum backoff.
+    // Stop early enough that the client can reconnect even after the maximum backoff.
     fail_attempts(&mut script, deadline - 6_000);
     assert!(script.result(later).is_none());
     script.attach(SESSION);
@@ -175,7 +175,7 @@ fn fs_c13_add_auth_times_out_when_server_closes_after_handshake() {
     }
     script.tick();
     expect_unreachable(&script, 50);
-    // An auth reply clears the timeout, so later calls get a full one.
+    // An auth reply resets the connection timeout, so later calls get the full timeout.
     script.input(Input::AddAuth {
         scheme: "digest".to_owned(),
         auth: Bytes::from_static(b"a:b").into(),
@@ -188,7 +188,8 @@ fn fs_c13_add_auth_times_out_when_server_closes_after_handshake() {
     assert_eq!(script.core.connection_deadline(), None);
 }
 
-/// Otherwise a connection loss with an auth packet in flight would immediately fail all waiters.
+/// If the timeout started while a request waited for in-flight capacity, a later connection loss
+/// with an auth packet in flight would immediately fail all waiting callers.
 #[test]
 fn waiting_for_capacity_does_not_start_connection_timeout() {
     let mut script = Script::connected(Config {

@@ -57,7 +57,7 @@ fn fs_c18_queued_write_fails_if_session_expires_with_write_in_flight() {
     let write = script.submit(OpCode::CREATE2, "/b", None);
     let read = script.submit(OpCode::EXISTS, "/b", None);
     script.sent();
-    // A process pause outlasts both the read timeout and the session.
+    // The process pauses for longer than both the read timeout and the session timeout.
     script.now += T * 4 / 3;
     script.tick();
     assert!(matches!(
@@ -167,14 +167,15 @@ fn fs_k3_replies_extend_safety_deadline_if_heartbeats_are_disabled() {
     script.start_handshake();
     script.disconnect();
     assert_eq!(safety_deadline(&script), Some(1_000 + T));
-    // A successful handshake counts from the time its request was sent.
+    // A successful handshake extends the deadline, measured from when the connect request was sent.
     script.now = 5_000;
     script.start_handshake();
     let sent_at = script.now;
     script.now += 300;
     script.receive(&connect_response(SESSION, T, false));
     assert_eq!(safety_deadline(&script), Some(sent_at + T));
-    // The deadline passes before local expiry and is cleared when the session ends.
+    // The safety deadline passes before the session expires locally, and is cleared when the
+    // session ends.
     script.disconnect();
     while script.core.session_expiry().is_some() {
         assert_eq!(safety_deadline(&script), Some(sent_at + T));
@@ -255,8 +256,8 @@ fn fs_k3_delayed_reply_renews_session_as_of_when_request_was_sent() {
     script.now = sent_at + T * 9 / 10;
     script.receive(&reply(1, 9, ErrorCode::OK));
     assert!(script.result(caller).unwrap().is_ok());
-    // The health deadline counts from the send time, but local expiry counts from the reply, since
-    // the session may still be alive.
+    // The health deadline is measured from when the request was sent. Local expiry is measured from
+    // when the reply arrived, since the session may still be alive.
     assert_eq!(
         health_deadline_and_expiry(&script),
         (sent_at + T, script.now + T * 4 / 3),
@@ -273,7 +274,7 @@ fn fs_k3_each_reply_renews_session_as_of_when_its_request_was_sent() {
     script.submit(OpCode::EXISTS, "/a", None);
     script.now = 2_000;
     script.submit(OpCode::EXISTS, "/b", None);
-    // The ping also counts from its own send time.
+    // A ping also renews the session as of the time it was sent.
     script.advance(3_000);
     assert_eq!(script.ops().last(), Some(&OpCode::PING));
     script.now = 5_500;
@@ -379,7 +380,8 @@ fn fs_k3_client_discards_buffered_replies_and_reconnects_after_short_pause() {
     assert_eq!(script.attach(SESSION).session_id, SESSION);
 }
 
-/// When a stall in the client causes the expiry, the loss reason must point to it.
+/// If the session expires because the session task stalled, the reported reason must mention the
+/// stall.
 #[test]
 fn session_loss_is_attributed_to_stalled_task() {
     // The session expires locally in the first case and on the server in the second.

@@ -1,4 +1,4 @@
-//! Tests that an oversized request or reply fails only itself and keeps the connection.
+//! Tests that an oversized request or reply does not affect other requests or drop the connection.
 
 use super::*;
 
@@ -67,7 +67,7 @@ fn oversized_request_fails_without_being_sent() {
     script.submit_bytes(OpCode::SET_DATA, MAX_REQUEST_BYTES - 8);
     assert_eq!(script.sent()[0].body.len(), MAX_REQUEST_BYTES - 8);
     assert_eq!(script.states(), []);
-    // While disconnected, it fails without waiting for a connection.
+    // While disconnected, an oversized request fails without waiting for a connection.
     script.disconnect();
     let rejected = script.submit_bytes(OpCode::SET_DATA, MAX_REQUEST_BYTES);
     assert!(matches!(
@@ -79,7 +79,7 @@ fn oversized_request_fails_without_being_sent() {
 #[test]
 fn watch_is_rejected_if_path_is_too_long_to_restore() {
     let mut script = Script::connected(config(1));
-    // The read alone would fit.
+    // The read request fits within the limit, but the `setWatches` request for its path would not.
     let rejected = script.submit_watch(MAX_REQUEST_BYTES - 20, WatchKind::Data);
     assert!(matches!(
         script.failure(rejected),
@@ -91,7 +91,7 @@ fn watch_is_rejected_if_path_is_too_long_to_restore() {
         script.receive(&reply(xid, 9, ErrorCode::OK));
         assert!(script.result(caller).unwrap().is_ok());
     }
-    // A batch ends before any path that would push it over the limit.
+    // The watches are restored in batches that each stay within the limit.
     script.disconnect();
     script.attach(SESSION);
     let sent = script.sent();
@@ -235,8 +235,8 @@ fn connection_stays_alive_while_large_reply_arrives_slowly() {
     }
 }
 
-/// Each ping reply counts from its own ping's send time, however many pings piled up during a large
-/// reply.
+/// Many pings can pile up while a large reply is arriving. Each ping reply must still renew the
+/// session only as of the time its own ping was sent.
 #[test]
 fn fs_k3_delayed_ping_replies_do_not_overextend_safety_deadline() {
     let mut script = Script::connected(config(1));
@@ -277,7 +277,11 @@ fn connection_lost_error_includes_reason_and_hint() {
     script.submit_bytes(OpCode::SET_DATA, 500_000);
     script.disconnect();
     let text = last_error_text(&script);
-    for expected in ["unplugged", "set_data of 500008 bytes", "jute.maxbuffer"] {
+    for expected in [
+        "unplugged",
+        "set_data request of 500008 bytes",
+        "jute.maxbuffer",
+    ] {
         assert!(text.contains(expected), "{text}");
     }
     script.attach(SESSION);
@@ -338,7 +342,8 @@ fn failed_handshake_error_suggests_likely_cause() {
         } else {
             script.receive(response);
         }
-        // Later attempts are still pending at the timeout, so the error keeps this reason.
+        // The client's later attempts are still pending when the request times out, so the error
+        // reports the reason from this attempt.
         while script.result(caller).is_none() {
             script.now = script.core.next_deadline().unwrap().0;
             script.tick();

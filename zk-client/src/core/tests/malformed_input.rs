@@ -1,4 +1,4 @@
-//! Tests that malformed server input drops the connection and never panics.
+//! Tests that the client drops the connection, and never panics, on malformed server input.
 
 use super::*;
 
@@ -27,7 +27,7 @@ fn fs_c14_client_disconnects_on_malformed_frame() {
         );
         script.attach(SESSION);
     }
-    // A path with invalid UTF-8 matches no watch and keeps the connection.
+    // An event whose path is not valid UTF-8 matches no watch, and does not cause a disconnect.
     let mut script = Script::connected(config(1));
     let mut bytes = event(EventType::NODE_CREATED, "/a");
     let last = bytes.len() - 1;
@@ -60,7 +60,7 @@ fn fs_c14_invalid_connect_response_does_not_establish_session() {
 proptest::proptest! {
     /// Arbitrary server input never causes a panic, and every request completes exactly once.
     #[test]
-    fn fs_c14_arbitrary_bytes_never_panic_or_lose_callers(frames in proptest::collection::vec(
+    fn fs_c14_all_requests_complete_despite_arbitrary_input(frames in proptest::collection::vec(
         (proptest::option::of(-8i32..6), proptest::collection::vec(proptest::prelude::any::<u8>(), 0..80)), 0..12,
     )) {
         let mut script = Script::connected(config(2));

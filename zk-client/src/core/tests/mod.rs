@@ -157,7 +157,7 @@ impl Script {
         self.input(Input::Tick);
     }
 
-    /// Advances time by `ms`, ticking at every deadline on the way.
+    /// Advances time by `ms`, sending the core a `Tick` at every deadline along the way.
     fn advance(&mut self, ms: u64) {
         let end = self.now + ms;
         while let Some(Time(deadline)) = self.core.next_deadline()

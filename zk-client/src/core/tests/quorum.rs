@@ -35,9 +35,11 @@ impl Script {
             .saturating_sub(self.now)
     }
 
-    /// Replies to all requests for `ms`, using `result` for heartbeats.
+    /// Replies to every request for the next `ms` milliseconds. Heartbeats get `result` as their
+    /// error code.
     ///
-    /// Returns the number of heartbeats and the minimum time left until the safety deadline.
+    /// Returns the number of heartbeats, and the shortest time that was ever left until the safety
+    /// deadline.
     fn serve(&mut self, ms: u64, result: ErrorCode) -> (usize, u64) {
         let (mut heartbeats, mut min_safe_ms) = (0, u64::MAX);
         for _ in 0..ms / 10 {
@@ -76,7 +78,8 @@ fn safety_deadline_is_not_extended_by_pings_alone() {
 
 #[test]
 fn heartbeats_keep_extending_safety_deadline_until_stopped() {
-    // A check that fails after the session check is still committed.
+    // A heartbeat that fails with `NoAuth` or `NoNode` has passed the session check, so it is still
+    // committed.
     for result in [ErrorCode::OK, ErrorCode::NO_AUTH, ErrorCode::NO_NODE] {
         let mut script = Script::holding(config(1));
         assert_eq!(script.serve(T / 2 - 10, result).0, 0);
@@ -117,7 +120,11 @@ fn handshake_extends_deadline_only_after_commit() {
     script.serve(2 * T, ErrorCode::OK);
     script.disconnect();
     script.attach(SESSION);
-    assert_eq!(script.safe_ms(), 0, "a deposed leader may have replied");
+    assert_eq!(
+        script.safe_ms(),
+        0,
+        "the handshake must not extend the deadline, since the reply may come from a deposed leader"
+    );
     script.input(Input::Holding(true));
     assert_eq!(script.serve(10, ErrorCode::OK).0, 1);
     assert_eq!(script.safe_ms(), T - 10);
@@ -162,7 +169,8 @@ fn replies_alone_extend_deadline_if_heartbeats_are_disabled() {
     );
 }
 
-/// The other hosts refuse connections until their election ends, like Apache ZooKeeper.
+/// One host is frozen. The other hosts refuse connections until leader election finishes, as Apache
+/// ZooKeeper does.
 #[test]
 fn client_reconnects_before_safety_deadline_even_if_one_host_is_frozen() {
     for (frozen, phase) in (0..4).flat_map(|frozen| (0..10).map(move |phase| (frozen, phase))) {
@@ -171,7 +179,7 @@ fn client_reconnects_before_safety_deadline_even_if_one_host_is_frozen() {
         let elected = script.now + T / 3;
         script.disconnect();
         loop {
-            // Index 3 is the case with no frozen host.
+            // There are only three hosts, so no host is frozen when `frozen` is 3.
             let is_frozen = script.advance_until_connect() == frozen;
             script.log.clear();
             if is_frozen {

@@ -1,6 +1,7 @@
 //! Tests that a watch fires exactly once when connections drop between `setWatches` batches.
 //!
-//! The server is a model of one-shot watch handling (client-protocol, 8.6).
+//! The tests run against a model server that implements only one-shot watches
+//! (client-protocol, 8.6).
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -10,7 +11,7 @@ use zk_proto::session::SetWatches;
 use super::*;
 
 const PATHS: usize = 7;
-/// Fits two paths per `setWatches` request, so seven watches need four requests.
+/// A limit that fits two paths per `setWatches` request, so seven watches need four requests.
 const MAX_REQUEST_BYTES: usize = 50;
 
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +47,8 @@ struct Model {
     registered: BTreeSet<usize>,
     requests: VecDeque<Request>,
     frames: VecDeque<BytesMut>,
-    /// The reads in flight, as (caller, node, zxid read).
+    /// The reads in flight. Each entry holds the caller, the node and, once the server has handled
+    /// the read, the zxid that it saw.
     reads: Vec<(u32, usize, Option<i64>)>,
     /// For each watched node, the zxid seen by the read that set the watch.
     watched: [Option<i64>; PATHS],
@@ -198,7 +200,8 @@ impl Model {
 
 #[test]
 fn fs_c8_no_event_is_lost_if_connection_drops_while_restoring_watches() {
-    // The number of the four `setWatches` replies that arrive on the first and second connection.
+    // Restoring all watches takes four `setWatches` requests. `first` and `second` are how many of
+    // them get a reply before the first and second connection drops.
     for (first, second) in (0..=4).flat_map(|first| (0..=4).map(move |second| (first, second))) {
         let mut model = Model::new();
         (0..PATHS).for_each(|node| model.step(Step::Watch(node)));

@@ -59,8 +59,8 @@ fn fs_c8_client_reconnects_if_server_refuses_to_restore_watches() {
         "{:?}",
         script.log
     );
-    // The next connection restores the watches again. The rejection's zxid must not advance
-    // `relative_zxid`.
+    // The next connection restores the watches again. The zxid in the error reply must not have
+    // advanced `relative_zxid`.
     script.attach(SESSION);
     let sent = script.sent();
     assert_eq!(sent[0].op, OpCode::SET_WATCHES);
@@ -105,7 +105,8 @@ fn fs_c8_many_watches_are_restored_in_batches() {
         paths += set_watches.persistent_recursive_watches.unwrap().len();
     }
     assert_eq!(paths, 5_000);
-    // The batch replies are consumed, so the following request gets its own reply.
+    // The `setWatches` replies are handled internally, and the application's request still gets the
+    // right reply.
     for request in &sent {
         script.receive(&reply(request.xid, 9, ErrorCode::OK));
     }
@@ -166,7 +167,8 @@ fn persistent_watches_receive_gap_event_once_restored() {
     script.disconnect();
     assert_eq!(script.events(), []);
     script.attach(SESSION);
-    // The gap must wait for the restore, or a change between the two would go unreported.
+    // The `Gap` event must wait until the watches are restored. Otherwise a change made after the
+    // event but before the watches are restored would go unreported.
     assert_eq!(script.events(), []);
     let set_watches = script.sent();
     assert_eq!(set_watches[0].op, OpCode::SET_WATCHES2);
@@ -196,8 +198,8 @@ fn dropping_last_watcher_removes_server_watch() {
     assert_eq!(script.states(), []);
 }
 
-/// Before 3.9, each of these requests would cancel a different kind of watch on the same path
-/// (client-protocol, 8.2).
+/// On servers before 3.9, each of these requests would normally cancel another kind of watch on the
+/// same path (client-protocol, 8.2).
 #[test]
 fn watches_on_same_path_do_not_cancel_each_other() {
     let mut script = Script::connected(config(1));
@@ -239,7 +241,7 @@ fn watches_on_same_path_do_not_cancel_each_other() {
     assert_eq!(set_watches.data_watches, set_watches.persistent_watches);
     assert_eq!(set_watches.persistent_recursive_watches, Some(Vec::new()));
     // A server that rejects the removal reports no child changes until the watches are restored, so
-    // the gap is delivered then.
+    // the `Gap` event is delivered only after that.
     script.log.clear();
     script.receive(&reply(sent[0].xid, 7, ErrorCode::MARSHALLING_ERROR));
     assert_eq!(script.events(), []);

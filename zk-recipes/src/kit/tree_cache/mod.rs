@@ -46,8 +46,8 @@ pub(crate) struct CacheScope {
     pub(crate) max_depth: usize,
     /// Whether to cache node data in addition to metadata.
     pub(crate) cache_data: bool,
-    /// Whether a node at `max_depth` stays visible while one transaction deletes and recreates it.
-    /// This costs one read per deletion.
+    /// Whether to keep a node at `max_depth` in the cache when a single transaction deletes and
+    /// recreates it. This costs one extra read per deletion.
     pub(crate) keep_replaced: bool,
 }
 
@@ -90,7 +90,7 @@ struct Shared {
     tree: RwLock<Tree>,
 }
 
-/// The status published by the cache task. Any update may also mean that the tree changed.
+/// The status published by the cache task. The task also publishes it whenever the tree changes.
 #[derive(Clone, Debug, Default)]
 struct CacheStatus {
     is_live: bool,
@@ -190,8 +190,8 @@ impl TreeCacheWatcher {
 
     /// Returns the cache state.
     ///
-    /// This also checks the connection, so it reflects a timeout on the client's clock before the
-    /// task has noticed it.
+    /// This also checks the connection, so a connection timeout is reported even if the cache task
+    /// has not noticed it yet.
     pub(crate) fn state(&self) -> CacheState {
         let connection = self.connection.state();
         if connection == ConnectionState::Closed || self.status.has_changed().is_err() {

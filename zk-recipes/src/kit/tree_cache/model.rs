@@ -29,7 +29,7 @@ enum Step {
     DeliverEvent,
     /// The client receives one reply, preceded by any events that the server sent before it.
     DeliverReply,
-    /// The client sets a mark, as `TreeCache::sync` does.
+    /// The client requests a sync point (a planner *mark*), as `TreeCache::sync` does.
     Mark,
     /// The connection drops, and the given writes are applied before the client reconnects.
     Disconnect(Vec<(usize, u8)>),
@@ -78,7 +78,7 @@ fn is_unreadable(path: &str) -> bool {
 }
 
 /// A one-shot watch, as `(path, is_child_watch, reply_index)`. The client registers the watch when
-/// it receives that reply.
+/// it receives the reply at `reply_index`.
 type Watch = (String, bool, usize);
 
 struct Server {
@@ -180,7 +180,7 @@ impl Server {
                     .iter()
                     .map(|path| {
                         let stat = readable(path);
-                        // A missing root still gets a watch, for its creation.
+                        // A missing root still gets a watch, so that its creation is reported.
                         if stat.is_some() || path == "/top" {
                             watch(path, false);
                         }
@@ -224,7 +224,8 @@ struct Model {
     served: usize,
     delivered_replies: usize,
     delivered_events: BTreeSet<usize>,
-    /// Pending marks, each with the visible nodes and the server's zxid at the time it was set.
+    /// Sync points (marks) that the cache has not reached yet. Each is stored with the server's
+    /// readable nodes and zxid at the time it was set.
     marks: Vec<(u64, Nodes, i64)>,
     /// The retained snapshot and its contents at the time it was taken.
     snapshot: Option<(Tree, Vec<NodeVersion>)>,
@@ -265,8 +266,9 @@ impl Model {
         }
     }
 
-    /// Delivers the first pending event with an index below `before` whose watch is registered.
-    /// Returns `false` if there is none.
+    /// Delivers the next event that is ready, and returns `false` if there is none.
+    ///
+    /// An event is ready if its index is below `before` and the client has registered its watch.
     fn deliver_event(&mut self, before: usize) -> bool {
         let events = self.server.events[..before].iter().enumerate();
         let mut events = events.filter(|(index, (_, reply_index))| {
@@ -351,8 +353,8 @@ impl Model {
         self.planner.rescan(&self.tree, self.server.mode);
     }
 
-    /// Checks that, once a mark is reached, no cached node is older than it was on the server when
-    /// the mark was set.
+    /// Checks each sync point (mark) that the cache has reached. Every cached node must be at least
+    /// as recent as the server's copy was when the mark was set.
     fn check_marks(&mut self) {
         let (planner, tree) = (&self.planner, &self.tree);
         let now = &self.server.nodes;
@@ -372,7 +374,7 @@ impl Model {
             for (path, created, _) in nodes(tree) {
                 assert!(
                     at_mark.contains_key(&path) || created > *zxid,
-                    "{path} is still cached but was deleted before the mark"
+                    "{path} is still cached but was deleted before the sync was requested"
                 );
             }
             false

@@ -19,14 +19,15 @@
 //! [`keep_replaced`](super::CacheScope::keep_replaced), a deletion triggers a read instead of
 //! removing the node, so readers never find it missing between the two events.
 //!
-//! A *scan* walks the subtree from its root, at startup and after every gap in the watch events.
-//! Existing entries stay cached until the scan reaches them. A node is cached only if its parent is
-//! cached and the client is allowed to read it.
+//! A *scan* walks the subtree from its root, at startup and whenever watch events may have been
+//! missed. Existing entries stay cached until the scan reaches them. A node is cached only if its
+//! parent is cached and the client is allowed to read it.
 //!
-//! Every read belongs to a *round*, and follow-up reads inherit that round. The scan is round 0. A
-//! *mark* is a sync request whose reply closes the current round, so that later events belong to
-//! the next one. Once all rounds up to a mark are complete, the tree reflects every change made
-//! before the mark was set, no matter how many changes have arrived since.
+//! Reads are grouped into numbered *rounds* to track when the tree has caught up. The scan is round
+//! 0, and a follow-up read belongs to the same round as the read that caused it. Setting a *mark*
+//! sends a sync request. Its reply closes the current round, so later events belong to the next
+//! round. Once all rounds up to a mark are complete, the tree reflects every change made before the
+//! mark was set, no matter how many changes have arrived since.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -38,7 +39,8 @@ use super::tree::{Tree, child_path};
 
 /// The maximum number of node reads in flight.
 const MAX_NODES_IN_FLIGHT: usize = 512;
-/// After a reply with more data than this, only one request is kept in flight.
+/// The size above which a reply counts as large. After a large reply, only one request is kept in
+/// flight.
 const LARGE_REPLY_BYTES: usize = 1 << 20;
 
 const SCAN_ROUND: u64 = 0;
@@ -59,7 +61,7 @@ pub(crate) enum ReadRequest {
     Nodes(Vec<String>),
     /// List the children of the path.
     Children(String),
-    /// Read nothing, but order the reply after every change committed so far.
+    /// Send a `sync`, whose reply arrives after the events for all changes committed so far.
     Sync,
 }
 
@@ -83,19 +85,21 @@ pub(crate) struct ReadPlanner {
     /// Reads triggered by watch events, and their follow-up reads. These take priority over the
     /// scan.
     event_queue: VecDeque<Task>,
-    /// Deduplicates `event_queue` by mapping each queued read to the earliest round that needs it.
+    /// Maps each read in `event_queue` to the earliest round that needs it. Used to avoid queueing
+    /// duplicates.
     queued: BTreeMap<Read, u64>,
     scan_queue: VecDeque<Task>,
-    /// Marks whose sync request has not been sent yet.
+    /// The results of [`mark`](Self::mark) calls whose sync request has not been sent yet.
     unsent_marks: VecDeque<u64>,
     in_flight: VecDeque<InFlight>,
     /// The total size of the node data in the last reply.
     last_reply_bytes: usize,
     /// The number of queued or in-flight operations in each round.
     outstanding: BTreeMap<u64, usize>,
-    /// The round assigned to incoming events.
+    /// The round number given to reads that new watch events trigger.
     round: u64,
-    /// The round after which the tree is up to date, or `None` while no watch is active.
+    /// The round of reads that must complete before the tree is up to date, or `None` while no
+    /// watch is active.
     live_after: Option<u64>,
 }
 
@@ -126,8 +130,9 @@ struct NodeRead {
     round: u64,
     /// Whether the node was deleted while the read was in flight.
     is_deleted: bool,
-    /// Set if the node was created or written while the read was in flight, after any deletion.
-    /// Holds the zxid of the latest write (or `UNKNOWN_ZXID`) and the round of the first.
+    /// Set if the node was created or written while the read was in flight, and cleared if it is
+    /// then deleted. Holds the zxid of the latest write (or `UNKNOWN_ZXID`) and the round in which
+    /// the first write was reported.
     written: Option<(Zxid, u64)>,
     /// Whether an event arrived for a child before this node was cached.
     has_child: bool,
@@ -159,7 +164,7 @@ impl ReadPlanner {
 
     /// Discards all queued and in-flight reads and starts a new scan.
     ///
-    /// Call this after a gap in the watch events or after replacing the watches.
+    /// Call this after a `Gap` event or after replacing the watches.
     pub(crate) fn rescan(&mut self, tree: &Tree, mode: WatchMode) {
         self.mode = mode;
         self.event_queue.clear();
@@ -172,15 +177,16 @@ impl ReadPlanner {
         self.enqueue(Read::Node(tree.path()), SCAN_ROUND);
     }
 
-    /// Records a connection loss. The tree is no longer live, since events cannot arrive.
+    /// Records a connection loss. The tree no longer counts as up to date, since watch events
+    /// cannot arrive.
     pub(crate) fn on_disconnect(&mut self) {
         self.live_after = None;
     }
 
-    /// Records a reconnect in one-shot mode.
+    /// Records a reconnect while one-shot watches are in use.
     ///
-    /// Restored watches fire for missed changes before the server replies to any request, so a mark
-    /// is enough to catch up.
+    /// The restored watches report any missed changes before the server replies to a request. A
+    /// sync is therefore enough to catch up, and no rescan is needed.
     pub(crate) fn on_reconnect(&mut self) {
         self.live_after = Some(self.mark());
     }
@@ -191,7 +197,10 @@ impl ReadPlanner {
             .is_some_and(|round| self.is_round_complete(round))
     }
 
-    /// Sets a mark that covers every change so far, and returns it for use with `has_reached`.
+    /// Queues a sync request and returns a *mark* that identifies it.
+    ///
+    /// Pass the mark to `has_reached` to check whether the tree reflects every change made before
+    /// this call.
     pub(crate) fn mark(&mut self) -> u64 {
         let requests = self.in_flight.iter();
         let request = requests.filter(|request| matches!(request, InFlight::Sync(_)));
@@ -307,7 +316,8 @@ impl ReadPlanner {
         if depth > self.max_depth {
             return false;
         }
-        // Only nodes at the maximum depth are kept, as they have no cached descendants to remove.
+        // `keep_replaced` applies only to nodes at the maximum depth, because they have no cached
+        // descendants to remove.
         let is_kept = self.keep_replaced && depth > 0 && depth == self.max_depth;
         match event.kind {
             EventKind::Deleted if !is_kept => {
@@ -334,9 +344,9 @@ impl ReadPlanner {
                 match parent {
                     _ if is_in_flight => {}
                     None => {
-                        // An update to an uncached node means that a pending read is about to
-                        // discover the node and its subtree. Join the earliest open round so that
-                        // it waits for this read.
+                        // If the updated node is not cached, a pending read was about to discover
+                        // the node and its subtree. Add the new read to the earliest incomplete
+                        // round, so that this round cannot finish without the node.
                         let is_undiscovered =
                             event.kind == EventKind::DataChanged && tree.get(path).is_none();
                         let earliest = self.outstanding.keys().next().filter(|_| is_undiscovered);
@@ -355,7 +365,8 @@ impl ReadPlanner {
             EventKind::ChildrenChanged if depth < self.max_depth && tree.get(path).is_some() => {
                 self.enqueue(Read::Children(path.to_owned()), self.round);
             }
-            // An uncached node has its children listed when it is first read.
+            // Nothing to do: if the node is not cached yet, its children are listed when it is
+            // first read.
             EventKind::ChildrenChanged => {}
             // These are not node changes. The caller handles them separately.
             EventKind::Gap | EventKind::Closed => {}

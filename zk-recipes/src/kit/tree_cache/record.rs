@@ -111,8 +111,8 @@ fn stat_to_fields(stat: &Stat) -> [i64; STAT_FIELDS] {
     ]
 }
 
-/// Returns the values of fields omitted from a record, which are those of a node unmodified since
-/// its creation.
+/// Returns the default values of the `Stat` fields, which a record does not need to store. The
+/// defaults describe a node that has not changed since its creation.
 fn default_fields(czxid: i64, ctime: i64, data_len: usize) -> [i64; STAT_FIELDS] {
     [0, 0, czxid, ctime, czxid, 0, 0, 0, 0, 0, data_len as i64]
 }

@@ -46,7 +46,8 @@ pub(super) struct CacheTask {
     batch_size: usize,
     /// Requests whose replies have not been processed yet, in the order they were sent.
     in_flight: VecDeque<PendingRead>,
-    /// Pending `sync` calls, each with the mark it is waiting for.
+    /// Pending `sync` calls, each with the [`ReadPlanner::mark`] that the cache must reach before
+    /// the call returns.
     sync_waiters: Vec<(u64, SyncWaiter)>,
     /// Whether the tree has changed since the last `publish`.
     has_changed: bool,
@@ -170,13 +171,13 @@ impl CacheTask {
             ConnectionState::Connected(_) if !self.is_persistent() => {
                 self.planner.on_reconnect();
             }
-            // The persistent watch reports a gap on reconnect, which triggers a rescan.
+            // The persistent watch yields a `Gap` event on reconnect, which triggers a rescan.
             ConnectionState::Connected(_) => {}
             _ => self.planner.on_disconnect(),
         }
     }
 
-    /// Abandons in-flight reads and reloads the whole tree. Pending `sync` calls get new marks.
+    /// Abandons in-flight reads and reloads the whole tree. Pending `sync` calls are restarted.
     fn rescan(&mut self, mode: WatchMode) {
         self.in_flight.clear();
         let shared = Arc::clone(&self.shared);
@@ -211,7 +212,7 @@ impl CacheTask {
                 return Poll::Pending;
             }
             // Any event that the server sent before this reply has arrived by now and must be
-            // applied first. A gap discards all in-flight reads, including this one.
+            // applied first. A `Gap` event discards all in-flight reads, including this one.
             if let Err(failure) = self.drain_events(cx) {
                 return Poll::Ready(failure);
             }
@@ -286,7 +287,8 @@ impl CacheTask {
         self.has_changed |= self.planner.on_reply(&mut tree, reply);
     }
 
-    /// Notifies subscribers of any changes and completes the `sync` calls whose marks were reached.
+    /// Notifies subscribers of any changes, and completes each `sync` call for which the cache has
+    /// caught up.
     fn publish(&mut self) {
         let is_live = self.planner.is_live();
         let has_changed = std::mem::take(&mut self.has_changed);
@@ -329,7 +331,8 @@ impl PendingRead {
     }
 }
 
-/// Waits until every `TreeCache` handle is dropped, deferring new `sync` calls to the next rescan.
+/// Waits until every `TreeCache` handle is dropped. Any `sync` calls that arrive in the meantime
+/// are queued until the next rescan.
 async fn wait_handles_dropped(
     sync_requests: &mut mpsc::UnboundedReceiver<SyncWaiter>,
     sync_waiters: &mut Vec<(u64, SyncWaiter)>,
@@ -357,8 +360,8 @@ fn is_reply_too_large(error: &zk_client::Error) -> bool {
 
 type NodeContent = Option<(Stat, Bytes)>;
 
-/// Maps the result of a read to `None` if the node is missing, is denied by its ACL, or cannot be
-/// decompressed.
+/// Maps the result of a read to `None` if the node is missing, its ACL denies access, or its data
+/// cannot be decompressed.
 ///
 /// For the cache's root node, every error except `NoNode` is returned to the caller.
 fn skip_unreadable<T>(

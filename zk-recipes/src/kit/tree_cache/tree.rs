@@ -1,8 +1,8 @@
 //! A copy-on-write tree of nodes, with constant-time snapshots.
 //!
 //! Clones share all unchanged data. A node's children are sorted by name and stored in chunks of up
-//! to a few hundred entries. Modifying a shared child copies only its chunk and the chunks and
-//! chunk lists on the path from the root. Unshared data is modified in place.
+//! to a few hundred entries. Modifying a shared node copies only one chunk and one chunk list at
+//! each level between the root and that node. Unshared data is modified in place.
 //!
 //! No operation recurses, because a path can have thousands of components.
 
@@ -14,8 +14,8 @@ use super::record::Record;
 
 /// The maximum number of children per chunk.
 ///
-/// With 100,000 children, the chunk list is roughly as long as a chunk, which balances the cost of
-/// copying the two.
+/// A write copies one chunk and the list of chunks. With 100,000 children, this size makes those
+/// two copies about equally expensive.
 const MAX_CHUNK_ENTRIES: usize = 256;
 
 /// A node and its subtree.
@@ -31,7 +31,7 @@ pub(crate) struct Entry {
 pub(crate) struct Dir {
     /// The path prefix shared by all children, including the trailing slash.
     pub(crate) prefix: Arc<str>,
-    /// Invariant: no chunk is empty.
+    /// The children, split into non-empty chunks.
     pub(crate) chunks: Vec<Arc<Vec<Entry>>>,
 }
 
@@ -273,8 +273,8 @@ impl Dir {
         Some(removed)
     }
 
-    /// Merges a chunk with the next one (or the previous one, if it is last), provided the result
-    /// is at most half full.
+    /// Merges a chunk with its neighbor if the result is at most half full. The neighbor is the
+    /// next chunk, or the previous chunk if there is no next one.
     fn merge_chunks(&mut self, chunk_index: usize) {
         let first = chunk_index.min(self.chunks.len().saturating_sub(2));
         let Some([one, next]) = self.chunks.get(first..first + 2) else {

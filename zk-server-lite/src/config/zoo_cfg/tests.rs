@@ -6,7 +6,9 @@ use super::*;
 
 const BASE: &str = "tickTime=2000\ndataDir=/data\nclientPort=2181\n";
 
-/// Parses `BASE` followed by `lines`, which may override it. Duplicate key warnings are dropped.
+/// Parses `BASE` followed by `lines`, which may override keys in `BASE`.
+///
+/// Warnings about duplicate keys are removed from the result.
 fn parse_with_base(lines: &str) -> Result<(ServerConfig, Vec<ConfigWarning>), ConfigErrors> {
     let parsed = parse(&format!("{BASE}{lines}"));
     let warnings = parsed.warnings.into_iter();
@@ -43,8 +45,8 @@ fn debian_default_config_produces_warnings_only_for_ensemble_keys() {
     assert_eq!(
         warnings.iter().map(ToString::to_string).collect::<Vec<_>>(),
         [
-            "line 4: initLimit has no effect: this server has no ensemble",
-            "line 5: syncLimit has no effect: this server has no ensemble"
+            "line 4: initLimit has no effect: this server is not part of an ensemble",
+            "line 5: syncLimit has no effect: this server is not part of an ensemble"
         ]
     );
 }
@@ -85,11 +87,11 @@ fn malformed_values_are_rejected_with_line_number() {
         ),
         (
             "tickTime=0",
-            "line 4: tickTime=0: expected milliseconds, at least 1",
+            "line 4: tickTime=0: expected a positive number of milliseconds",
         ),
         (
             "zkServerLite.maxUnsentBytes=0",
-            "line 4: zkServerLite.maxUnsentBytes=0: expected bytes, at least 1",
+            "line 4: zkServerLite.maxUnsentBytes=0: expected a positive number of bytes",
         ),
         (
             "clientPort=70000",
@@ -105,7 +107,7 @@ fn malformed_values_are_rejected_with_line_number() {
         ),
         (
             "minSessionTimeout=soon",
-            "line 4: minSessionTimeout=soon: expected milliseconds, or -1",
+            "line 4: minSessionTimeout=soon: expected a number of milliseconds, or -1",
         ),
     ] {
         assert_eq!(parse_with_base(line).unwrap_err().to_string(), expected);
@@ -140,8 +142,10 @@ fn negative_numbers_are_clamped_as_in_java() {
     );
 }
 
-/// Creates a data directory with the given `myid`, and returns it with the first lines of the
-/// `zoo.cfg` that the official container image generates.
+/// Creates a data directory with the given `myid`.
+///
+/// Returns the directory and the first lines of the `zoo.cfg` that the official container image
+/// would generate for it.
 fn container_config(my_id: Option<&str>) -> (tempfile::TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     if let Some(my_id) = my_id {
@@ -204,7 +208,9 @@ fn server_is_standalone_if_config_has_one_server_line() {
     assert!(error.to_string().contains("0.0.0.0:2182"), "{error}");
 }
 
-/// Parses `lines` with the given `myid` and the `initLimit` and `syncLimit` that an ensemble needs.
+/// Parses `lines` as the configuration of the ensemble member `my_id`.
+///
+/// The required `initLimit` and `syncLimit` settings are added automatically.
 fn parse_as_member(my_id: &str, lines: &str) -> ParsedConfig {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("myid"), my_id).unwrap();
@@ -251,7 +257,7 @@ fn invalid_ensemble_config_is_rejected_with_reason() {
         ("1", "clientPort=7", "sets client address 0.0.0.0:5"),
         ("1", "sslQuorum=true", "no TLS between members"),
         ("1", "oraclePath=/x", "does not support a quorum oracle"),
-        ("1", "electionAlg=0", "3, the only election algorithm"),
+        ("1", "electionAlg=0", "3 (the only election algorithm"),
         (
             "1",
             "server.01=c:1:2",
@@ -299,21 +305,23 @@ fn ensemble_settings_take_effect_only_on_ensemble_members() {
         warnings.collect::<Vec<_>>()
     };
     let standalone_warnings = [
-        "line 2: initLimit has no effect: this server has no ensemble",
-        "line 3: syncLimit has no effect: this server has no ensemble",
-        "line 4: cnxTimeout has no effect: this server has no ensemble",
-        "line 5: leaderServes has no effect: this server has no ensemble",
-        "line 6: reconfigEnabled has no effect: this server has no reconfiguration",
-        "line 7: peerType has no effect: this server has no ensemble",
-        "line 8: syncEnabled has no effect: this server has no ensemble",
-        "line 10: zkServerLite.leaderWait has no effect: this server has no ensemble",
+        "line 2: initLimit has no effect: this server is not part of an ensemble",
+        "line 3: syncLimit has no effect: this server is not part of an ensemble",
+        "line 4: cnxTimeout has no effect: this server is not part of an ensemble",
+        "line 5: leaderServes has no effect: this server is not part of an ensemble",
+        "line 6: reconfigEnabled has no effect: this server has no support for dynamic \
+         reconfiguration",
+        "line 7: peerType has no effect: this server is not part of an ensemble",
+        "line 8: syncEnabled has no effect: this server is not part of an ensemble",
+        "line 10: zkServerLite.leaderWait has no effect: this server is not part of an ensemble",
     ];
     assert_eq!(
         warning_texts(parse_as_member("1", lines)),
         standalone_warnings
     );
     let ensemble_warnings = [
-        "line 6: reconfigEnabled has no effect: this server has no reconfiguration",
+        "line 6: reconfigEnabled has no effect: this server has no support for dynamic \
+         reconfiguration",
         "line 7: peerType has no effect: it conflicts with server.1, which takes precedence",
         "line 8: syncEnabled has no effect: this server has no equivalent setting",
     ];
@@ -412,7 +420,7 @@ fn file_is_decoded_as_latin1_and_utf16_is_rejected() {
     assert_eq!(config.data_dir.unwrap().to_str(), Some("/d\u{c3}\u{a4}ta"));
     assert_eq!(
         config.tick_ms, 3000,
-        "the byte order mark should hide the first key"
+        "the first key should be ignored because it starts with a byte order mark"
     );
     assert!(
         warnings[0].starts_with("line 1: tickTime has no effect"),
@@ -436,9 +444,9 @@ fn all_errors_are_reported_together() {
     );
     assert_eq!(
         parsed.config.unwrap_err().to_string(),
-        "line 2: tickTime=x: expected milliseconds, at least 1; line 4: maxCnxns=many: expected a \
-         number; line 6: forceSync=perhaps: expected true or false; line 7: server.1=a: expected \
-         host:port:port[:participant|observer][;[host:]port]"
+        "line 2: tickTime=x: expected a positive number of milliseconds; line 4: maxCnxns=many: \
+         expected a number; line 6: forceSync=perhaps: expected true or false; line 7: server.1=a: \
+         expected host:port:port[:participant|observer][;[host:]port]"
     );
     assert_eq!(parsed.warnings.len(), 3);
     // A key with an invalid value is not also reported as missing.
@@ -456,7 +464,8 @@ fn all_errors_are_reported_together() {
     assert_eq!(errors("tickTime=5"), 2);
 }
 
-/// Apache ZooKeeper 3.8 also accepts this file, despite the invalid first value.
+/// The first `tickTime` is invalid, but a later line overrides it. Apache ZooKeeper 3.8 also
+/// accepts this file.
 #[test]
 fn duplicate_key_overrides_earlier_value_with_warning() {
     let (config, warnings) =
@@ -504,7 +513,7 @@ fn unenforceable_restrictions_prevent_startup() {
         "sessionRequireClientSaslAuth=true",
         "sessionRequireClientSASLAuth=\"true\"",
         "zookeeper.sessionRequireClientSASLAuth=true",
-        // Apache ZooKeeper treats these as distinct keys and honors the first.
+        // Apache ZooKeeper treats these as distinct keys, so the first one still takes effect.
         "sessionRequireClientSASLAuth=true\nzookeeper.sessionRequireClientSASLAuth=false",
         "enforce.auth.enabled=true",
         "enforce.auth.schemes=sasl",
@@ -522,8 +531,8 @@ fn unenforceable_restrictions_prevent_startup() {
         "authProvider.1=com.example.Provider",
         "authProvider.e=org.apache.zookeeper.server.auth.EnsembleAuthenticationProvider",
         "DigestAuthenticationProvider.digestAlg=SHA-256",
-        // Apache ZooKeeper leaves ACL checks on for the first two and disables the provider for the
-        // third.
+        // These values are misleading. Apache ZooKeeper still checks ACLs with either `skipACL`
+        // value, and it disables the digest provider if `enabled` is "yes".
         "skipACL=true",
         "skipACL=YES",
         "DigestAuthenticationProvider.enabled=yes",
@@ -538,8 +547,8 @@ fn unenforceable_restrictions_prevent_startup() {
     assert!(error.starts_with("line 2: secureClientPort"), "{error}");
 }
 
-/// Quorum authentication is unsupported, so a member must not open its quorum or election port when
-/// the configuration requires it.
+/// Quorum authentication is unsupported. If the configuration requires it, the member must refuse
+/// to start rather than open unauthenticated quorum and election ports.
 #[test]
 fn cve_2018_8012_quorum_auth_settings_prevent_startup() {
     for key in ["enableSasl", "learnerRequireSasl", "serverRequireSasl"] {

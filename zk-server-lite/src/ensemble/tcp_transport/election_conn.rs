@@ -76,8 +76,8 @@ async fn read_loop(
                 Ok(notification) => {
                     inbox.push(Incoming::Event(PeerEvent::Vote(peer_id, notification)))
                 }
-                // Skip it, as Apache ZooKeeper does. Another release may use a format that we do
-                // not know.
+                // Skip a malformed notification, as Apache ZooKeeper does. The peer may run a
+                // release that uses an unknown format.
                 Err(error) => {
                     tracing::debug!(
                         sid = peer_id.0,
@@ -108,7 +108,7 @@ async fn write_loop(
             write_half.write_all(&out).await?;
         }
     }
-    // The `ElectionConn` was dropped, which also aborts this task.
+    // The `ElectionConn` was dropped, so this task is about to be aborted.
     std::future::pending().await
 }
 

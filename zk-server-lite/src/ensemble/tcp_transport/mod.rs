@@ -45,7 +45,8 @@ use pending_handshakes::{HandshakeSlot, PendingHandshakes};
 use quorum_conn::{Handshake, QuorumConn};
 use streams::{accept, configure_stream, connect, listen};
 
-/// Backoff after a failed accept. Without free file descriptors, an immediate retry would fail too.
+/// Delay before retrying a failed accept. If the process is out of file descriptors, an immediate
+/// retry would fail too.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time allowed for a closing connection to flush its remaining output.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -113,12 +114,13 @@ enum TransportRequest {
 /// An event that a background task reports to the event loop.
 #[derive(Debug)]
 enum TaskEvent {
-    /// An outbound election connection sent its handshake, or failed.
+    /// An outbound election connection has either sent its handshake or failed.
     ElectionConnectFinished(ServerId, io::Result<TcpStream>),
     /// An inbound election connection completed its handshake.
     ElectionAccepted(ServerId, TcpStream),
     ElectionClosed(ElectionConnId),
-    /// An outbound quorum connection was established, or failed (`None`).
+    /// An attempt to connect to a quorum port has finished. The stream is `None` if the attempt
+    /// failed.
     QuorumConnectFinished(QuorumConnId, Option<TcpStream>),
     QuorumClosed(QuorumConnId),
 }
@@ -198,7 +200,7 @@ struct EventLoop {
     started_at: Instant,
     election_conns: HashMap<ElectionConnId, ElectionConn>,
     last_election_conn_id: u64,
-    /// Election port connection attempts in progress, by peer.
+    /// The tasks that are currently connecting to a peer's election port, keyed by server id.
     election_connect_tasks: HashMap<ServerId, AbortHandle>,
     /// Inbound quorum connections that the member has not accepted yet.
     pending_accepts: HashMap<AcceptId, (TcpStream, HandshakeSlot)>,
@@ -383,7 +385,7 @@ impl EventLoop {
                     let (config, event_tx) = (Arc::clone(&self.config), self.event_tx.clone());
                     let task = tokio::spawn(async move {
                         let result = election_conn::connect_and_handshake(&config, to).await;
-                        // The event loop may have exited.
+                        // Ignore send errors, since the event loop may have exited.
                         let _ = event_tx.send(TaskEvent::ElectionConnectFinished(to, result));
                     });
                     self.election_connect_tasks.insert(to, task.abort_handle());
@@ -445,8 +447,8 @@ impl EventLoop {
         });
     }
 
-    /// Holds an inbound quorum connection and notifies the member, which decides whether to accept
-    /// it.
+    /// Stores an inbound quorum connection as pending and notifies the member, which decides
+    /// whether to accept it.
     fn on_quorum_accept(&mut self, accepted: io::Result<(TcpStream, SocketAddr)>) {
         if let Some(pending) = self.admit(accepted) {
             self.last_accept_id += 1;
@@ -484,7 +486,7 @@ impl EventLoop {
                 tracing::warn!(
                     %from,
                     "too many pending handshakes on the election and quorum ports; closing the \
-                     oldest"
+                     oldest pending connection"
                 );
             }
         }
@@ -493,7 +495,7 @@ impl EventLoop {
 
     /// Returns whether the rate limit allows another log message of this kind.
     ///
-    /// Used for messages that remote hosts can trigger without bound.
+    /// Used for messages that a remote host could trigger often enough to flood the log.
     fn should_log(&self, kind: &'static str) -> bool {
         let now = Time::default() + self.started_at.elapsed();
         for (kind, count) in self.log_limiter.expire_windows(now) {
@@ -518,7 +520,7 @@ impl EventLoop {
                     "failed to connect to the leader's quorum port"
                 );
             }
-            // The event loop may have exited.
+            // Ignore send errors, since the event loop may have exited.
             let _ = event_tx.send(TaskEvent::QuorumConnectFinished(conn_id, stream.ok()));
         });
         self.quorum_connect_tasks
@@ -535,7 +537,7 @@ impl EventLoop {
         self.inbox
             .push(Incoming::Event(PeerEvent::QuorumConnected(conn_id)));
         let event_tx = self.event_tx.clone();
-        // The event loop may have exited.
+        // Ignore send errors, since the event loop may have exited.
         let on_closed = move || drop(event_tx.send(TaskEvent::QuorumClosed(conn_id)));
         let conn = QuorumConn::start(
             conn_id,

@@ -1,8 +1,9 @@
 //! A limit on inbound peer connections that have not completed their handshake.
 //!
 //! The limit also keeps these connections from using up the file descriptors that the server needs.
-//! Real peers identify themselves immediately, so the oldest pending connection is evicted to make
-//! room for a new one.
+//! When the limit is reached, the oldest pending connection is evicted to make room for the new
+//! one. It is the least likely to be a real peer, because real peers identify themselves
+//! immediately.
 
 use std::collections::VecDeque;
 
@@ -21,10 +22,12 @@ pub(super) struct PendingHandshakes {
 pub(super) struct HandshakeSlot(oneshot::Receiver<()>);
 
 impl PendingHandshakes {
-    /// Returns a slot for a new connection, and whether an older one was evicted to make room.
+    /// Returns a slot for a new connection, and whether an older connection was evicted to make
+    /// room.
     ///
-    /// `has_free_fds` is whether the process can spare more file descriptors for connections. The
-    /// new connection is admitted even if it cannot, because it may be from a real peer.
+    /// `has_free_fds` indicates whether the process can spare more file descriptors for
+    /// connections. The new connection is admitted either way, because it may come from a real
+    /// peer.
     pub(super) fn admit(&mut self, has_free_fds: bool) -> (HandshakeSlot, bool) {
         self.slots.retain(|evict_tx| !evict_tx.is_closed());
         let is_full = self.slots.len() >= MAX_PENDING_HANDSHAKES || !has_free_fds;

@@ -23,18 +23,19 @@ use super::pending_handshakes::HandshakeSlot;
 use crate::ensemble::inbox::{Inbox, Incoming};
 use crate::pipeline::PeerEvent;
 
-/// Payload limit for the first packet of an inbound connection, which only identifies the peer.
+/// Maximum payload size of the first packet on an inbound connection. The limit is small because
+/// this packet only identifies the peer.
 const MAX_HANDSHAKE_BYTES: usize = 4 << 10;
-/// The read buffer grows by at least this much when its spare capacity drops below
+/// Minimum number of bytes to reserve in the read buffer when its spare capacity drops below
 /// `MIN_READ_CAPACITY_BYTES`.
 const READ_BUFFER_BYTES: usize = 64 << 10;
 const MIN_READ_CAPACITY_BYTES: usize = 4 << 10;
 const MAX_MESSAGES_PER_WRITE: usize = 256;
 
-/// Send queue limit, equivalent to a few seconds of a leader's peak output.
+/// Maximum size of the send queue, equivalent to a few seconds of a leader's peak output.
 ///
-/// A learner that falls further behind is disconnected and resynced from disk, which needs no queue
-/// memory.
+/// A learner that falls further behind is disconnected. The leader then resyncs it from disk
+/// instead of buffering messages in memory.
 const MAX_UNSENT_BYTES: usize = 128 << 20;
 /// Estimated memory use of a message, excluding its transaction or request body.
 const MESSAGE_OVERHEAD_BYTES: usize = 128;
@@ -43,7 +44,8 @@ const MESSAGE_OVERHEAD_BYTES: usize = 128;
 enum Outgoing {
     Message(QuorumMessage),
     SnapshotChunk(Bytes),
-    /// A deferred log read, handed back to the member once everything before it has been sent.
+    /// A deferred request to read the log. It is returned to the member's inbox once all earlier
+    /// output has been sent.
     ReadLog(Zxid, bool),
 }
 
@@ -57,7 +59,8 @@ fn estimated_size(message: &QuorumMessage) -> usize {
         }
 }
 
-/// The timeout and slot of an inbound connection that has not identified itself yet.
+/// The handshake timeout and [`HandshakeSlot`] of an inbound connection whose peer has not
+/// identified itself yet.
 #[derive(Debug)]
 pub(super) struct Handshake {
     pub(super) timeout: Duration,
@@ -145,7 +148,7 @@ impl QuorumConn {
         before <= MAX_UNSENT_BYTES
     }
 
-    /// Schedules the member's next log read for when all queued output has been sent.
+    /// Queues a log read for the member to run once all queued output has been sent.
     pub(super) fn queue_read_log(&self, last_zxid: Zxid, allow_snapshot: bool) {
         let _ = self
             .outgoing_tx
@@ -185,7 +188,8 @@ async fn read_loop(
     inbox: &Inbox,
     mut chunk_ack_rx: mpsc::UnboundedReceiver<()>,
 ) -> io::Result<()> {
-    // Learners connect to the leader, so only outbound connections may receive a snapshot.
+    // Only the leader sends snapshots, and learners always initiate the connection. A snapshot is
+    // therefore valid only on an outbound connection.
     let peer_is_leader = handshake.is_none();
     let mut decoder = PacketDecoder::new(match peer_is_leader {
         true => max_txn_bytes,
@@ -231,8 +235,9 @@ async fn read_loop(
         if peer_is_leader {
             inbox.wait_for_disk_capacity().await;
         }
-        // Keep reads large, or each snapshot chunk would hold a single node. Use up the spare
-        // capacity first, because retained messages keep that allocation alive anyway.
+        // Read in large blocks, or each snapshot chunk would contain only one node. Grow the buffer
+        // only when it is nearly full, because messages that are still in use keep the old
+        // allocation alive anyway.
         if buffer.capacity() - buffer.len() < MIN_READ_CAPACITY_BYTES {
             buffer.reserve(READ_BUFFER_BYTES.max(buffer.len()));
         }

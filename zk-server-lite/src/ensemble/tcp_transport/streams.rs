@@ -39,7 +39,7 @@ pub(super) async fn listen(
     })
 }
 
-/// Accepts a connection, waiting until `not_before` first.
+/// Waits until `not_before`, then accepts a connection.
 ///
 /// Cancel safe. No connection is lost if the future is dropped.
 pub(super) async fn accept(
@@ -62,7 +62,8 @@ pub(super) async fn connect(to: &HostPort, timeout: Duration) -> io::Result<TcpS
         "host name did not resolve to any address",
     );
     for address in resolved {
-        // Apply the timeout per address, because an unreachable one may drop packets silently.
+        // Apply the timeout to each address separately, because an unreachable address may drop
+        // packets silently.
         let stream = tokio::time::timeout(timeout, TcpStream::connect(address));
         match stream.await.map_err(timed_out).flatten() {
             Ok(stream) => return configure_stream(stream),
@@ -90,8 +91,8 @@ async fn resolve(host: &HostPort) -> io::Result<Vec<SocketAddr>> {
 
 /// Sorts IPv4 addresses before IPv6 addresses, as Java does.
 ///
-/// Apache ZooKeeper peers listen on and connect to only the first address of a name, and names such
-/// as `localhost` often resolve to both families.
+/// Host names such as `localhost` often resolve to both IPv4 and IPv6 addresses. The order matters
+/// because Apache ZooKeeper peers use only the first address, both to listen and to connect.
 pub(super) fn sort_ipv4_first(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     addresses.sort_by_key(SocketAddr::is_ipv6);
     addresses

@@ -38,7 +38,8 @@ fn encode_snapshot(nodes: i32) -> BytesMut {
     snapshot
 }
 
-/// Chunks must be large, because each one costs a round trip to the member's thread.
+/// Snapshot chunks must be large, because each chunk costs a round trip to the member's peer
+/// thread.
 #[tokio::test]
 async fn snapshot_chunks_contain_multiple_nodes() {
     let (mut leader, learner) = socket_pair().await;
@@ -63,7 +64,7 @@ async fn snapshot_chunks_contain_multiple_nodes() {
     let (mut chunks, mut bytes, mut incoming) = (0, 0, VecDeque::new());
     let expected_bytes = encode_snapshot(10_000).len() - 4 - SNAPSHOT_SIGNATURE.len();
     while bytes < expected_bytes {
-        // The reader task runs on this thread.
+        // Yield so that the reader task, which runs on this thread, can make progress.
         tokio::task::yield_now().await;
         assert!(closed_rx.is_empty(), "the connection rejected the snapshot");
         inbox.recv_all(Duration::ZERO, Time::default(), &mut incoming);
@@ -84,7 +85,8 @@ async fn snapshot_chunks_contain_multiple_nodes() {
     closed_rx.recv().await.unwrap();
 }
 
-/// A snapshot from a learner could interfere with one that the member is receiving from its leader.
+/// If a learner could send a snapshot, it could interfere with the snapshot that the member is
+/// receiving from its leader.
 #[tokio::test]
 async fn inbound_connection_is_closed_if_peer_sends_snapshot() {
     let (mut client, accepted) = socket_pair().await;
@@ -115,7 +117,8 @@ async fn inbound_connection_is_closed_if_peer_sends_snapshot() {
     conn.abort();
 }
 
-/// The limit bounds the memory that each unidentified connection can use.
+/// The size limit on the first packet bounds the memory that a peer can use before it identifies
+/// itself.
 #[tokio::test]
 async fn inbound_connection_is_closed_if_first_packet_is_too_large() {
     let (mut client, accepted) = socket_pair().await;
@@ -146,7 +149,7 @@ async fn inbound_connection_is_closed_if_first_packet_is_too_large() {
     assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0);
 }
 
-/// The leader need not buffer without bound, because it can resync the learner from disk.
+/// The leader can limit its send queue, because it can resync a lagging learner from disk.
 #[tokio::test]
 async fn send_queue_is_bounded_when_peer_stops_reading() {
     let (learner, accepted) = socket_pair().await;
@@ -178,8 +181,8 @@ async fn send_queue_is_bounded_when_peer_stops_reading() {
     drop(learner);
 }
 
-/// A follower keeps received transactions in memory until they are written, so it must stop
-/// reading.
+/// A follower keeps received transactions in memory until they are written to disk. If the disk
+/// falls behind, the follower must stop reading from the leader.
 #[tokio::test]
 async fn slow_follower_disk_applies_backpressure_to_leader() {
     let (mut leader, learner) = socket_pair().await;
@@ -210,7 +213,8 @@ async fn slow_follower_disk_applies_backpressure_to_leader() {
     conn.abort();
 }
 
-/// With Nagle's algorithm on either side, every other transaction would wait for a delayed TCP ACK.
+/// If either side left Nagle's algorithm enabled, every second transaction would wait for a delayed
+/// TCP ACK.
 #[tokio::test]
 async fn peer_sockets_have_nodelay_and_keepalive_enabled() {
     let (outbound, accepted) = socket_pair().await;
@@ -230,7 +234,6 @@ fn ipv4_addresses_are_sorted_before_ipv6_as_in_java() {
     );
 }
 
-/// Covers `quorumListenOnAllIPs`.
 #[tokio::test]
 async fn listener_accepts_ipv4_and_ipv6_if_listen_on_all_ips_is_set() {
     let config = TransportConfig {

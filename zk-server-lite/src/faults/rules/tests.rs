@@ -1,4 +1,4 @@
-//! Unit tests for each kind of rule, using wire-format requests and replies.
+//! Unit tests for each kind of fault injection rule, using wire-format requests and replies.
 
 use bytes::BytesMut;
 use zk_proto::frame::{begin_frame, end_frame};
@@ -54,7 +54,9 @@ fn replies(headers: &[(i32, ErrorCode)]) -> BytesMut {
     out
 }
 
-/// Returns the indices of the exchanges whose reply `filter` drops, each tested in isolation.
+/// Returns the indices of the `exchanges` whose reply is dropped by a rule with `filter`.
+///
+/// Each exchange is tested against a fresh set of rules.
 fn dropped_indices(
     filter: impl Into<RequestFilter>,
     exchanges: &[(SessionId, Bytes, ErrorCode)],
@@ -170,7 +172,7 @@ fn delay_rule_applies_to_every_matching_reply() {
         rules.on_request(CONN, SESSION, &create(1, "/a"));
         rules.on_request(CONN, SESSION, &read(2, OpCode::GET_DATA, "/a"));
         let out = replies(&[(1, ErrorCode::OK), (2, ErrorCode::OK)]);
-        // Xids are scoped to a connection.
+        // The same xid on another connection does not match.
         assert_eq!(rules.on_output(ConnId(2), &out).delay, None);
         assert_eq!(rules.on_output(CONN, &out).delay, Some((20, delay, "late")));
     }

@@ -19,7 +19,7 @@ pub(crate) struct PrepContext<'a> {
     /// The applied tree, without outstanding changes.
     pub(crate) tree: &'a DataTree,
     pub(crate) session: SessionId,
-    /// `false` once the session is closing, after which its writes are rejected.
+    /// Whether the session may still write. `false` once the session is closing.
     pub(crate) is_session_alive: bool,
     pub(crate) ids: &'a [Id],
     pub(crate) zxid: Zxid,
@@ -40,8 +40,8 @@ impl PrepContext<'_> {
 impl Prep {
     /// Rejects a request whose transaction is too large or too expensive to prepare.
     ///
-    /// A small request can be either: an `auth` ACL entry expands to all of the client's
-    /// identities, and each operation may have to scan a long ACL.
+    /// Even a small request can exceed these limits. An `auth` ACL entry expands to all of the
+    /// client's identities, and each operation may have to scan a long ACL.
     pub(crate) fn check_size(&self, ctx: &PrepContext<'_>) -> Result<(), ErrorCode> {
         // Include the digest that is appended later.
         if self.scratch.len() + TxnDigest::LENGTH > self.config.max_txn_bytes
@@ -72,12 +72,13 @@ impl Prep {
             // Only servers may issue deleteContainer. Apache ZooKeeper 3.9 executes it for any
             // client, while 3.8 rejects it with this code.
             Request::Path(_) => Err(ErrorCode::BAD_ARGUMENTS),
-            // A repeated closeSession while the first is still in flight.
+            // This is a second closeSession, sent while the first is still in flight.
             _ => Err(ErrorCode::SESSION_EXPIRED),
         }
     }
 
-    /// Returns a node's change record entry and its state after all outstanding transactions.
+    /// Looks up a node and returns its [`RecordEntry`] and the state it will have after all
+    /// outstanding transactions.
     pub(crate) fn lookup(&self, tree: &DataTree, path: &str) -> (RecordEntry, Option<NodeView>) {
         let path = normalize_root(path);
         let hash = tree.hash(path);
@@ -126,7 +127,8 @@ impl Prep {
 
     /// Validates and normalizes a requested ACL.
     ///
-    /// Returns both the list to log and the shared form that nodes store.
+    /// Returns the ACL in two forms: a list to write to the log, and a shared reference to store in
+    /// the node.
     pub(crate) fn fix_up_acl(
         &self,
         ctx: &PrepContext<'_>,
@@ -145,7 +147,8 @@ impl Prep {
         }
     }
 
-    /// Appends an operation's record to the payload and returns the range of its node data, if any.
+    /// Encodes an operation into the transaction payload. Returns the position of the operation's
+    /// node data in the payload, if it has any.
     pub(crate) fn encode_op(&mut self, txn: &Txn<'_>) -> Option<Range<usize>> {
         let start = self.scratch.len();
         txn.encode(&mut self.scratch);
@@ -155,7 +158,8 @@ impl Prep {
 
     /// Checks a write against the hard limits of the quota that covers `path`.
     ///
-    /// Only applied usage counts, so a multi can exceed the quota, as in Apache ZooKeeper.
+    /// Usage includes only the transactions that have already been applied. As in Apache ZooKeeper,
+    /// a multi can therefore exceed the quota.
     pub(crate) fn check_quota(
         &mut self,
         tree: &DataTree,
@@ -184,8 +188,8 @@ impl Prep {
         };
         // Clients can write the quota nodes, so account for the cost of parsing them.
         self.work.add(bytes_read / 20, 0);
-        // Clients can set both values, so the sum may overflow. Wrap as Java does, and as applying
-        // the write will.
+        // Clients can write to the quota nodes, so the sum may overflow. Use wrapping arithmetic to
+        // match Java and the code that applies the write.
         let exceeded = |limit: i64, used: i64, delta: i64| {
             limit > -1 && delta != 0 && used.wrapping_add(delta) > limit
         };
@@ -224,7 +228,7 @@ pub(crate) fn parent_of(path: &str) -> Result<&str, ErrorCode> {
     }
 }
 
-/// Checks that `expected` is the current version, or -1 for any version.
+/// Checks that `expected` equals `current` or is -1, which matches any version.
 pub(crate) fn check_version(current: i32, expected: i32) -> Result<(), ErrorCode> {
     if expected == -1 || expected == current {
         Ok(())

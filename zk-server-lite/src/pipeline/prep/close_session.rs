@@ -21,7 +21,8 @@ pub(crate) struct ClosingSession {
     /// The xid of the closeSession request.
     xid: Xid,
     reply_to: ReplyTo,
-    /// Once this zxid is applied, the tree reflects the session's creates and the previous batch.
+    /// The zxid that must be applied before the next batch is proposed. By then, the tree contains
+    /// all nodes that the session created and none from the previous batch.
     wait_for_zxid: Zxid,
 }
 
@@ -38,8 +39,8 @@ impl Prep {
         reply_to: ReplyTo,
         at: Timestamp,
     ) -> Option<Zxid> {
-        // A member expects its transactions in request order, so its closeSession cannot be
-        // deferred.
+        // Do not defer a closeSession that an ensemble member forwarded. The member expects
+        // transactions to commit in the order of its requests.
         let can_close_now = matches!(reply_to, ReplyTo::Member) || {
             let pending = self.changes.ephemerals(session);
             self.take_delete_batch(tree.ephemerals(session).chain(pending))
@@ -57,12 +58,13 @@ impl Prep {
         None
     }
 
-    /// Returns as many of `nodes` as fit in one transaction, and whether that is all of them.
+    /// Returns as many of `nodes` as can be deleted in one transaction, and `true` if none are left
+    /// over.
     fn take_delete_batch<'a>(&self, nodes: impl Iterator<Item = &'a str>) -> (Vec<&'a str>, bool) {
         let (mut batch, mut remaining_bytes) = (Vec::new(), self.max_close_list_bytes());
         for path in nodes {
-            // Include the overhead of a delete in a multi record. An oversized path gets a batch to
-            // itself.
+            // Add the per-operation overhead of a multi record. A path that exceeds the size limit
+            // by itself goes into a separate batch.
             let bytes = path.len() + 16;
             if batch.len() == MAX_DELETES_PER_TXN || bytes > remaining_bytes && !batch.is_empty() {
                 return (batch, false);

@@ -94,8 +94,8 @@ impl Prep {
         let length = data.as_ref().map_or(0, |data| data.len() as i64);
         self.check_quota(ctx.tree, final_path, 1, length)?;
         let parent_cversion = parent.cversion.wrapping_add(1);
-        // On overflow this differs from the tree, which never lowers a cversion and so stays at
-        // `i32::MAX`.
+        // If the cversion overflows, this wrapped value differs from the one in the tree. The tree
+        // never lowers a cversion, so it stays at `i32::MAX`.
         parent.cversion = parent_cversion;
         parent.children += 1;
         let zxid = ctx.zxid;

@@ -115,8 +115,8 @@ impl Prep {
         self.stage_deletes(tree, undo, zxid);
     }
 
-    /// Tracks a delete-only transaction in the pending digest and keeps its undo log until it is
-    /// proposed.
+    /// Updates the predicted digest for a transaction that only deletes nodes, and stores `undo`
+    /// for the following call to `propose`.
     fn stage_deletes(&mut self, tree: &DataTree, undo: UndoLog, zxid: Zxid) {
         if let Some(pending_digest) = &mut self.pending_digest {
             pending_digest.track_deletes(tree, &self.changes, &undo, zxid);
@@ -129,8 +129,8 @@ impl Prep {
         MAX_CLOSE_LIST_BYTES.min(self.config.max_txn_bytes / 2)
     }
 
-    /// Returns whether no outstanding transaction changes `path`, so that the tree is up to date
-    /// for it.
+    /// Returns `true` if no outstanding transaction changes `path`, which means that the node in
+    /// the tree is up to date.
     pub(crate) fn has_no_pending_change(&self, tree: &DataTree, path: &str) -> bool {
         self.changes.find(path, tree.hash(path)).is_none()
     }
@@ -151,8 +151,8 @@ impl Prep {
             .map(str::to_owned)
             .collect();
         self.delete_ephemerals(tree, &paths);
-        // Omit the list if it is too long for a log record. The transaction then deletes every node
-        // that the session owns, as in releases before 3.6.
+        // Omit the path list if it is too long for a log record. The transaction then deletes every
+        // node that the session owns, as it did before ZooKeeper 3.6.
         let length = paths.iter().map(|path| path.len() + 4).sum::<usize>();
         let fits = length <= self.max_close_list_bytes();
         let paths = fits.then(|| paths.into_iter().map(Into::into).collect());

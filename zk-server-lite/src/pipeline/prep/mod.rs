@@ -44,8 +44,8 @@ use outstanding::{
 use pending_digest::PendingDigest;
 use sweep::Sweep;
 
-/// Allocation size for encoding transactions. A block is freed once all its transactions are
-/// applied.
+/// The size of the memory blocks that transactions are encoded into. A block is freed once all of
+/// its transactions have been applied.
 const SCRATCH_BYTES: usize = 64 << 10;
 
 /// Limit on outstanding server-initiated transactions: session expiries and deletions of container
@@ -87,15 +87,15 @@ pub(crate) struct Prep {
     /// Transactions that are prepared but not yet applied, oldest first.
     outstanding: VecDeque<PendingTxn>,
     /// The operations of all transactions in `outstanding`, in order. [`PendingTxn::op_count`]
-    /// gives the number per transaction.
+    /// gives the number of entries that belong to each transaction.
     operations: VecDeque<PreparedOp>,
     /// The slots in `changes` modified by the transactions in `outstanding`, in order.
-    /// [`PendingTxn::touched_count`] gives the number per transaction.
+    /// [`PendingTxn::touched_count`] gives the number of entries that belong to each transaction.
     touched: VecDeque<Slot>,
     /// The state of each modified node once all outstanding transactions are applied.
     pub(crate) changes: OutstandingChanges,
-    /// The tree digest after all outstanding transactions. Only ensemble transactions carry a
-    /// digest.
+    /// The predicted tree digest after all outstanding transactions. `None` on a standalone server,
+    /// whose transactions carry no digest.
     pending_digest: Option<PendingDigest>,
     /// The count and size of outstanding client transactions.
     client_load: Load,
@@ -115,7 +115,8 @@ pub(crate) struct Prep {
 }
 
 impl Prep {
-    /// Creates the prep stage for `tree` and `sessions`, whose timeouts are in milliseconds.
+    /// Creates the prep stage for `tree`. `sessions` maps each session to its timeout in
+    /// milliseconds.
     ///
     /// Every session gets its full timeout, starting at `now`.
     pub(crate) fn new(
@@ -286,14 +287,16 @@ impl Prep {
 
     /// Returns the zxid for the next transaction.
     ///
-    /// Does not check for counter rollover, since a standalone server simply carries into the epoch
-    /// bits. The sum cannot overflow, because a server refuses to start near the maximum zxid.
+    /// This does not check for rollover of the 32-bit counter, because on a standalone server the
+    /// counter simply carries into the epoch bits. The zxid itself cannot overflow, because a
+    /// server refuses to start if its last zxid is near the maximum.
     fn next_zxid(&self) -> Zxid {
         Zxid(self.last_zxid.0 + 1)
     }
 
-    /// Proposes `txn` in encoded form only, so the replica has to decode it when applying it.
+    /// Proposes `txn` and returns its zxid.
     ///
+    /// Only the encoded form is kept, so the replica has to decode the transaction to apply it.
     /// `self.undo` must already list the nodes that the transaction modifies.
     pub(crate) fn propose(
         &mut self,
@@ -311,8 +314,8 @@ impl Prep {
             op: txn.op(),
         };
         encode_txn(&header, txn, None, &mut self.scratch);
-        // Error transactions carry no digest. After a closeSession without a path list, a digest
-        // would be misread as the list.
+        // Error transactions carry no digest. Omit it from a closeSession that has no path list
+        // too, because a reader would mistake the digest for the list.
         let has_digest = !matches!(txn, Txn::Error(_) | Txn::CloseSession { paths: None });
         if has_digest && let Some(pending_digest) = &mut self.pending_digest {
             pending_digest.append_digest(header.zxid, &mut self.scratch);
@@ -359,7 +362,7 @@ impl Prep {
         self.undo = undo;
     }
 
-    /// Returns the load counters, client or internal, that `pending` counts toward.
+    /// Returns the load that `pending` counts toward, either `client_load` or `internal_load`.
     fn load_of(&mut self, pending: &PendingTxn) -> &mut Load {
         match pending.reply_to {
             ReplyTo::None => &mut self.internal_load,
@@ -399,7 +402,8 @@ impl Prep {
         }
     }
 
-    /// Releases the state kept for the transaction from `take_next`, once it has been applied.
+    /// Releases the state kept for `pending`, which was returned by `take_next` and has now been
+    /// applied.
     pub(crate) fn on_applied(&mut self, pending: &PendingTxn, tree: &DataTree) {
         debug_assert_eq!(self.first_mismatch(pending, tree), None);
         let TxnHeader {
@@ -431,8 +435,9 @@ impl Prep {
         }
     }
 
-    /// Returns whether the tree matches the digest proposed with `zxid`, which has just been
-    /// applied.
+    /// Returns whether the tree matches the digest that was proposed with transaction `zxid`.
+    ///
+    /// Call this right after applying that transaction.
     pub(crate) fn verify_digest(&mut self, zxid: Zxid, tree: &DataTree) -> bool {
         let pending_digest = self.pending_digest.as_mut();
         pending_digest.is_none_or(|pending_digest| pending_digest.verify(zxid, tree))
@@ -451,11 +456,10 @@ impl Prep {
             / 64
     }
 
-    /// Returns the path and actual state of the first node that differs from its prepared state
-    /// after `pending` is applied.
+    /// Checks that applying `pending` left each node in the state predicted when it was prepared.
     ///
-    /// Used in debug assertions. Later writes were validated against the prepared state, so any
-    /// mismatch is a bug.
+    /// Returns the path and actual state of the first node that differs. Used in debug assertions:
+    /// later writes were validated against the predicted state, so any mismatch is a bug.
     fn first_mismatch(
         &self,
         pending: &PendingTxn,

@@ -52,8 +52,7 @@ impl Prep {
                             self.check_size(ctx)?;
                             Ok(operation)
                         }
-                        // A null path makes the whole request malformed instead of failing this
-                        // operation.
+                        // A null path makes the whole request malformed, not just this operation.
                         Err(ErrorCode::MARSHALLING_ERROR) => {
                             return Err(ErrorCode::MARSHALLING_ERROR);
                         }

@@ -1,9 +1,9 @@
 //! Outstanding (prepared but not yet applied) transactions and the node state they will produce.
 //!
-//! New writes are validated against that future state, so every node that an outstanding
-//! transaction changes has a change record. A write needs several records and must not allocate, so
-//! records are pooled and addressed by [`Slot`]. A record stays assigned to its path until the last
-//! transaction that changes the node has been applied.
+//! New writes are validated against this future state, which is stored in one change record per
+//! modified node. A write uses several records. To avoid allocating on every write, records are
+//! pooled and addressed by [`Slot`]. A record stays assigned to its path until the last transaction
+//! that changes the node has been applied.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -17,7 +17,7 @@ use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Zxid};
 use crate::pipeline::ConnId;
 use crate::time::Time;
 
-/// The path buffer capacity that a free record keeps for reuse.
+/// The maximum capacity that the path buffer of an unused record keeps for reuse.
 const RETAINED_PATH_BYTES: usize = 256;
 /// The number of records and operations to keep allocated while no transaction is outstanding.
 pub(crate) const RETAINED_SLOTS: usize = 4096;
@@ -38,8 +38,9 @@ pub(crate) struct PendingTxn {
 }
 
 impl PendingTxn {
-    /// Returns the transaction's memory footprint. The operations of a multi can take more space
-    /// than its payload.
+    /// Returns the transaction's memory footprint in bytes.
+    ///
+    /// This includes the prepared operations, which for a multi can be larger than the payload.
     pub(crate) fn bytes(&self) -> usize {
         self.payload.len()
             + self.op_count * size_of::<PreparedOp>()
@@ -134,10 +135,11 @@ pub(crate) struct NodeView {
 }
 
 impl NodeView {
-    /// Zeroes the two fields that may legitimately differ from the tree.
+    /// Returns this view with `cversion` and `data_length` zeroed, for comparison with the tree.
     ///
-    /// As in Apache ZooKeeper, `cversion` saturates in the tree, and the data of a quota stats node
-    /// changes as a side effect of writes to other nodes.
+    /// These two fields may legitimately differ from the tree. As in Apache ZooKeeper, `cversion`
+    /// saturates in the tree, and the data of a quota stats node changes as a side effect of writes
+    /// to other nodes.
     pub(crate) fn without_counters(self) -> Self {
         Self {
             cversion: 0,
@@ -205,7 +207,8 @@ pub(crate) struct OutstandingChanges {
     free: Vec<Slot>,
     /// Maps a path's hash to its record. Never iterated.
     index: HashTable<Slot>,
-    /// The most recently used parent. Consecutive writes often share a parent.
+    /// The record of the most recently used parent node, cached because consecutive writes often
+    /// share a parent.
     cached_parent: Option<Slot>,
     /// The records of ephemeral nodes, indexed by session so that closeSession can find them.
     ephemerals_by_owner: BTreeSet<(SessionId, Slot)>,
@@ -266,7 +269,9 @@ impl OutstandingChanges {
         usize::try_from(self.max_data_len).unwrap_or_default()
     }
 
-    /// Returns a record's path as clients see it (`/` for the root) and the hash of the normalized
+    /// Returns a record's path and path hash.
+    ///
+    /// For the root, the returned path is `/`, but the hash is computed from the normalized (empty)
     /// path.
     pub(crate) fn path(&self, slot: Slot) -> (&str, u64) {
         let record = &self.records[slot.0 as usize];
@@ -344,7 +349,7 @@ impl OutstandingChanges {
         slot
     }
 
-    /// Updates `ephemerals_by_owner` in the rare case that a node's owner has changed.
+    /// Updates `ephemerals_by_owner` if a node's owner has changed, which is rare.
     #[inline]
     fn update_owner_index(&mut self, slot: Slot, before: SessionId, after: SessionId) {
         if before != after {
@@ -399,8 +404,10 @@ impl OutstandingChanges {
         }
     }
 
-    /// Drains an applied transaction's `count` entries from `touched` and releases the records that
-    /// no later transaction changes.
+    /// Cleans up after transaction `zxid` has been applied.
+    ///
+    /// Removes the transaction's `count` entries from the front of `touched`, and frees their
+    /// records unless a later transaction also changes them.
     pub(crate) fn on_applied(&mut self, zxid: Zxid, touched: &mut VecDeque<Slot>, count: usize) {
         for slot in touched.drain(..count) {
             if self.records[slot.0 as usize].zxid == Some(zxid) {
@@ -413,7 +420,8 @@ impl OutstandingChanges {
         }
     }
 
-    /// Returns the paths that have a record and will be ephemeral nodes of `session`.
+    /// Returns the paths of the ephemeral nodes that `session` will own, considering only nodes
+    /// with outstanding changes.
     pub(crate) fn ephemerals(&self, session: SessionId) -> impl Iterator<Item = &str> {
         self.ephemerals_by_owner
             .range((session, Slot(0))..=(session, Slot(u32::MAX)))

@@ -19,7 +19,7 @@ use super::outstanding::{OutstandingChanges, PreparedOp, RETAINED_SLOTS, Slot, U
 use crate::tree::digest::{is_included, node_digest, replace_in_sum, stat_crc};
 use crate::tree::{DataTree, StatFields, split_path};
 
-/// The future state of a node, as far as it affects the digest.
+/// The parts of a node's future state that affect the digest.
 #[derive(Debug, Clone, Copy)]
 struct PendingNode {
     stat: StatFields,
@@ -128,7 +128,8 @@ impl PendingDigest {
         }
     }
 
-    /// Appends the current digest to `out`, which holds the most recently tracked transaction.
+    /// Appends the current digest to `out`, which must hold the encoded transaction that was
+    /// tracked last.
     pub(super) fn append_digest(&mut self, zxid: Zxid, out: &mut BytesMut) {
         let digest = TxnDigest {
             version: TxnDigest::VERSION,
@@ -138,10 +139,10 @@ impl PendingDigest {
         self.proposed.push_back((zxid, self.digest));
     }
 
-    /// Returns whether the tree matches the digest proposed with `zxid`, which has just been
-    /// applied.
+    /// Returns whether the tree matches the digest that was proposed with transaction `zxid`.
     ///
-    /// Returns `true` if no digest was proposed with that transaction.
+    /// Call this right after applying that transaction. Returns `true` if the transaction has no
+    /// digest.
     pub(super) fn verify(&mut self, zxid: Zxid, tree: &DataTree) -> bool {
         match self.proposed.front() {
             Some((proposed_zxid, expected)) if *proposed_zxid == zxid => {
@@ -160,7 +161,8 @@ impl PendingDigest {
         self.nodes.shrink_to(RETAINED_SLOTS);
     }
 
-    /// Loads the nodes of newly allocated change records from the tree.
+    /// Reads the current node state from the tree for each change record that this transaction
+    /// allocated.
     fn load_new_records(&mut self, tree: &DataTree, changes: &OutstandingChanges, undo: &UndoLog) {
         let new = undo.iter().filter(|(_, previous)| previous.is_none());
         for (slot, _) in new {
@@ -209,8 +211,8 @@ impl PendingDigest {
         change: impl FnOnce(&mut StatFields),
     ) {
         let parent = split_path(changes.path(child).0).map(|(parent, _)| parent);
-        // Creating or deleting a node always changes its parent's record too, so that record
-        // exists.
+        // The parent always has a change record, because creating or deleting a node also modifies
+        // its parent.
         if let Some(path) = parent
             && let Some(slot) =
                 (changes.find_cached_parent(path)).or_else(|| changes.find(path, tree.hash(path)))

@@ -83,7 +83,7 @@ impl Prep {
         let node = node.ok_or(ErrorCode::NO_NODE)?;
         self.check_acl(&node, Perms::READ, ctx.ids)?;
         check_version(node.version, request.version)?;
-        // Apache ZooKeeper logs the version that a write would have produced.
+        // Like Apache ZooKeeper, log the current version plus one, as if the check were a write.
         self.encode_op(&Txn::Check(CheckTxn {
             path: request.path,
             version: node.version.wrapping_add(1),

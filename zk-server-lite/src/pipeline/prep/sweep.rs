@@ -11,8 +11,10 @@ use super::{EngineConfig, Prep, Timestamp};
 use crate::time::Time;
 use crate::tree::DataTree;
 
-/// The longest delay that the rate limiter catches up on. This keeps a server that was suspended
-/// for an hour from deleting an hour's worth of nodes at once.
+/// How far the rate limiter may fall behind schedule and still catch up.
+///
+/// Without this limit, a server that was suspended for an hour would delete an hour's worth of
+/// nodes at once.
 const MAX_LAG: Duration = Duration::from_secs(1);
 
 /// The sweep's schedule and progress.
@@ -39,9 +41,9 @@ impl Sweep {
         Self {
             scan_interval,
             delete_interval: Duration::from_secs(60) / per_minute,
-            // As in Apache ZooKeeper, wait one interval so that clients that keep a TTL node alive
-            // by writing to it have time to reconnect. As a consequence, a server that restarts
-            // more often than that never sweeps.
+            // As in Apache ZooKeeper, wait one interval before the first scan. This gives clients
+            // time to reconnect and refresh their TTL nodes. As a result, a server that never stays
+            // up for a full interval never deletes these nodes.
             next_scan: now + scan_interval,
             cursor: None,
             next_delete: now,
@@ -87,7 +89,7 @@ pub(crate) enum SweepOutcome {
     Idle,
     /// The node was examined and kept.
     Kept,
-    /// The node will be deleted if it is still empty.
+    /// The node is eligible for deletion, and will be deleted if it is still empty.
     Deleted,
 }
 

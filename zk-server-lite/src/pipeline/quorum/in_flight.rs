@@ -1,14 +1,14 @@
 //! Accounting for the requests that a member has in flight to its leader.
 //!
-//! A request is counted until it is dropped, whether because it completed or because its connection
-//! closed.
+//! A request is counted until it is dropped, which happens when it completes or its connection
+//! closes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::pipeline::prep::outstanding::Load;
 
-/// The totals of in-flight requests across all of a member's clients.
+/// The count and total size of the in-flight requests from all of a member's clients.
 #[derive(Debug, Default)]
 pub(super) struct InFlightRequests(Arc<Totals>);
 

@@ -10,11 +10,11 @@
 //!
 //! # Clients during an election
 //!
-//! Connections stay open but are not read, not even for pings. Once there is a leader, connections
-//! whose session may have moved are closed (see `sessions`). The pending requests of the others are
-//! forwarded again unless they have committed by then. If there is no leader for
-//! [`leader_wait`](EngineConfig::leader_wait), all connections are closed so that clients try other
-//! members.
+//! Client connections stay open, but the member reads nothing from them, not even pings. Once there
+//! is a leader, the member closes the connections whose session may have moved (see `sessions`).
+//! For the remaining connections, it forwards any uncommitted requests again. If no leader is
+//! elected within [`leader_wait`](EngineConfig::leader_wait), the member closes all connections so
+//! that its clients try other members.
 
 mod in_flight;
 mod requests;
@@ -70,8 +70,8 @@ pub enum PeerEvent {
     Persisted(Ticket),
     /// The result of [`Command::ReadLog`].
     ///
-    /// Holds the zxid that precedes the transactions and the transactions themselves, or `None` if
-    /// the log does not contain them.
+    /// Holds the transactions that were read and the zxid just before the first of them. `None`
+    /// means that the log cannot provide them.
     LogRead(QuorumConnId, Option<(Zxid, Vec<Txn>)>),
     /// The result of [`Command::Rebuild`].
     Rebuilt(Box<Database>),
@@ -79,7 +79,8 @@ pub enum PeerEvent {
 
 /// An action that the driver must perform for an ensemble member.
 ///
-/// Commands for the same connection must be executed in order, as must commands for the disk.
+/// Commands for the same connection must be executed in order. Disk commands must also be executed
+/// in order.
 #[derive(Debug)]
 pub enum Command {
     /// Send a notification to a peer's election port.
@@ -96,7 +97,7 @@ pub enum Command {
     /// Read a batch of transactions after the given zxid from the log, to sync the learner on this
     /// connection.
     ///
-    /// If the flag is `true`, the learner may be sent a snapshot instead.
+    /// The flag is `true` if the learner can still be synced with a snapshot instead.
     ReadLog(QuorumConnId, Zxid, bool),
     /// Close the connection after flushing its queued messages.
     Close(QuorumConnId),
@@ -110,18 +111,18 @@ pub enum Command {
     LogReason(&'static str, Zxid),
     /// Log that the tree's digest differs from the leader's after this transaction.
     ///
-    /// Only the first mismatch is reported until the state is replaced.
+    /// Further mismatches are not reported until the tree has been replaced.
     DigestMismatch(Zxid),
 }
 
 /// The work that is waiting for a sync to complete.
 #[derive(Debug, Clone, Copy)]
 enum SyncWaiter {
-    /// The request at the front of this connection's queue.
+    /// A client connection whose first queued request is waiting for the sync.
     Client(ConnId),
-    /// On a leader: the reply to a member that takes over this session.
+    /// On a leader: the reply to a member's REVALIDATE, which moves this session to that member.
     SessionMove(QuorumConnId, SessionId),
-    /// On a leader: the reply to a member that revalidates an unknown session.
+    /// On a leader: the reply to a member's REVALIDATE for a session that the leader does not know.
     UnknownSession(QuorumConnId, SessionId),
 }
 
@@ -140,7 +141,7 @@ pub(crate) struct Quorum {
     commands: Vec<Command>,
     /// Whether the state is being reloaded from disk. No ZAB output is processed in the meantime.
     is_rebuilding: bool,
-    /// A counter that is incremented whenever the state is due to be replaced, wholly or in part.
+    /// A counter that is incremented whenever some or all of the state is about to be replaced.
     state_generation: u64,
     /// Whether the tree is known to differ from the leader's.
     has_digest_mismatch: bool,
@@ -157,19 +158,23 @@ pub(crate) struct Quorum {
     sync_waiters: BTreeMap<u64, SyncWaiter>,
     /// The connections that are waiting for the reply to REVALIDATE, in request order.
     pending_revalidations: BTreeMap<SessionId, VecDeque<ConnId>>,
-    /// The last connection resumed after an election. `Some(None)` before the first one, and `None`
-    /// when no connections are being resumed.
+    /// The progress of resuming client connections after an election.
+    ///
+    /// Holds the last connection that was resumed, or `Some(None)` at the start. `None` means that
+    /// no connections are being resumed.
     resume_cursor: Option<Option<ConnId>>,
-    /// The sync that must complete before this member serves. A request forwarded earlier that has
-    /// not committed by then never will (Q7).
+    /// The id of the sync that must complete before this member serves clients.
+    ///
+    /// If a previously forwarded request has not committed when this sync completes, it never will
+    /// (Q7).
     initial_sync: Option<u64>,
     /// On a leader: the member that owns each session.
     session_owners: BTreeMap<SessionId, QuorumConnId>,
-    /// On a leader: closing sessions and the members that are waiting for their revalidation to be
-    /// rejected.
+    /// On a leader: the members that tried to revalidate a closing session. They are sent a
+    /// rejection once the closeSession commits.
     close_waiters: BTreeSet<(SessionId, QuorumConnId)>,
-    /// On a leader: the members that wait to attach each session. The first one's move is in
-    /// progress.
+    /// On a leader: for each session, the queue of members that are waiting to take it over. The
+    /// move to the first member is in progress.
     pending_moves: BTreeMap<SessionId, Vec<QuorumConnId>>,
     appends: Vec<Append>,
     /// A single `PreparedOp::Encoded`, used to apply transactions that were prepared elsewhere.
@@ -180,8 +185,8 @@ pub(crate) struct Quorum {
 impl Engine {
     /// Creates the engine of an ensemble member from the recovered state.
     ///
-    /// That state may end in transactions that the other members do not have. Syncing with the
-    /// leader resolves this.
+    /// The recovered state may include transactions that the other members do not have. Syncing
+    /// with the leader resolves any such difference.
     #[must_use]
     pub fn join_quorum(
         config: EngineConfig,
@@ -350,9 +355,10 @@ impl Engine {
         self.quorum.as_ref().is_none_or(|quorum| quorum.is_serving)
     }
 
-    /// Returns a counter that changes whenever the state is due to be replaced.
+    /// Returns a counter that changes whenever the tree and sessions are about to be replaced.
     ///
-    /// A snapshot must not span two generations, because it would mix the old state with the new.
+    /// A snapshot is invalid if the counter changed while it was being taken, because it could mix
+    /// the old state with the new.
     #[must_use]
     pub fn state_generation(&self) -> u64 {
         self.quorum
@@ -362,8 +368,8 @@ impl Engine {
 
     /// Returns whether the tree is about to be replaced.
     ///
-    /// No snapshot may be taken while this is `true`. The disk holds the new state already, or soon
-    /// will, and a snapshot of the old tree would be loaded in its place.
+    /// No snapshot may be taken while this is `true`. The new state is already on disk or soon will
+    /// be, and recovery would load a snapshot of the old tree instead of the new state.
     #[must_use]
     pub fn is_state_being_replaced(&self) -> bool {
         let replaces_state =
@@ -441,7 +447,8 @@ impl Engine {
         };
         quorum.zab.tick(zab_time(now));
         if !quorum.is_serving && now >= quorum.client_close_deadline(&self.config) {
-            // Restart the wait for clients that connect later.
+            // Restart the timer, so that clients that connect later also get time to wait for a
+            // leader.
             quorum.not_serving_since = now;
             let reason = match quorum.is_dedicated_leader {
                 true => CloseReason::DedicatedLeader,
@@ -571,8 +578,8 @@ impl Engine {
     /// Replaces the tree and the session table after a SNAP sync or a rebuild from disk.
     fn replace_state(&mut self, mut database: Database) {
         database.finish_quorum_recovery();
-        // We cannot tell which of the clients' writes the new state includes or which events they
-        // missed, so make them reconnect.
+        // Force all clients to reconnect. There is no way to determine which of their writes the
+        // new state includes, or which watch events they missed.
         self.close_all(CloseReason::StateReplaced);
         if let Some(quorum) = &mut self.quorum {
             database.tree.set_config_node(quorum.zab.config());
@@ -631,8 +638,8 @@ impl Engine {
             let (tree, sessions) = (&self.replica.tree, &self.replica.sessions);
             let mut prep = Prep::new(Arc::clone(&self.config), tree, sessions, now);
             prep.start_epoch(epoch, tree);
-            // Track the unknown owners of ephemeral nodes, so that they expire like any idle
-            // session and their nodes are deleted.
+            // Start tracking any unknown session that still owns ephemeral nodes. It then expires
+            // like an idle session, which deletes its nodes.
             for (session, _) in tree.all_ephemerals() {
                 if !sessions.contains_key(&session) {
                     let timeout = self.config.min_session_timeout;
@@ -691,7 +698,8 @@ impl Engine {
         }
     }
 
-    /// Handles a tree digest that differs from the one the leader proposed with `zxid`.
+    /// Handles a mismatch between the tree's digest and the digest that the leader proposed with
+    /// `zxid`.
     ///
     /// The leader's digest is authoritative, so a learner resyncs with a snapshot (H11).
     fn on_digest_mismatch(&mut self, zxid: Zxid, now: Time) {
@@ -705,8 +713,8 @@ impl Engine {
             quorum.state_generation += 1;
         }
         if quorum.zab.on_digest_mismatch(zab_time(now)) {
-            // The role change is queued after earlier outputs. Stop serving now so that no client
-            // reads the diverged tree in the meantime.
+            // The role change takes effect only after earlier ZAB outputs have been processed. Stop
+            // serving now so that no client reads the diverged tree in the meantime.
             quorum.is_serving = false;
             quorum.not_serving_since = now;
         }
@@ -769,9 +777,9 @@ impl Quorum {
 }
 
 impl Engine {
-    /// Returns the digest block for a snapshot that finishes now.
+    /// Returns the digest to store in a snapshot that is being completed now.
     ///
-    /// Returns `None` while transactions are still to be replayed over a fuzzy state.
+    /// Returns `None` if the tree was loaded from a fuzzy snapshot and replay has not finished yet.
     #[must_use]
     pub fn snapshot_digest(&self) -> Option<SnapshotDigest> {
         let is_fuzzy = (self.quorum.as_ref()).is_some_and(|member| member.is_fuzzy);
@@ -782,8 +790,8 @@ impl Engine {
     pub(super) fn max_visible_zxid(&self) -> Zxid {
         let last = self.replica.tree.last_zxid();
         match self.role() {
-            // An Apache ZooKeeper leader may expose its epoch's initial zxid before the first
-            // transaction.
+            // Clients of an Apache ZooKeeper leader can see the zxid `(epoch, 0)` before the epoch
+            // has any transactions.
             Some(Role::Leading(epoch) | Role::Following(epoch, _)) => last.max(Zxid::new(epoch, 0)),
             _ => last,
         }

@@ -1,8 +1,8 @@
 //! Forwarding of client requests to the leader, and their handling on the leader.
 //!
-//! A write keeps its place in its connection's queue until its transaction commits. A `sync` keeps
-//! its place until the leader confirms that it is still the leader. Requests after a `sync` are
-//! held back until it completes, because on the leader a later transaction could overtake it.
+//! A write stays in its connection's queue until its transaction commits. A `sync` stays in the
+//! queue until the leader confirms that it is still the leader. Later requests are not forwarded
+//! until the `sync` completes, because their transactions could overtake it on the leader.
 
 use std::sync::Arc;
 
@@ -23,13 +23,16 @@ use crate::pipeline::replica::conn::{
 use crate::pipeline::{ConnId, Engine};
 use crate::time::Time;
 
-/// The lowest cxid used for forwarded requests. It is above the range that clients use, because our
-/// cxids could otherwise be mistaken for client xids under an Apache ZooKeeper leader.
+/// The lowest cxid used for forwarded requests.
+///
+/// It is above the range that clients use. With an Apache ZooKeeper leader, the log also contains
+/// cxids chosen by clients, and the two kinds must not be confused.
 const MIN_FORWARDED_CXID: i32 = 1 << 30;
 
-/// The generator of the ids that match the leader's replies to this member's requests.
+/// A generator of request ids, which are used to match the leader's replies to this member's
+/// requests.
 ///
-/// Client xids cannot be used, because some clients restart them on every connection.
+/// Client xids are not suitable, because some clients restart their numbering on every connection.
 #[derive(Debug)]
 pub(super) struct RequestIds {
     next_cxid: i32,
@@ -73,13 +76,14 @@ impl Engine {
             return;
         };
         let rejection = if state.may_be_stale && header.op != OpCode::SYNC {
-            // The reply's zxid lets a live client pass the check on its next connection.
+            // Reject a write that may come from an abandoned handshake. If the client is still
+            // there, the zxid in this reply lets it pass the staleness check when it reconnects.
             Some((
                 ErrorCode::CONNECTION_LOSS,
                 Some(CloseReason::StaleHandshake),
             ))
         } else if !is_well_formed(header.op, body) {
-            // The leader might not reply to a malformed request.
+            // Reject a malformed request locally, because the leader might never reply to it.
             Some((ErrorCode::MARSHALLING_ERROR, None))
         } else {
             None
@@ -229,9 +233,9 @@ impl Engine {
         let (Some(prep), Some(quorum)) = (&mut self.prep, &mut self.quorum) else {
             return;
         };
-        // Drop requests from a closed connection: the member forwards them again after
-        // reconnecting, and they must not commit twice. If the zxids are exhausted, the epoch is
-        // about to end anyway.
+        // Drop requests from a member that has disconnected. It forwards them again after
+        // reconnecting, and they must not commit twice. Also drop requests if the zxid counter is
+        // exhausted, since the epoch is about to end.
         if !quorum.zab.is_connected(from) || quorum.zab.next_zxid().is_none() {
             return;
         }
@@ -243,8 +247,9 @@ impl Engine {
             ref authinfo,
         } = *request;
         let owner = quorum.session_owners.get(&session);
-        // An expiry is valid from any member. So is a closeSession from an Apache learner, which
-        // forgets the session even if the leader rejects the request.
+        // Normally only the member that owns a session may submit its requests. There are two
+        // exceptions: any member may expire a session, and any Apache learner may close one. An
+        // Apache learner forgets the session even if the leader rejects the close.
         let needs_owner = op != OpCode::CLOSE_SESSION
             || authinfo.is_some() && quorum.zab.learner_has_extensions(from);
         let rejection = match op {
@@ -263,9 +268,9 @@ impl Engine {
                 if owner.is_none() {
                     quorum.session_owners.insert(session, from);
                 }
-                // Lock holders take a committed write as proof that their earlier pings were
-                // counted. A connection kept through an election may have lost those pings, so
-                // renew the session here.
+                // Renew the session. A client that holds a lock treats a committed write as proof
+                // that its earlier pings reached the leader. If its connection stayed open through
+                // an election, those pings may have been lost.
                 prep.tracker.renew(session, at.now);
                 let requester = Requester {
                     session,
@@ -301,7 +306,8 @@ impl Engine {
         let conn = match quorum.sync_waiters.remove(&sync_id) {
             Some(SyncWaiter::Client(conn)) => conn,
             Some(SyncWaiter::SessionMove(to, session)) => return self.finish_move(session, to, at),
-            // The sync proves that no member had created the session when the revalidation arrived.
+            // The sync proves that the session did not exist anywhere in the ensemble when the
+            // REVALIDATE arrived.
             Some(SyncWaiter::UnknownSession(from, session)) => {
                 return quorum.zab.reply_to_revalidation(from, session, false);
             }

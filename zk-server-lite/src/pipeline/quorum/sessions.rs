@@ -1,18 +1,22 @@
 //! Session reconnects: revalidation with the leader and fencing of older connections.
 //!
 //! Once a session has attached to a connection, no request from an older connection may commit.
+//! This is enforced as follows:
 //!
 //! * **On one member**, the handshake closes the older connection.
-//! * **Within an epoch**, the leader rejects requests from any member but the session's owner, as
-//!   Apache ZooKeeper does. The handshake completes only after everything proposed earlier has been
-//!   applied, so the new connection sees the outcome of the old one's requests.
-//! * **Across epochs**, ownership is lost with the leader. Apache closes all connections during an
-//!   election. To keep them open, our leader logs each move as a no-op transaction. A member
-//!   applies it before serving again and closes its connection for that session. If the log may be
-//!   missing a move, the member closes all of its connections.
-//! * **A delayed handshake** takes the session back from a newer connection. A write sent after the
-//!   connect response is still current. A pipelined write may be stale, so it is rejected unless
-//!   the handshake is known to be the newest (see `replica::moves`).
+//! * **Within an epoch**, the leader accepts a session's requests only from the member that owns
+//!   the session, as Apache ZooKeeper does. The handshake completes only after all earlier
+//!   proposals have been applied, so the new connection sees the outcome of the old connection's
+//!   requests.
+//! * **Across epochs**, the new leader does not know which member owns each session. Apache
+//!   ZooKeeper therefore closes all connections during an election. To keep them open, our leader
+//!   logs a no-op transaction whenever a session moves. A member applies that transaction before it
+//!   serves again, and closes its own connection for the session. If a move may be missing from the
+//!   log, the member closes all of its connections.
+//! * **A delayed handshake** can take the session back from a newer connection. A write sent after
+//!   the connect response is safe, because the client is evidently using this connection. A write
+//!   pipelined with the handshake may be stale, so it is rejected unless the handshake is known to
+//!   be the session's newest (see `replica::moves`).
 
 use zk_proto::quorum::TouchedSession;
 use zk_proto::session::ConnectRequest;
@@ -52,8 +56,9 @@ impl Engine {
             self.replica.close(conn, CloseReason::SessionRejected);
             return;
         }
-        // The leader cannot distinguish this member's client connections, so no request from the
-        // old one may follow the revalidation.
+        // Close the session's old connection first. The leader cannot distinguish between this
+        // member's client connections, so it must not receive any request from the old connection
+        // after the REVALIDATE.
         self.replica.fence(session);
         let (Some(state), Some(quorum)) = (self.replica.conns.get_mut(&conn), &mut self.quorum)
         else {
@@ -74,15 +79,17 @@ impl Engine {
         self.flush_leader_requests(conn, now);
     }
 
-    /// On joining `epoch`, closes client connections unless the log records every session move
-    /// since this member last had a leader.
+    /// Closes the client connections whose session may have moved without this member's knowledge.
+    ///
+    /// Called on joining `epoch`. Connections stay open if the log records every session move since
+    /// this member last had a leader.
     pub(super) fn fence_unverifiable_connections(&mut self, epoch: u32) {
         let Some(quorum) = &mut self.quorum else {
             return;
         };
-        // The new leader must also support our extensions. An Apache leader does not renew a
-        // session on a forwarded write, so the write would not prove to a lock holder that its
-        // earlier pings were counted.
+        // The new leader must also support the `zk-zab` protocol extensions. An Apache leader does
+        // not renew a session on a forwarded write, so a client that holds a lock could not treat
+        // the write as proof that its earlier pings reached the leader.
         let current = quorum.zab.leader_has_extensions(epoch).then_some(epoch);
         let previous = std::mem::replace(&mut self.replica.moves.logged_epoch, current);
         if current.is_some() && previous.is_some_and(|previous| previous + 1 == epoch) {
@@ -90,7 +97,8 @@ impl Engine {
         }
         let owners: Vec<_> = self.replica.session_conns.values().copied().collect();
         for conn in owners {
-            // A session whose id the client does not know yet cannot have moved.
+            // Keep a connection whose session is still being created. The client does not know the
+            // session id yet, so the session cannot have moved.
             let state = self.replica.conns.get(&conn);
             if !state.is_some_and(|state| is_awaiting_new_session(state)) {
                 self.replica.close(conn, CloseReason::OwnershipUnknown);
@@ -120,9 +128,9 @@ impl Engine {
 
     /// Handles REVALIDATE on the leader.
     ///
-    /// Both positive and negative replies wait for a quorum. A deposed leader, such as one resuming
-    /// after a long pause, must neither attach a session nor report a session as expired that is
-    /// still alive under its successor (K2).
+    /// The leader confirms its leadership with a quorum before it accepts or rejects the session.
+    /// Otherwise a deposed leader, such as one resuming after a long pause, could attach a session.
+    /// It could also report a session as expired while the new leader considers it alive (K2).
     pub(super) fn on_revalidate(
         &mut self,
         from: QuorumConnId,
@@ -157,7 +165,8 @@ impl Engine {
         let (Some(prep), Some(quorum)) = (&mut self.prep, &mut self.quorum) else {
             return;
         };
-        // The epoch is about to end; the member will revalidate again in the next one.
+        // The zxid counter is exhausted, so the epoch is about to end. The member will revalidate
+        // the session again in the next epoch.
         if quorum.zab.next_zxid().is_none() {
             return;
         }
@@ -167,10 +176,11 @@ impl Engine {
         self.start_leader_sync(SyncWaiter::SessionMove(to, session), at.now);
     }
 
-    /// Replies to the member that a session has moved to, and starts the session's next move.
+    /// Completes a session move by replying to the new owner, then starts the session's next
+    /// pending move.
     ///
-    /// Moves of one session are serialized, so that a member receives this reply before the
-    /// transaction that takes the session away again.
+    /// A session's moves are processed one at a time. This ensures that a member receives its reply
+    /// before the transaction that moves the session elsewhere.
     pub(super) fn finish_move(&mut self, session: SessionId, to: QuorumConnId, at: Timestamp) {
         let Some(quorum) = &mut self.quorum else {
             return;
@@ -240,7 +250,8 @@ impl Engine {
             return;
         };
         if is_superseded {
-            // The leader may have logged one move for this handshake and the next.
+            // The leader may have logged only one move for both this handshake and the next, so
+            // record an extra move here.
             if self.replica.sessions.contains_key(&session) {
                 let zxid = self.replica.tree.last_zxid();
                 self.replica.moves.record(session, zxid);
@@ -268,7 +279,7 @@ impl Engine {
         let Some(state) = self.replica.conns.get_mut(&conn) else {
             return;
         };
-        // One of those requests may have been a closeSession.
+        // The session may be gone if one of its earlier requests was a closeSession.
         let session = state.session();
         let Some(session) = session.filter(|id| self.replica.sessions.contains_key(id)) else {
             return self.reject_handshake(conn);

@@ -1,12 +1,12 @@
 //! Encoding and decoding of the snapshot that a leader sends during a SNAP sync.
 //!
-//! It uses the snapshot file format without the header and checksum.
+//! The encoding is the snapshot file format without the header and checksum.
 //!
 //! The snapshot is encoded in chunks while transactions keep being applied, so it is fuzzy: it may
 //! include effects of transactions after its zxid. The learner receives those transactions after
 //! the snapshot and replays them, like a server recovering from a snapshot file
-//! (disk-formats, 6.1). By the time it serves, it has everything that the leader had applied when
-//! the snapshot finished.
+//! (disk-formats, 6.1). By the time the learner serves clients, it has every transaction that the
+//! leader had applied when the snapshot finished.
 //!
 //! Each chunk consists of whole records, and neither the session table nor the ACL table is split
 //! across chunks.
@@ -174,7 +174,7 @@ impl SnapshotDecoder {
     #[must_use]
     pub fn finish(mut self) -> (Database, Vec<Bytes>) {
         self.database.on_snapshot_loaded(self.zxid, None);
-        // Do this here, outside the engine lock, so that it does not delay clients.
+        // Finish recovery here, outside the engine lock, so that it does not delay clients.
         self.database.finish_quorum_recovery();
         (self.database, self.chunks)
     }

@@ -1,4 +1,4 @@
-//! Ensemble member tests that need access to engine internals, such as corrupting the leader's
+//! Ensemble member tests that need access to engine internals, for example to corrupt the leader's
 //! tree.
 
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl IsolatedMember {
         };
         let disk = Arc::new(MemoryDisk::new());
         let (store, database, recovered) =
-            MemberStore::open(disk, store_options).expect("an empty store opens");
+            MemberStore::open(disk, store_options).expect("opening an empty store should succeed");
         let timeouts = Timeouts {
             tick_time: Duration::from_secs(2),
             init_limit: 10,
@@ -90,7 +90,8 @@ impl IsolatedMember {
                         PeerEvent::Persisted(ticket)
                     }
                     Command::Rebuild => {
-                        // A snapshot of the corrupt tree taken now would be loaded by the rebuild.
+                        // No snapshot may be taken now, or the rebuild would load the corrupt tree
+                        // from it.
                         assert!(self.engine.is_state_being_replaced());
                         let database = self
                             .store
@@ -260,8 +261,8 @@ fn txns_are_not_applied_while_event_backlog_is_full() {
         };
         member.send_request(conn, OpCode::SET_DATA, &request);
     }
-    // Persist all writes as one batch, then drive the engine with peer events only, as heavy peer
-    // traffic would.
+    // Persist all writes as one batch. Then drive the engine only through `on_peer_event`, as
+    // happens under heavy peer traffic.
     let (mut commands, mut last) = (Vec::new(), None);
     while member.engine.has_pending() {
         member.engine.run_pending(member.now, 0);
@@ -276,7 +277,10 @@ fn txns_are_not_applied_while_event_backlog_is_full() {
             last = Some(ticket);
         }
     }
-    let (last, mut peak_bytes) = (last.expect("the requests produced log writes"), 0);
+    let (last, mut peak_bytes) = (
+        last.expect("the requests should have produced log writes"),
+        0,
+    );
     loop {
         let event = PeerEvent::Persisted(last);
         member.engine.on_peer_event(event, member.now, 0);

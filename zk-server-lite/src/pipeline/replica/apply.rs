@@ -53,8 +53,9 @@ impl Replica {
             .is_none_or(|expected| expected == self.tree.digest())
     }
 
-    /// Finds the local client, if any, whose forwarded request produced this transaction, and
-    /// returns it with the time the request was received.
+    /// Finds the local client, if any, whose forwarded request produced this transaction.
+    ///
+    /// Returns the destination of the reply and the time at which the request was received.
     fn find_requester(&self, header: &TxnHeader) -> (ReplyTo, Time) {
         let waiting = self.session_conns.get(&header.client_id).and_then(|conn| {
             let head = self.conns.get(conn)?.queue.front_leader_request()?;
@@ -74,7 +75,8 @@ impl Replica {
 
     /// Applies a transaction and replies to its client.
     ///
-    /// Returns the transaction's digest if it has one and the payload had to be decoded.
+    /// Returns the digest that the transaction carries. Returns `None` if there is no digest, or if
+    /// the transaction was applied from its prepared form without decoding the payload.
     pub(crate) fn apply(
         &mut self,
         pending: &PendingTxn,
@@ -125,7 +127,8 @@ impl Replica {
                 ));
             }
         }
-        // Advance only after all operations: a snapshot must not claim a half-applied transaction.
+        // Advance the zxid only after all operations, so that a snapshot is never labeled with the
+        // zxid of a partly applied transaction.
         self.tree.advance_last_zxid(zxid);
         let is_move = has_moved && header.cxid == SESSION_MOVE_CXID;
         if is_move {
@@ -199,10 +202,11 @@ impl Replica {
         txn_digest
     }
 
-    /// Moves the writer's connection after the others in `self.dirty[dirty_start..]`.
+    /// Moves the writer's connection to the end of the dirty list, if it is in
+    /// `self.dirty[dirty_start..]`.
     ///
-    /// Watchers are then sent their events before the writer gets its reply and events. This cuts
-    /// latency for a watcher that is waiting on a lock that the write released.
+    /// The driver then flushes the watchers' connections before the writer's. If the write released
+    /// a lock, this reduces latency for the next client waiting for that lock.
     fn move_to_dirty_tail(&mut self, conn: ConnId, dirty_start: usize) {
         let others = &mut self.dirty[dirty_start..];
         if let Some(index) = others.iter().position(|other| *other == conn) {

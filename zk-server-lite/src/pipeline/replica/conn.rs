@@ -44,10 +44,10 @@ pub enum CloseReason {
     DedicatedLeader,
     /// This member replaced its state with a leader's snapshot or reloaded it from disk.
     StateReplaced,
-    /// The session may have moved to another member while this one had no leader.
+    /// The session may have moved to another member while this member had no leader.
     OwnershipUnknown,
-    /// The client pipelined requests after a handshake that may predate the session's last
-    /// reconnect.
+    /// The handshake may be older than the session's last reconnect, so the requests pipelined with
+    /// it may be stale.
     StaleHandshake,
 }
 
@@ -126,9 +126,9 @@ pub(crate) struct ImmediateReply {
     pub(crate) close: Option<CloseReason>,
 }
 
-/// A connection's requests that are waiting for a reply.
+/// The queue of a connection's requests that are waiting for a reply.
 ///
-/// The queue is allocated lazily because most connections have none.
+/// The queue is allocated lazily, because most connections have no queued requests.
 #[derive(Debug, Default)]
 pub(crate) struct RequestQueue(Option<Box<QueueInner>>);
 
@@ -137,7 +137,7 @@ struct QueueInner {
     items: VecDeque<QueueEntry>,
     /// The total size of the queued requests.
     bytes: usize,
-    /// The total bytes reserved for their replies.
+    /// The total bytes reserved for the replies to the queued requests.
     reserved_bytes: usize,
 }
 
@@ -196,7 +196,7 @@ impl RequestQueue {
         Some(item)
     }
 
-    /// Returns the first request if it is a leader request.
+    /// Returns the first queued request if it is a [`LeaderRequest`].
     pub(crate) fn front_leader_request(&self) -> Option<&LeaderRequest> {
         match self.front() {
             Some(QueueItem::Leader(leader_request)) => Some(leader_request),
@@ -204,7 +204,7 @@ impl RequestQueue {
         }
     }
 
-    /// Pops the first request if it is a leader request that matches `predicate`.
+    /// Pops the first queued request if it is a [`LeaderRequest`] that matches `predicate`.
     pub(crate) fn pop_leader_request_if(
         &mut self,
         predicate: impl FnOnce(&LeaderRequest) -> bool,
@@ -233,13 +233,15 @@ impl RequestQueue {
         })
     }
 
-    /// Returns the unsent leader requests in order, up to and including the first barrier.
+    /// Returns the requests that can be sent to the leader now, in order.
     ///
-    /// Yields nothing while a barrier that has already been sent is outstanding.
+    /// These are the unsent requests up to and including the first barrier (a sync or
+    /// revalidation). Yields nothing while a previously sent barrier is outstanding.
     pub(crate) fn sendable_leader_requests(&mut self) -> impl Iterator<Item = &mut LeaderRequest> {
         let items = self.0.as_mut().map(|inner| &mut inner.items);
         let first = items.as_ref().map_or(0, |items| {
-            // Sent requests precede unsent ones, so searching from the back is short.
+            // Search from the back, which is fast because the few unsent requests are all at the
+            // end.
             let is_sent = |item: &QueueEntry| match &item.0 {
                 QueueItem::Leader(leader_request) => leader_request.is_sent,
                 _ => false,
@@ -266,8 +268,8 @@ impl RequestQueue {
         })
     }
 
-    /// Marks all leader requests as unsent after the leader is lost, so that they are sent to the
-    /// next one.
+    /// Marks every [`LeaderRequest`] as unsent after the leader is lost, so that it is sent again
+    /// to the next leader.
     pub(crate) fn mark_all_unsent(&mut self) {
         let items = self.0.iter_mut().flat_map(|inner| &mut inner.items);
         for item in items {
@@ -301,14 +303,14 @@ pub(crate) struct Conn {
     pub(crate) last_zxid_seen: Zxid,
     /// Whether the client sent requests without waiting for the connect response.
     pub(crate) is_pipelined: bool,
-    /// Whether this connection's writes must be rejected because they may predate a newer
-    /// connection of the same session.
+    /// Whether this connection's writes must be rejected, because the client may have sent them
+    /// before it moved the session to a newer connection.
     pub(crate) may_be_stale: bool,
     /// Whether the connect request included the `readOnly` byte, in which case the response
     /// includes it too.
     pub(crate) wants_read_only: bool,
-    /// The client's IP identity and any identities it added with auth packets. Connections from one
-    /// address share the list until they add to it.
+    /// The client's IP identity and any identities that it added with auth packets. Connections
+    /// from the same address share one list until they add an identity.
     pub(crate) ids: Arc<[Id]>,
     pub(crate) queue: RequestQueue,
     /// Whether a queued reply will close the connection. If so, later requests are ignored.

@@ -1,9 +1,9 @@
 //! Turns tree changes into watch events and delivers them to the watchers that may read the node.
 //!
-//! An event with many receivers is queued as a [`Notification`] and delivered in batches. Before a
-//! connection is sent anything else or registers a watch, its pending notifications are flushed
-//! ([`Replica::flush_notifications`]), so a client never sees a change before the corresponding
-//! event.
+//! An event with many receivers is queued as a [`Notification`] and delivered in batches.
+//! [`Replica::flush_notifications`] delivers a connection's pending notifications before the server
+//! sends it anything else or registers a watch for it. A client therefore never sees a change
+//! before the corresponding event.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ struct Notification {
     path: Box<str>,
     acl: Arc<[Acl]>,
     frame: BytesMut,
-    /// Sorted by connection id.
+    /// The receivers of the event, sorted by connection id.
     receivers: Vec<EventReceiver>,
     /// The number of receivers processed so far.
     delivered: usize,
@@ -55,7 +55,8 @@ impl Notification {
 #[derive(Debug, Clone, Copy)]
 struct Event<'a> {
     path: &'a str,
-    /// The node's ACL, or `None` for a missed event, whose ACL the caller has already checked.
+    /// The node's ACL. `None` for an event that the client missed while disconnected, because the
+    /// caller has already checked the ACL.
     acl: Option<&'a [Acl]>,
     frame: &'a [u8],
 }
@@ -196,7 +197,8 @@ impl Replica {
         true
     }
 
-    /// Delivers all of a connection's pending notifications ahead of the other receivers.
+    /// Immediately delivers all of a connection's pending notifications, without waiting for the
+    /// other receivers.
     ///
     /// Must be called before sending the connection anything else or registering its watches.
     pub(crate) fn flush_notifications(&mut self, conn: ConnId) {
@@ -244,8 +246,8 @@ impl Replica {
             state.event_bytes = 0;
         }
         state.out.extend_from_slice(event.frame);
-        // Missed events do not count toward the limit, because the size of the setWatches request
-        // already bounds them.
+        // Events replayed by setWatches do not count toward the slow-client limit. Their total size
+        // is already bounded by the size of the request.
         if event.acl.is_some() {
             state.event_bytes += size;
         }

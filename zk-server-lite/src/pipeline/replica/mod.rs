@@ -30,11 +30,12 @@ use conn::{CloseReason, Conn, IpIdentityCache};
 use events::Notifications;
 use moves::SessionMoves;
 
-/// The maximum reply bytes that a connection may have outstanding before the server stops accepting
-/// its requests.
+/// The maximum total size of a connection's outstanding replies. Once it is reached, the server
+/// stops accepting the connection's requests.
 const MAX_WINDOW_BYTES: usize = 4 << 20;
 
-/// One server's copy of the data and its clients. See the [module documentation](self).
+/// One server's copy of the data tree and the state of its client connections. See the [module
+/// documentation](self).
 #[derive(Debug)]
 pub(crate) struct Replica {
     config: Arc<EngineConfig>,
@@ -43,7 +44,8 @@ pub(crate) struct Replica {
     pub(crate) sessions: BTreeMap<SessionId, i32>,
     pub(crate) session_ids: SessionIdGenerator,
     pub(crate) watches: WatchManager,
-    /// Boxed because a `BTreeMap` allocates room for up to twice as many entries as it holds.
+    /// The client connections. They are boxed to save memory, because a `BTreeMap` allocates room
+    /// for up to twice as many entries as it holds.
     pub(crate) conns: BTreeMap<ConnId, Box<Conn>>,
     ip_identities: IpIdentityCache,
     /// The connection that each session is attached to.
@@ -132,10 +134,9 @@ impl Replica {
         self.set_pause_reason(conn, None);
     }
 
-    /// Appends to `into` the connections that have needed the driver's attention since the last
-    /// call.
+    /// Appends to `into` the connections that have become dirty since the last call.
     ///
-    /// These have new output, must be closed, or must pause or resume reading.
+    /// A connection is dirty if it has new output, must be closed, or must pause or resume reading.
     pub(crate) fn take_dirty(&mut self, into: &mut Vec<ConnId>) {
         for conn in &self.dirty {
             if let Some(conn) = self.conns.get_mut(conn) {
@@ -171,7 +172,8 @@ impl Replica {
         self.mark_dirty(conn);
     }
 
-    /// Closes the connection of a session that is attaching to a newer one, and drops its requests.
+    /// Closes a session's current connection and drops its queued requests, because the session is
+    /// moving to a new connection.
     pub(crate) fn fence(&mut self, session: SessionId) {
         if let Some(old_conn) = self.session_conns.get(&session).copied() {
             self.close(old_conn, CloseReason::SessionMoved);
@@ -205,7 +207,7 @@ impl Replica {
         }
     }
 
-    /// Records why reading from a connection is paused, or that it no longer is.
+    /// Records why reading from a connection is paused. `None` marks the connection as not paused.
     pub(crate) fn set_pause_reason(&mut self, conn: ConnId, reason: Option<PauseReason>) {
         for (set, set_reason) in [
             (&mut self.paused_by_load, PauseReason::ServerOverloaded),
@@ -220,7 +222,8 @@ impl Replica {
         }
     }
 
-    /// Returns the maximum reply bytes that a connection may have outstanding.
+    /// Returns the size of a connection's reply window, which limits the total size of its
+    /// outstanding replies.
     ///
     /// The result is at least 1, because a window of 0 would never admit a request.
     pub(crate) fn window_bytes(&self) -> usize {

@@ -1,8 +1,8 @@
 //! Tracks each session's reconnects (moves) as recorded in the transaction log.
 //!
-//! Handshakes carry no sequence number, so a delayed one looks like the newest. Its `lastZxidSeen`
-//! is the only evidence of its age: if that predates the session's previous reconnect, the client
-//! may have abandoned the handshake before that reconnect.
+//! Handshakes carry no sequence number, so a delayed handshake looks like the newest one. The only
+//! evidence of its age is `lastZxidSeen`. If that zxid is older than the session's previous
+//! reconnect, the handshake may be a leftover from an attempt that the client abandoned.
 
 use std::collections::BTreeMap;
 
@@ -15,24 +15,27 @@ pub(crate) const SESSION_MOVE_CXID: Xid = Xid::NOTIFICATION;
 /// The last two moves of each session that has reconnected.
 #[derive(Debug, Default)]
 pub(crate) struct SessionMoves {
-    /// The epoch of this member's latest role, if that epoch's leader supports our extensions and
-    /// so logs moves. In other epochs, any transaction of a session may have come from a new
-    /// connection.
+    /// The epoch that this member last joined, or `None` if that epoch's leader does not log
+    /// session moves.
+    ///
+    /// Only leaders with the `zk-zab` protocol extensions log moves. In any other epoch, each
+    /// transaction of a session may have come from a new connection.
     pub(crate) logged_epoch: Option<u32>,
-    /// Moves up to this zxid are unknown, because the state came from a snapshot or from disk.
+    /// The zxid at which the state was loaded from a snapshot or from disk. Moves up to this zxid
+    /// are unknown.
     floor: Zxid,
     latest: BTreeMap<SessionId, [Zxid; 2]>,
 }
 
 impl SessionMoves {
-    /// Records that a session moved at `zxid`, or may have.
+    /// Records a move, or a possible move, of `session` at `zxid`.
     pub(crate) fn record(&mut self, session: SessionId, zxid: Zxid) {
         let moves = self.latest.entry(session).or_default();
         *moves = [moves[1], zxid];
     }
 
-    /// Returns the lowest `lastZxidSeen` that proves a completing handshake to be the session's
-    /// newest.
+    /// Returns the lowest `lastZxidSeen` that the current handshake must carry to be trusted as the
+    /// session's newest.
     pub(crate) fn min_zxid_seen(&self, session: SessionId) -> Zxid {
         let [previous, last] = self.latest.get(&session).copied().unwrap_or_default();
         // If moves are logged, the last move belongs to this handshake, so use the one before it.
@@ -43,7 +46,8 @@ impl SessionMoves {
         self.latest.remove(&session);
     }
 
-    /// Forgets all moves after the state was loaded up to `last_zxid`.
+    /// Forgets all recorded moves. Called after loading a state whose last transaction is
+    /// `last_zxid`.
     pub(crate) fn reset(&mut self, last_zxid: Zxid) {
         self.floor = last_zxid;
         self.latest.clear();

@@ -148,7 +148,8 @@ impl Replica {
                 let request: PathRequest<'_> = decode_body(reader)?;
                 let (path, id) = self.find_readable(conn, &request.path)?;
                 let descendants = self.tree.descendants(id);
-                // For the empty path, Apache ZooKeeper also counts the root, under its alias `/`.
+                // For the empty path, Apache ZooKeeper's count includes the root itself, which it
+                // also stores under the name `/`.
                 let total = if path.is_empty() {
                     descendants + 1
                 } else {
@@ -263,7 +264,8 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// Sends a reply that `body` encodes from the tree directly into the connection's output.
+    /// Sends a reply whose body is written by the `body` closure, directly from the tree into the
+    /// connection's output.
     ///
     /// Fails and writes nothing if the reply would exceed `max_len` bytes.
     fn reply_from_tree(
@@ -306,8 +308,8 @@ impl Replica {
             if request.ops.iter().any(MultiOp::is_read) {
                 return Err(ErrorCode::MARSHALLING_ERROR);
             }
-            // It can decode a list of only writes, and then replies with this error followed by an
-            // empty result list.
+            // If the list contains only writes, Apache ZooKeeper decodes it and replies with
+            // `MarshallingError` followed by an empty result list.
             let header = ReplyHeader {
                 err: ErrorCode::MARSHALLING_ERROR,
                 ..ok
@@ -328,8 +330,8 @@ impl Replica {
                 return Err(ErrorCode::MARSHALLING_ERROR);
             }
         }
-        // Clients can issue these reads separately, so a multiRead gets no more buffer space than
-        // separate reads would.
+        // Limit the reply to the buffer space that the same reads would get as separate requests. A
+        // client that needs more can send them separately.
         let max_len = self.window_bytes().max(self.config.max_txn_bytes);
         self.reply_from_tree(conn, ok, max_len, |tree, writer| {
             for (op, node) in results {
@@ -359,8 +361,8 @@ impl Replica {
     }
 }
 
-/// The encoded size of a failed multi result, which also covers a result header or the end-of-list
-/// marker.
+/// The encoded size of an error result in a multi reply. It is also an upper bound on the size of a
+/// result header and of the end-of-list marker.
 const MULTI_HEADER_LEN: usize = 13;
 /// The encoded size of a `Stat`.
 const STAT_LEN: usize = 68;

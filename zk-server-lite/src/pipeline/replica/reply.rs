@@ -22,7 +22,7 @@ const MAX_IDENTITIES: usize = 128;
 const MAX_IDENTITY_BYTES: usize = 64 << 10;
 
 impl Replica {
-    /// Sends a reply, or queues it if earlier requests are still waiting for theirs.
+    /// Sends a reply, or queues it if earlier requests have not been replied to yet.
     pub(crate) fn reply_in_order(&mut self, conn: ConnId, reply: ImmediateReply) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
@@ -50,8 +50,8 @@ impl Replica {
 
     /// Handles an auth packet.
     ///
-    /// The identity takes effect immediately, but the reply is sent in order, and so never before
-    /// the connect response.
+    /// The identity takes effect immediately. The reply is sent in request order, so it never
+    /// precedes the connect response.
     pub(crate) fn handle_auth(&mut self, conn: ConnId, xid: Xid, reader: &mut Reader<'_>) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;

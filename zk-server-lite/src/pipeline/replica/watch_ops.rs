@@ -18,7 +18,8 @@ use crate::tree::watches::{TableKind, WatchModes};
 impl Replica {
     /// Adds a persistent watch.
     ///
-    /// The node need not exist. Its ACL is not checked here, but for each event on delivery.
+    /// The node does not have to exist. Its ACL is checked when each event is delivered, not when
+    /// the watch is added.
     pub(crate) fn add_watch(
         &mut self,
         conn: ConnId,
@@ -129,7 +130,8 @@ impl Replica {
         true
     }
 
-    /// Registers the next batch of watches. After the last one, sends the reply and returns `true`.
+    /// Registers the next batch of watches. If it is the last batch, sends the reply and returns
+    /// `true`.
     ///
     /// If a node has changed since the client's last seen zxid, its one-shot watch fires
     /// immediately instead of being registered. Persistent watches are not notified of missed
@@ -153,7 +155,8 @@ impl Replica {
             if let Some(path) = path.as_str() {
                 self.register_path(conn, list, path, pending.relative_zxid);
             }
-            // Each path may require checking a long ACL.
+            // End the batch early if the budget is spent, since each path may require checking a
+            // long ACL.
             if budget.is_spent(self.work) {
                 break;
             }
@@ -183,9 +186,9 @@ impl Replica {
         let Some(event) = missed else {
             return self.watches.add(conn, table, path, WatchModes::STANDARD);
         };
-        // As with a live event, the watch is consumed even if the client is not allowed to see the
-        // event (CVE-2026-59739). A missing node has no ACL, and `exists` reveals its absence
-        // anyway.
+        // Send the event only if the client may read the node (CVE-2026-59739). The watch is
+        // consumed either way, as it is for a live event. A missing node needs no check: it has no
+        // ACL, and `exists` reveals its absence anyway.
         if found.is_none_or(|id| self.check_acl(conn, id, Perms::READ).is_ok()) {
             self.notify_missed(conn, event, path);
         }

@@ -18,8 +18,9 @@ use crate::pipeline::prep::PreparedTxn;
 use crate::pipeline::prep::outstanding::{OutstandingChanges, PendingTxn, PreparedOp};
 
 impl Replica {
-    /// Replies to the write at the front of a connection's queue after its transaction has been
-    /// applied.
+    /// Sends the reply to the write request at the front of a connection's queue.
+    ///
+    /// The request's transaction must already have been applied.
     pub(super) fn reply_to_write(
         &mut self,
         conn: ConnId,
@@ -38,7 +39,8 @@ impl Replica {
         };
         let is_multi = pending.header.op == OpCode::MULTI;
         let mut operations = prepared.operations.clone();
-        // Decoding is needed for closeSession and for transactions prepared by another member.
+        // A closeSession transaction, or any transaction prepared by another member, is only
+        // available in encoded form.
         let decoded = match operations.clone().next() {
             Some(PreparedOp::Encoded) => decode_txn(&pending.payload).ok().map(|(_, txn, _)| txn),
             _ => None,
@@ -48,7 +50,8 @@ impl Replica {
             (_, Some(Txn::Error(code))) => *code,
             _ => ErrorCode::OK,
         };
-        // A forwarded request has a cxid assigned by this member, so restore the client's xid.
+        // Reply with the client's original xid. If the request was forwarded to the leader, the
+        // transaction carries a different cxid, assigned by this member.
         let xid = state
             .queue
             .front_leader_request()
@@ -79,7 +82,7 @@ impl Replica {
                 Some(PreparedOp::SetData { .. } | PreparedOp::SetAcl { .. }) => {
                     StatResponse { stat }.encode(out);
                 }
-                // Replies to delete and closeSession have no body, and neither do errors.
+                // Error replies and replies to delete and closeSession have no body.
                 _ => {}
             }
         });
@@ -87,7 +90,8 @@ impl Replica {
     }
 }
 
-/// Encodes the reply body for an `op` request from its transaction and the resulting stats.
+/// Encodes the reply body for a request of type `op`, given its transaction and the resulting
+/// stats.
 fn put_reply_from_txn(txn: &Txn<'_>, op: OpCode, stats: &[Option<Stat>], out: &mut BytesMut) {
     let stat = stats.first().copied().flatten().unwrap_or_default();
     match txn {
@@ -96,7 +100,7 @@ fn put_reply_from_txn(txn: &Txn<'_>, op: OpCode, stats: &[Option<Stat>], out: &m
         _ => match created_path(txn) {
             Some(path) if op == OpCode::CREATE => PathResponse { path }.encode(out),
             Some(path) => CreateResponse { path, stat }.encode(out),
-            // Replies to delete and closeSession have no body, and neither do errors.
+            // Error replies and replies to delete and closeSession have no body.
             None => {}
         },
     }
@@ -111,7 +115,8 @@ fn put_multi_reply_from_txns(txns: &[Txn<'_>], stats: &[Option<Stat>], out: &mut
                 failed = true;
                 MultiResult::Error(*code)
             }
-            // The operations before the failed one are logged but not applied.
+            // In a failed multi, the operations that precede the failure are logged but never
+            // applied.
             _ if failed => MultiResult::Error(ErrorCode::OK),
             Txn::Create(create) => MultiResult::Create(create.path.clone()),
             Txn::SetData(_) => MultiResult::SetData(stat),

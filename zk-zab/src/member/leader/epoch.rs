@@ -38,7 +38,8 @@ impl Leader {
             return Ok(());
         }
         if self.stage > Stage::AwaitFollowerInfo && accepted_epoch > self.epoch {
-            // P6: this learner could never join our epoch, so step down and let a later one start.
+            // P6: this learner has accepted a later epoch and can never join ours. Step down so
+            // that a new epoch can start.
             return Err(
                 "FOLLOWERINFO or OBSERVERINFO reports an acceptedEpoch later than this leader's \
                  epoch",
@@ -60,7 +61,7 @@ impl Leader {
 
     pub(super) fn send_leader_info(&self, core: &mut Core, conn_id: QuorumConnId) {
         let epoch = Zxid::new(self.epoch, 0);
-        // P9: send the extension marker only to learners that sent it.
+        // P9: send the extension marker only if the learner sent one too.
         let has_extensions = self.learners[&conn_id].has_extensions;
         let extension = if has_extensions {
             EXTENSION_MARKER
@@ -98,7 +99,7 @@ impl Leader {
             .expect("`on_message` found the learner");
         // P2: a learner that had already accepted this epoch does not count toward the quorum.
         learner.counts_for_epoch = learner_summary.is_some() && last_zxid != Zxid(-1);
-        // H10: a repeated ACKEPOCH with zxid 0 is a request for a SNAP.
+        // H10: a learner that has already accepted this epoch requests a SNAP by reporting zxid 0.
         learner.wants_snapshot = learner_summary.is_none() && last_zxid == Zxid(0);
         learner.state = LearnerState::EpochAcked(last_zxid);
         if self.stage >= Stage::AwaitNewLeaderAck {
@@ -107,11 +108,11 @@ impl Leader {
         self.check_epoch_quorum_possible(core)
     }
 
-    /// Steps down if the epoch can no longer reach a quorum (P2).
+    /// Steps down if the new epoch can no longer be accepted by a quorum (P2).
     ///
-    /// This happens when a quorum has sent ACKEPOCH, but too many of those learners had already
-    /// accepted the epoch and too few replies are outstanding. They will all count toward a later
-    /// epoch.
+    /// A learner that had already accepted this epoch does not count toward its quorum. The leader
+    /// is stuck if a quorum has sent ACKEPOCH but too few of those replies count, even including
+    /// the replies still outstanding. In a later epoch, all of these learners will count.
     pub(super) fn check_epoch_quorum_possible(&self, core: &Core) -> Result<(), EndReason> {
         let has_acked_epoch =
             |learner: &LearnerHandler| matches!(learner.state, LearnerState::EpochAcked(_));

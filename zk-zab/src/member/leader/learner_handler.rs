@@ -31,7 +31,7 @@ pub(super) struct LearnerHandler {
     pub(super) last_pong_round: u64,
     next_pong_round: u64,
     pub(super) last_recv: Duration,
-    /// When the learner last sent an ACK or had no proposals to acknowledge.
+    /// The last time that the learner sent an ACK or had no proposals to acknowledge.
     pub(super) last_progress: Duration,
 }
 
@@ -40,11 +40,12 @@ pub(super) enum LearnerState {
     New,
     /// FOLLOWERINFO or OBSERVERINFO has arrived; LEADERINFO may already have been sent.
     Identified,
-    /// ACKEPOCH has arrived with this last zxid.
+    /// ACKEPOCH has arrived and reported this as the learner's last zxid.
     EpochAcked(Zxid),
     /// Waiting for a log chunk to be read from disk.
     ReadingLog(LogCursor),
-    /// Being sent a fuzzy snapshot that covers this zxid and possibly parts of later transactions.
+    /// The leader is sending a fuzzy snapshot, which includes everything up to this zxid and
+    /// possibly parts of later transactions.
     SendingSnapshot(Zxid),
     /// The history and NEWLEADER have been sent.
     AwaitNewLeaderAck,
@@ -57,7 +58,8 @@ pub(super) enum LearnerState {
 /// The progress of a learner that is being synced from the on-disk log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LogCursor {
-    /// The last zxid sent to the learner, or the one it reported if the sync has not started.
+    /// The last zxid sent to the learner. Until the sync starts, this is the zxid that the learner
+    /// reported in ACKEPOCH.
     pub(super) after: Zxid,
     /// Whether DIFF, TRUNC or SNAP has been sent.
     pub(super) sync_started: bool,
@@ -86,13 +88,16 @@ impl LearnerHandler {
     /// Marks the learner as serving. It will reply to every PING after `current_round`.
     pub(super) fn start_serving(&mut self, now: Duration, current_round: u64) {
         self.state = LearnerState::Serving;
-        // Restart the timeouts, since the learner may have been idle while a quorum synced.
+        // Restart the timeouts, since the learner may have been idle while the leader waited for a
+        // quorum to sync.
         self.last_recv = now;
         self.last_progress = now;
         self.next_pong_round = current_round + 1;
     }
 
-    /// Credits a PING reply to the oldest outstanding round, but never beyond `current_round`.
+    /// Records a PING reply for the oldest round that the learner has not replied to.
+    ///
+    /// The reply is ignored if the learner has already replied to `current_round`.
     pub(super) fn on_pong(&mut self, current_round: u64) {
         if self.next_pong_round <= current_round {
             self.last_pong_round = self.next_pong_round;

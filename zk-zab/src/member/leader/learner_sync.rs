@@ -1,8 +1,9 @@
 //! Learner synchronization from the in-memory history, the on-disk log or a snapshot.
 //!
-//! Sending the in-memory history and subscribing the learner to new proposals happen in one step,
-//! so no transaction is skipped or duplicated. Transactions that are only on disk are sent first,
-//! in chunks. That is safe because they are committed and cannot change.
+//! The leader sends the in-memory history and subscribes the learner to new proposals in one step,
+//! so no transaction is skipped or duplicated. Before that step, it sends any transactions that are
+//! only on disk, in chunks. These can safely be sent separately because they are committed and
+//! cannot change.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ impl Leader {
         );
     }
 
-    /// Returns the last zxid that a syncing learner is sent as committed.
+    /// Returns the zxid up to which transactions are sent to a syncing learner as committed.
     fn last_committed(&self, core: &Core) -> Zxid {
         match self.stage {
             Stage::Broadcasting => core.last_applied,
@@ -59,8 +60,9 @@ impl Leader {
             .get_mut(&conn_id)
             .expect("only connected learners are synced");
         if self.stage == Stage::Broadcasting && !core.is_voter(learner.id) {
-            // H2: observers receive no proposals, so wait for the outstanding ones to commit. They
-            // may include requests that the observer forwarded on its previous connection.
+            // H2: observers receive no proposals, so delay the sync until the outstanding proposals
+            // commit. They may include requests that the observer forwarded on its previous
+            // connection.
             let proposed = learner.sync_after_commit;
             let proposed = proposed.unwrap_or_else(|| core.history.last_zxid());
             learner.sync_after_commit = Some(proposed);
@@ -122,11 +124,12 @@ impl Leader {
         true
     }
 
-    /// Rebuilds the data tree from the whole log if a snapshot of it could lose acknowledged data.
+    /// Rebuilds the data tree from the whole log if the tree lacks transactions that the learner
+    /// may have acknowledged.
     ///
-    /// H16: installing the snapshot discards any transactions that the learner has acknowledged but
-    /// the tree lacks. If the learner crashed before receiving them again, the ensemble could lose
-    /// them permanently.
+    /// H16: otherwise the learner would discard those transactions when it installs a snapshot of
+    /// the tree. If it then crashed before receiving them again, the ensemble could lose them
+    /// permanently.
     fn rebuild_tree_if_stale(&mut self, core: &mut Core, conn_id: QuorumConnId) {
         let learner = &self.learners[&conn_id];
         let may_have_acked = match learner.state {
@@ -150,8 +153,8 @@ impl Leader {
     /// Sends SNAP and starts streaming a fuzzy snapshot (H7).
     fn send_snapshot(&mut self, core: &mut Core, conn_id: QuorumConnId) {
         self.rebuild_tree_if_stale(core, conn_id);
-        // Label the snapshot with the zxid just before the next transaction, so that it ranks later
-        // than anything else the learner may have.
+        // Label the snapshot with the zxid just before the next transaction, so that the learner
+        // treats it as newer than any data it already has.
         let last = match core.history.after(core.last_applied).next() {
             Some(next) => Zxid(next.zxid.0 - 1),
             None if self.stage == Stage::Broadcasting => {
@@ -185,7 +188,8 @@ impl Leader {
         }
     }
 
-    /// Sends the transactions committed during the snapshot, reading from disk if necessary.
+    /// Sends the transactions that were committed during the snapshot transfer, reading them from
+    /// disk if necessary.
     pub(in super::super) fn on_snapshot_sent(&mut self, core: &mut Core, conn_id: QuorumConnId) {
         if let Some(learner) = self.learners.get(&conn_id)
             && let LearnerState::SendingSnapshot(after) = learner.state
@@ -247,8 +251,8 @@ impl Leader {
         if let Some(((mode, from), chunk)) = plan
             && is_usable(mode)
         {
-            // Send only the part that precedes the in-memory history. Possibly uncommitted
-            // transactions are always in memory, and `finish_sync` sends those.
+            // Send only the transactions that precede the in-memory history. Any transaction that
+            // may be uncommitted is still in memory, and is sent by `finish_sync`.
             let base_zxid = core.history.base_zxid();
             let txns = chunk.after(from).take_while(|txn| txn.zxid <= base_zxid);
             let txns: Vec<_> = txns.cloned().collect();
@@ -265,7 +269,8 @@ impl Leader {
             }
         }
         if sync_started {
-            // It is too late to switch to SNAP on this connection, so send one after a reconnect.
+            // It is too late to switch to SNAP on this connection, so send a SNAP when the learner
+            // reconnects.
             self.schedule_resync(conn_id, PendingResync::Snapshot);
             self.disconnect(
                 core,
@@ -291,7 +296,8 @@ impl Leader {
         let is_voter = core.is_voter(learner.id);
         let txns: Vec<_> = core.history.after(after).cloned().collect();
         for txn in txns {
-            // H2: send committed transactions first, then outstanding proposals to voters only.
+            // H2: send the committed transactions first. Then send the outstanding proposals,
+            // unless the learner is an observer.
             if txn.zxid <= committed {
                 send_committed_txn(core, conn_id, txn);
             } else if is_voter {

@@ -24,7 +24,7 @@ use outbox::PendingSync;
 use requests::PendingRequest;
 use resync::PendingResync;
 
-/// The interval between PINGs, unless half of `tickTime` is shorter.
+/// The maximum interval between PINGs. Half of `tickTime` is used instead if that is shorter.
 const MAX_PING_INTERVAL: Duration = Duration::from_millis(300);
 
 #[derive(Debug)]
@@ -38,21 +38,22 @@ pub(super) struct Leader {
     /// When to step down if broadcasting has not started yet.
     deadline: Duration,
     next_ping: Duration,
-    /// The requests and syncs that have not been assigned a position in the history yet.
+    /// The client requests and syncs that have not been ordered relative to the proposals yet.
     pending_requests: VecDeque<PendingRequest>,
-    /// The syncs from local clients that have a position and are waiting to complete.
+    /// The syncs from local clients that have been ordered and are waiting for commits or PING
+    /// replies.
     local_syncs: VecDeque<PendingSync>,
-    /// The latest round of PINGs sent.
+    /// The number of the most recent round of PINGs sent.
     ping_round: u64,
-    /// The latest round that a quorum has replied to.
+    /// The latest PING round that a quorum has replied to.
     confirmed_round: u64,
-    /// The round that the most recent sync is waiting for.
+    /// The PING round that the most recent sync is waiting for.
     required_round: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// Collecting the accepted epochs of a quorum.
+    /// Waiting for a quorum to report their accepted epochs in FOLLOWERINFO.
     AwaitFollowerInfo,
     /// Writing the new epoch to `acceptedEpoch` before proposing it.
     PersistAcceptedEpoch,
@@ -131,7 +132,8 @@ impl Leader {
 
     fn disconnect(&mut self, core: &mut Core, conn_id: QuorumConnId, reason: &str) {
         if let Some(learner) = self.learners.remove(&conn_id) {
-            // Anything can open a connection, so only identified learners are worth a log line.
+            // Any process can connect to the quorum port, so log only learners that have identified
+            // themselves.
             if let Some(learner_sid) = learner.id {
                 tracing::warn!(
                     sid = core.my_id.0,
@@ -167,7 +169,7 @@ impl Leader {
 
     /// Returns whether the leader and the learners matching `predicate` form a quorum.
     ///
-    /// P5: observers never count.
+    /// P5: observers never count toward a quorum.
     fn has_quorum(&self, core: &Core, predicate: impl Fn(&LearnerHandler) -> bool) -> bool {
         core.quorum
             .is_quorum(|id| id == core.my_id || self.learner_matches(id, &predicate))
@@ -201,7 +203,7 @@ impl Leader {
             {
                 return self.on_ack_epoch(core, conn_id, last_zxid, epoch);
             }
-            // H14: only the ACK of NEWLEADER completes the sync, whatever is acknowledged first.
+            // H14: only the ACK of NEWLEADER completes the sync, even if other ACKs arrive first.
             (QuorumMessage::Ack(zxid), LearnerState::AwaitNewLeaderAck)
                 if zxid == Zxid::new(self.epoch, 0) =>
             {
@@ -217,7 +219,8 @@ impl Leader {
                 self.send_up_to_date(core, now, conn_id);
             }
             (QuorumMessage::Ack(zxid), state) if state >= LearnerState::AwaitNewLeaderAck => {
-                // B3: logs have no gaps, so an ACK is cumulative. Clamp it to the last proposal.
+                // B3: logs have no gaps, so an ACK also covers all earlier proposals. Clamp its
+                // zxid to the last proposal.
                 learner.last_acked = learner.last_acked.max(zxid.min(core.history.last_zxid()));
                 learner.last_progress = now;
             }
@@ -258,7 +261,8 @@ impl Leader {
                     if self
                         .has_quorum(core, |learner| learner.state >= LearnerState::Identified) =>
                 {
-                    // P1: the new epoch is one more than the highest that the quorum has accepted.
+                    // P1: the new epoch is one more than the highest epoch that any member of the
+                    // quorum has accepted.
                     let accepted_epochs =
                         self.learners.values().map(|learner| learner.accepted_epoch);
                     let max_accepted = accepted_epochs.chain([durable.accepted_epoch]).max();
@@ -272,7 +276,8 @@ impl Leader {
                         self.send_leader_info(core, conn_id);
                     }
                 }
-                // P2: the epoch starts once a quorum has accepted it for the first time.
+                // P2: the epoch is established once a quorum has accepted it. Learners that had
+                // accepted it on an earlier connection do not count.
                 Stage::AwaitAckEpoch
                     if self.has_quorum(core, |learner| learner.counts_for_epoch) =>
                 {
@@ -287,7 +292,8 @@ impl Leader {
                 Stage::AwaitNewLeaderAck
                     if self.has_quorum(core, |learner| learner.state >= LearnerState::Synced) =>
                 {
-                    // H1: a quorum now has the leader's entire log, which commits all of it.
+                    // H1: a quorum now has the leader's entire log, so every transaction in the log
+                    // is committed.
                     core.deliver(core.history.last_zxid());
                     self.stage = Stage::Broadcasting;
                     self.next_ping = now;
@@ -344,7 +350,8 @@ impl Leader {
         core.deliver(last);
     }
 
-    /// Returns the next zxid, or `None` if not broadcasting or the counter is exhausted.
+    /// Returns the next zxid, or `None` if the leader is not broadcasting yet or the zxid counter
+    /// is exhausted.
     pub(super) fn next_zxid(&self, core: &Core) -> Option<Zxid> {
         if self.stage != Stage::Broadcasting {
             return None;
@@ -383,7 +390,8 @@ impl Leader {
         if now < self.next_ping {
             return Ok(());
         }
-        // B8: drop a follower that has proposals outstanding and sends no ACK for `syncLimit`.
+        // B8: disconnect a follower that has outstanding proposals but has sent no ACK within
+        // `syncLimit`.
         let last_zxid = core.history.last_zxid();
         for learner in self.learners.values_mut() {
             let must_ack = learner.state >= LearnerState::Synced && core.is_voter(learner.id);
@@ -419,7 +427,8 @@ impl Leader {
         }
         // B6: check periodically that the learners are alive.
         self.ping(core);
-        // Q5: report local clients' sessions too, just as learners do in their PING replies.
+        // Q5: report the active sessions of the leader's local clients, just as learners do in
+        // their PING replies.
         let touched = core.take_touched_sessions();
         if !touched.is_empty() {
             core.outputs.push_back(Output::Touched(touched));

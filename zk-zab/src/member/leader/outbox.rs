@@ -1,7 +1,7 @@
 //! The per-learner queue that orders commits and SYNC replies.
 //!
-//! An Apache ZooKeeper learner matches replies to client requests by order alone. If a SYNC
-//! overtakes the commit of an earlier write, or trails the commit of a later one, subsequent client
+//! An Apache ZooKeeper learner matches replies to client requests by order alone. If a SYNC arrives
+//! before the commit of an earlier write, or after the commit of a later write, subsequent client
 //! requests hang forever.
 
 use std::collections::VecDeque;
@@ -9,7 +9,8 @@ use std::collections::VecDeque;
 use zk_proto::Zxid;
 use zk_proto::quorum::QuorumMessage;
 
-/// A sync that has been assigned a position in the history.
+/// A client's sync request that has been ordered relative to the proposals and is waiting to
+/// complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PendingSync {
     /// The caller's token. Only meaningful for syncs from the leader's local clients.
@@ -52,7 +53,8 @@ impl Outbox {
 
     /// Returns the next packet to send, given the latest PING round that a quorum has replied to.
     pub(super) fn poll_message(&mut self, confirmed_round: u64) -> Option<QuorumMessage> {
-        // Q2: a sync follows all earlier commits and blocks later ones until it is confirmed.
+        // Q2: a SYNC reply is sent after all earlier commits. It blocks later commits until a
+        // quorum has replied to its PING round.
         if let Some(sync) = self.syncs.front()
             && sync.after <= self.last_sent_commit
         {
@@ -63,7 +65,8 @@ impl Outbox {
             return Some(QuorumMessage::Sync);
         }
         let (mut zxid, mut message) = self.commits.pop_front()?;
-        // B9: with extensions, coalesce consecutive COMMITs up to the next sync.
+        // B9: for a `zk-zab` learner, merge consecutive COMMITs into one, stopping at the next
+        // sync.
         while self.has_extensions
             && matches!(message, QuorumMessage::Commit(_))
             && self.syncs.front().is_none_or(|sync| sync.after > zxid)

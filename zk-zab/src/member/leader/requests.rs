@@ -1,9 +1,9 @@
 //! Ordering of client requests and syncs on the leader.
 //!
-//! Each request becomes one transaction, in arrival order, and syncs are sequenced between them. A
-//! sync completes once all earlier transactions are committed and a quorum has replied to PINGs
-//! sent after the sync arrived, which proves that this member was still the leader. All syncs
-//! waiting for the next round of PINGs share that round.
+//! Each request becomes one transaction, in arrival order, and each sync keeps its place among
+//! those transactions. A sync completes once all earlier transactions are committed and a quorum
+//! has replied to PINGs sent after the sync arrived. The replies prove that this member was still
+//! the leader. A single round of PINGs serves all the syncs that were waiting for it.
 
 use bytes::Bytes;
 use zk_proto::jute::{Decode, Reader};
@@ -15,7 +15,7 @@ use super::super::{ClientOp, Core, Output, QuorumConnId};
 use super::outbox::PendingSync;
 use super::{Leader, LearnerState};
 
-/// A request or sync that has not been assigned a position in the history yet.
+/// A client request or sync that has not been ordered relative to the proposals yet.
 #[derive(Debug)]
 pub(super) enum PendingRequest {
     /// A request that the caller has yet to propose as a transaction.
@@ -73,7 +73,7 @@ impl Leader {
         }
     }
 
-    /// Drops the pending requests of a closed connection, which no longer need a transaction (Q6).
+    /// Drops the pending requests from a closed connection. They will not be proposed (Q6).
     pub(super) fn drop_pending_requests(&mut self, core: &mut Core, conn_id: QuorumConnId) {
         self.pending_requests.retain(|pending| {
             let (PendingRequest::Request(from, ..) | PendingRequest::Sync(from, _)) = pending;
@@ -82,7 +82,8 @@ impl Leader {
         self.sequence_syncs(core);
     }
 
-    /// Positions the syncs at the head of the queue after the latest proposal.
+    /// Dequeues the syncs at the head of `pending_requests` and orders them after the latest
+    /// proposal.
     fn sequence_syncs(&mut self, core: &mut Core) {
         if !matches!(
             self.pending_requests.front(),
@@ -90,7 +91,8 @@ impl Leader {
         ) {
             return;
         }
-        // Q3: PINGs in flight do not count, since the replies may predate this sync.
+        // Q3: a sync needs a new round of PINGs, because replies to PINGs already in flight may
+        // have been sent before the sync arrived.
         if self.confirmed_round == self.ping_round {
             self.ping(core);
             self.required_round = self.ping_round;
@@ -113,7 +115,7 @@ impl Leader {
         }
     }
 
-    /// Starts a new round of PINGs. Serving learners reply to each one; the others never do.
+    /// Starts a new round of PINGs. Learners reply only once they are serving clients.
     pub(super) fn ping(&mut self, core: &mut Core) {
         self.ping_round += 1;
         let last_zxid = core.history.last_zxid();
@@ -134,7 +136,7 @@ impl Leader {
         }
         if self.confirmed_round == self.ping_round && self.required_round > self.ping_round {
             self.ping(core);
-            // A sole voter confirms the new round immediately.
+            // If the leader is the only voter, the new round is confirmed immediately.
             return self.flush_commits_and_syncs(core);
         }
         for (conn_id, learner) in &mut self.learners {

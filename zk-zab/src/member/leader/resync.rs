@@ -1,10 +1,12 @@
 //! Two-step resync of Apache ZooKeeper learners whose history has diverged from the leader's.
 //!
 //! An Apache learner keeps discarded transactions in its snapshots after a TRUNC, and in its log
-//! after a SNAP. They can reappear when it restarts or becomes leader. The leader therefore syncs
-//! it twice, on separate connections: first with TRUNC, then with SNAP. While the quorum depends on
-//! that learner, the resync is deferred and it takes part normally. `zk-zab` learners discard
-//! everything in one step and do not need this.
+//! after a SNAP. These transactions can reappear when the learner restarts or becomes leader. The
+//! leader therefore syncs such a learner twice, on separate connections: first with TRUNC, then
+//! with SNAP. While the quorum depends on the learner, the resync is deferred and the learner
+//! participates normally.
+//!
+//! `zk-zab` learners remove diverged transactions in one step and do not need a resync.
 
 use zk_proto::Zxid;
 use zk_proto::quorum::QuorumMessage;
@@ -65,7 +67,8 @@ impl Leader {
         );
     }
 
-    /// Returns whether a quorum has all committed transactions without counting this learner.
+    /// Returns whether the members other than this learner form a quorum that has all committed
+    /// transactions.
     pub(super) fn has_quorum_without(&self, core: &Core, conn_id: QuorumConnId) -> bool {
         let caught_up_sid = |(other, learner): (&QuorumConnId, &LearnerHandler)| {
             let is_other = *other != conn_id && learner.state == LearnerState::Serving;
