@@ -162,6 +162,27 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
         Request::Multi(MultiRequest {
             ops: vec![
                 MultiOp::Create(owned(create(&path_of("/in-multi"), b"m", open(), 0))),
+                // Cover every kind of create, because Apache 3.8.0 replays only some types in a
+                // multi.
+                MultiOp::Create2(owned(create(
+                    &path_of("/in-multi/create2"),
+                    b"m",
+                    open(),
+                    0,
+                ))),
+                MultiOp::CreateContainer(owned(create(
+                    &path_of("/in-multi/container"),
+                    b"m",
+                    open(),
+                    4,
+                ))),
+                MultiOp::CreateTtl(CreateTtlRequest {
+                    path: path_of("/in-multi/ttl").into(),
+                    data: Some(Bytes::from_static(b"m")),
+                    acl: Some(open()),
+                    flags: 5,
+                    ttl: 86_400_000,
+                }),
                 MultiOp::Create(owned(create(&path_of("/in-multi/below"), b"m", open(), 0))),
                 MultiOp::SetData(SetDataRequest {
                     path: path_of("/plain").into(),

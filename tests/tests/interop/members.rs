@@ -34,9 +34,19 @@ async fn check_mixed_ensemble_serves(kinds: &[Kind], observers: usize) {
         for watch in watches {
             with_timeout(watch).await;
         }
+        // `zk-client` sends a create in a multi as create2, which Apache 3.8.0 cannot replay as
+        // such.
+        let in_multi = format!("/multi-{index}");
+        let mut multi = client.multi();
+        let created = multi.create(&in_multi, "z").handle();
+        let results = multi.commit().await.unwrap();
+        if kinds.get(index) != Some(&Apache) {
+            assert!(results[created].stat.is_some());
+        }
         client.set_data(&path, "y").await.unwrap();
         for other in &clients {
             other.sync(&path).await.unwrap();
+            assert_eq!(other.get_data(&in_multi).await.unwrap().data, "z");
             let node = other.get_data(&path).await.unwrap();
             assert_eq!((&node.data[..], node.stat.version), (&b"y"[..], 1));
             assert_eq!(node.stat.ephemeral_owner, client.session_id());

@@ -103,7 +103,10 @@ impl Prep {
                 create(OpCode::CREATE_CONTAINER, request, -1)
             }
             MultiOp::Create(request) => create(OpCode::CREATE, request, -1),
-            MultiOp::Create2(request) => create(OpCode::CREATE2, request, -1),
+            // Logged as a plain create, because Apache 3.8.0 silently stops applying a multi at a
+            // create2 (disk-formats, 3). The reply still has the `Stat`.
+            MultiOp::Create2(request) => create(OpCode::CREATE2, request, -1)
+                .map(|(_, operation)| (OpCode::CREATE, operation)),
             MultiOp::CreateContainer(request) => create(OpCode::CREATE_CONTAINER, request, -1),
             MultiOp::CreateTtl(request) => {
                 let (request, ttl) = split_ttl(request);

@@ -3,15 +3,16 @@
 //! The server that prepared a transaction builds the reply from the prepared operations. Any other
 //! member builds it from the decoded transaction.
 
-use bytes::BytesMut;
-use zk_proto::jute::{Encode, Ustring};
+use bytes::{Bytes, BytesMut};
+use zk_proto::jute::{Encode, Reader, Ustring};
 use zk_proto::session::{
-    CreateResponse, MultiResult, PathResponse, ReplyHeader, StatResponse, put_multi_end,
+    CreateResponse, MultiOp, MultiResult, PathResponse, ReplyHeader, StatResponse, put_multi_end,
 };
 use zk_proto::txn::{Txn, decode_txn};
 use zk_proto::{ErrorCode, OpCode, Stat};
 
 use super::Replica;
+use super::conn::LeaderRequestKind;
 use super::reply::append_reply;
 use crate::pipeline::ConnId;
 use crate::pipeline::prep::PreparedTxn;
@@ -61,10 +62,18 @@ impl Replica {
             zxid: pending.header.zxid,
             err,
         };
+        let request_body = match state
+            .queue
+            .front_leader_request()
+            .map(|request| &request.kind)
+        {
+            Some(LeaderRequestKind::Forward(request)) if is_multi => request.body.clone(),
+            _ => Bytes::new(),
+        };
         let counts = (&mut self.counters, &mut self.work);
         append_reply(state, counts, header, |out| {
             if let Some(txn) = &decoded {
-                return put_reply_from_txn(txn, op, stats, out);
+                return put_reply_from_txn(txn, op, &request_body, stats, out);
             }
             if is_multi {
                 return put_multi_reply(operations, prepared.changes, stats, out);
@@ -92,10 +101,16 @@ impl Replica {
 
 /// Encodes the reply body for a request of type `op`, given its transaction and the resulting
 /// stats.
-fn put_reply_from_txn(txn: &Txn<'_>, op: OpCode, stats: &[Option<Stat>], out: &mut BytesMut) {
+fn put_reply_from_txn(
+    txn: &Txn<'_>,
+    op: OpCode,
+    request_body: &Bytes,
+    stats: &[Option<Stat>],
+    out: &mut BytesMut,
+) {
     let stat = stats.first().copied().flatten().unwrap_or_default();
     match txn {
-        Txn::Multi(txns) => put_multi_reply_from_txns(txns, stats, out),
+        Txn::Multi(txns) => put_multi_reply_from_txns(txns, request_body, stats, out),
         Txn::SetData(_) | Txn::SetAcl(_) | Txn::Reconfig(_) => StatResponse { stat }.encode(out),
         _ => match created_path(txn) {
             Some(path) if op == OpCode::CREATE => PathResponse { path }.encode(out),
@@ -106,19 +121,27 @@ fn put_reply_from_txn(txn: &Txn<'_>, op: OpCode, stats: &[Option<Stat>], out: &m
     }
 }
 
-fn put_multi_reply_from_txns(txns: &[Txn<'_>], stats: &[Option<Stat>], out: &mut BytesMut) {
-    let mut failed = txns.iter().any(|txn| matches!(txn, Txn::Error(_)));
+fn put_multi_reply_from_txns(
+    txns: &[Txn<'_>],
+    request_body: &Bytes,
+    stats: &[Option<Stat>],
+    out: &mut BytesMut,
+) {
+    let mut request = Reader::new(request_body, "MultiRequest");
+    let failed = txns.iter().any(|txn| matches!(txn, Txn::Error(_)));
     for (index, txn) in txns.iter().enumerate() {
         let stat = stats.get(index).copied().flatten().unwrap_or_default();
+        // A create2 is logged as a create, so only the request shows whether it needs a `Stat`.
+        let wants_stat = matches!(
+            MultiOp::decode_next(&mut request),
+            Ok(Some(MultiOp::Create2(_)))
+        );
         let result = match txn {
-            Txn::Error(code) => {
-                failed = true;
-                MultiResult::Error(*code)
-            }
+            Txn::Error(code) => MultiResult::Error(*code),
             // In a failed multi, the operations that precede the failure are logged but never
             // applied.
             _ if failed => MultiResult::Error(ErrorCode::OK),
-            Txn::Create(create) => MultiResult::Create(create.path.clone()),
+            Txn::Create(create) if !wants_stat => MultiResult::Create(create.path.clone()),
             Txn::SetData(_) => MultiResult::SetData(stat),
             Txn::Check(_) => MultiResult::Check,
             _ => match created_path(txn) {
