@@ -43,7 +43,7 @@ impl ElectionConn {
                 result = read_loop(peer_id, read_half, &inbox) => result,
                 result = write_loop(write_half, outgoing_rx) => result,
             };
-            tracing::debug!(sid = peer_id.0, ?result, "election connection closed");
+            tracing::debug!(peer_sid = peer_id.0, ?result, "election connection closed");
             on_closed();
         });
         Self {
@@ -80,7 +80,7 @@ async fn read_loop(
                 // release that uses an unknown format.
                 Err(error) => {
                     tracing::debug!(
-                        sid = peer_id.0,
+                        peer_sid = peer_id.0,
                         %error,
                         "ignoring malformed election notification"
                     )

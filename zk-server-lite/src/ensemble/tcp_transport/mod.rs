@@ -342,7 +342,7 @@ impl EventLoop {
                 if let Err(error) = &stream
                     && self.should_log("peer connect failure")
                 {
-                    tracing::warn!(sid = to.0, %error, "failed to connect to peer; retrying");
+                    tracing::warn!(peer_sid = to.0, %error, "failed to connect to peer; retrying");
                 }
                 let conn_id = stream
                     .ok()
@@ -403,8 +403,8 @@ impl EventLoop {
                 }
                 ConnectionAction::ConnectivityChanged(member, is_up) => {
                     match is_up {
-                        true => tracing::info!(sid = member.0, "connected to peer"),
-                        false => tracing::info!(sid = member.0, "disconnected from peer"),
+                        true => tracing::info!(peer_sid = member.0, "connected to peer"),
+                        false => tracing::info!(peer_sid = member.0, "disconnected from peer"),
                     }
                     let event = PeerEvent::ElectionConnectionChanged(member, is_up);
                     self.inbox.push(Incoming::Event(event));
@@ -515,7 +515,7 @@ impl EventLoop {
             };
             if let Err(error) = &stream {
                 tracing::debug!(
-                    sid = to.0,
+                    peer_sid = to.0,
                     %error,
                     "failed to connect to the leader's quorum port"
                 );

@@ -124,7 +124,16 @@ impl Leader {
         core: &mut Core,
         conn_id: QuorumConnId,
     ) -> Result<(), EndReason> {
-        if self.learners.remove(&conn_id).is_some() {
+        if let Some(learner) = self.learners.remove(&conn_id) {
+            if let Some(learner_sid) = learner.id {
+                tracing::info!(
+                    sid = core.my_id.0,
+                    learner_sid = learner_sid.0,
+                    epoch = self.epoch,
+                    zxid = %learner.last_acked,
+                    "connection to learner was lost"
+                );
+            }
             self.drop_pending_requests(core, conn_id);
         }
         self.check_epoch_quorum_possible(core)
