@@ -332,13 +332,18 @@ fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
 
 /// Parses a duration such as `500ms`, `5s`, `1m30s` or `30d`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text)
-        .map_err(|_| "expected a duration such as 500ms, 5s or 2m".to_owned())?;
-    // Anything longer could overflow when added to an `Instant`.
-    match u64::try_from(duration.as_millis()) {
-        Ok(_) => Ok(duration),
-        Err(_) => Err("the duration is too long".to_owned()),
-    }
+    // humantime reads `M` as months, and panics on some sums of very long numbers.
+    let is_plausible = !text.contains('M') && text.len() <= 20;
+    let duration = is_plausible
+        .then(|| humantime::parse_duration(text).ok())
+        .flatten();
+    // Whole milliseconds are what servers take, and a `u64` of them can be added to an `Instant`.
+    duration
+        .filter(|duration| {
+            u64::try_from(duration.as_millis())
+                .is_ok_and(|ms| Duration::from_millis(ms) == *duration)
+        })
+        .ok_or_else(|| "expected a duration such as 500ms, 5s or 2m".to_owned())
 }
 
 #[cfg(test)]
@@ -368,6 +373,9 @@ mod tests {
             "s",
             "-5s",
             "5x",
+            "1M",
+            "500us",
+            "18446744073709551615s1000ms",
             "99999999999999999999s",
             "9999999999999999999s",
             "9999999999999999999h",
