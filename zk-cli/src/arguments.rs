@@ -300,10 +300,10 @@ fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
             let reason = reason.join(" ");
             let reason = reason.strip_prefix("error: ").unwrap_or(&reason);
             let context = |kind| error.get(kind).map(ToString::to_string);
-            // The third word of "Usage: zk lock …" is the subcommand.
+            // The usage line names the subcommand, after the program name except in the shell.
             let usage = context(ContextKind::Usage).unwrap_or_default();
-            let command = usage.split_whitespace().nth(2);
-            let command = command.and_then(|name| definition.find_subcommand(name));
+            let mut words = usage.split_whitespace();
+            let command = words.find_map(|word| definition.find_subcommand(word));
             let suggestion = match error.kind() {
                 ErrorKind::InvalidSubcommand => context(ContextKind::InvalidSubcommand)
                     .map(|arg| suggestions::for_command(&arg, command.unwrap_or(definition))),

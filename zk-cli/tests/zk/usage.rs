@@ -152,3 +152,13 @@ fn first_documentation_example_works_on_fresh_server() {
     assert!(stdout.starts_with("reported\n/locks/report: "), "{stdout}");
     assert_eq!(fs::read(dir.join("config.toml")).unwrap(), b"a = 1\n");
 }
+
+#[test]
+fn shell_suggests_corrections_for_mistyped_options() {
+    let output = Fixture::start().zk_with_input(b"lock /a --timout 1s\n", &["shell"]);
+    assert!(
+        output.stderr.contains("did you mean `--timeout`?"),
+        "{}",
+        output.stderr
+    );
+}
