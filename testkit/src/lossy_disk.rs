@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn total_loss_undoes_all_writes() {
+    fn power_loss_can_undo_all_unsynced_writes() {
         let (file, changes) = overwritten_file();
         undo(file.as_file(), &changes, None).unwrap();
         assert_eq!(fs::read(file.path()).unwrap(), [1; 600]);

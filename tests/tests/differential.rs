@@ -69,7 +69,7 @@ fn run_on_both(
 
 #[test]
 #[ignore = "requires Apache ZooKeeper"]
-fn seeded_history_matches_apache_zookeeper() {
+fn random_operations_give_same_results_as_apache_zookeeper() {
     let (reference, version, discovered) = match Kind::from_env() {
         Kind::Apache39 => (
             Kind::Apache39,

@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn report_shows_that_goal_is_missed_even_with_raw_operations() {
+    fn report_shows_when_raw_operations_also_miss_the_goal() {
         let row = election_row(StepDown::CloseLatch, [50.0; 3], [100.0; 3]);
         assert_eq!(goal_cells(row), ["0.50", "0.30", "SHORT", "0.40", "SHORT"]);
     }

@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn measuring_returns_positive_values_and_removes_temp_files() {
+    fn measurements_are_positive_and_temp_files_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let limits = Limits::measure(dir.path(), Duration::from_millis(20)).unwrap();
         assert!(

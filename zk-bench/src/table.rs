@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_rounded_and_grouped_by_thousands() {
+    fn numbers_are_rounded_and_have_thousands_separators() {
         assert_eq!(number(1_234_567.8), "1,234,568");
         assert_eq!(number(123.4), "123");
         assert_eq!(number(1.234), "1.23");

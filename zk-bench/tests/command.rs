@@ -205,7 +205,7 @@ fn recipes_command_prints_one_result_per_input_line() {
 }
 
 #[test]
-fn locks_command_suggests_package_when_java_is_missing() {
+fn locks_command_suggests_installing_jdk_when_java_is_missing() {
     let output = Command::new(env!("CARGO_BIN_EXE_zk-bench"))
         .arg("locks")
         .env_remove("JAVA_HOME")

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digest_id_is_same_as_in_java() {
+    fn digest_id_matches_java_output() {
         // The superuser example from the ZooKeeper documentation.
         assert_eq!(
             digest_id("super", "test").id,

@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn error_predicates_match_only_their_own_code() {
+    fn each_error_predicate_matches_only_one_error_code() {
         for (code, expected) in [
             (ErrorCode::NO_NODE, [true, false, false]),
             (ErrorCode::NODE_EXISTS, [false, true, false]),

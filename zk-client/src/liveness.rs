@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fs_k3_read_is_retried_if_state_changed() {
+    fn fs_k3_read_consistent_retries_if_state_changes() {
         let session = SessionId(7);
         let connected = SessionState::Connected {
             session,
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn remaining_times_are_zero_without_session() {
+    fn healthy_for_and_safe_for_are_zero_without_session() {
         let liveness = Liveness::new(Instant::now());
         let zero = (Duration::ZERO, Duration::ZERO);
         assert_eq!((liveness.healthy_for(), liveness.safe_for()), zero);

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn root_is_added_to_outgoing_and_stripped_from_incoming_paths() {
+    fn paths_are_translated_between_view_and_server() {
         let view = View::from_chroot(zpath!("/given")).with_namespace(zpath!("/app/x"));
         assert_eq!(
             (view.root(), view.base().root()),

@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_can_be_split_joined_and_mapped_to_a_chroot() {
+    fn path_splitting_joining_and_chroot_conversion() {
         let path = zpath!("/a/b");
         assert_eq!(
             (path.parent(), path.name()),

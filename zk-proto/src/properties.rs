@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn multiline_property_has_number_of_its_first_line() {
+    fn multiline_property_reports_its_starting_line() {
         let lines: Vec<_> = parse("# c\na=1\\\n 2\n\nb=3")
             .unwrap()
             .iter()

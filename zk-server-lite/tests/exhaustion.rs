@@ -316,7 +316,7 @@ const CHILD_COUNT: usize = if cfg!(debug_assertions) {
 
 #[test]
 #[ignore = "slow: 100,000 nodes"]
-fn fs_m15_huge_child_list_is_complete_and_other_clients_are_served() {
+fn fs_m15_huge_get_children_returns_all_children_without_blocking_other_clients() {
     let _guard = serialize_tests();
     let server = start(allow_long_sessions);
     let address = server.addr().unwrap();

@@ -287,7 +287,7 @@ fn fs_d12_server_fails_to_start_if_data_dir_is_in_use() {
 }
 
 #[test]
-fn server_reports_line_and_exits_with_status_2_if_config_is_invalid() {
+fn server_reports_line_number_and_exits_with_status_2_if_config_is_invalid() {
     let dir = tempfile::tempdir().unwrap();
     let run = |extra_config: &str| {
         let (file, data) = (dir.path().join("zoo.cfg"), dir.path().display());
@@ -647,7 +647,7 @@ fn member_warns_if_min_session_timeout_is_below_two_ticks() {
 }
 
 #[test]
-fn member_warns_about_hijacking_if_session_secret_is_not_set() {
+fn member_warns_about_session_hijacking_if_secret_is_not_set() {
     let secret = "zkServerLite.sessionSecret=0123456789abcdef";
     for (extra_config, warns) in [("", true), (secret, false)] {
         let dir = tempfile::tempdir().unwrap();

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn e15_hierarchical_quorum_requires_weighted_majority_in_most_groups() {
+    fn e15_hierarchical_quorum_requires_weighted_majority_in_majority_of_groups() {
         let groups = [(1, vec![1, 2, 3]), (2, vec![4, 5, 6]), (3, vec![7])];
         let groups =
             groups.map(|(group, members)| (group, members.into_iter().map(ServerId).collect()));

@@ -111,7 +111,7 @@ async fn next_replica_takes_over_after_sigkill() -> Result<(), BoxError> {
 }
 
 #[tokio::test]
-async fn replica_reports_disconnected_and_can_shut_down_if_no_server_is_reachable()
+async fn replica_reports_disconnected_state_and_shuts_down_cleanly_during_outage()
 -> Result<(), BoxError> {
     let directory = TempDir::new()?;
     // Nothing listens on this port.

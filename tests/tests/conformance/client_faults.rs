@@ -23,7 +23,7 @@ async fn poll_event(watch: &mut OneshotWatch) -> Option<WatchedEvent> {
 }
 
 #[tokio::test]
-async fn fs_c2_protected_create_makes_one_node_if_reply_is_lost() {
+async fn fs_c2_protected_create_does_not_duplicate_node_if_reply_is_lost() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     let client = retrying(&fixture.client);
     for then_disconnect in [true, false] {
@@ -219,7 +219,7 @@ async fn fs_c11_replies_still_match_requests_after_cancellation() {
 }
 
 #[tokio::test]
-async fn fs_c18_applied_writes_form_a_prefix_if_pipeline_is_interrupted() {
+async fn fs_c18_pipelined_writes_are_applied_without_gaps_if_connection_drops() {
     let fixture = SessionFixture::start(Duration::from_secs(10)).await;
     const PIPELINE_LEN: usize = 8;
     let mut lengths = Vec::new();
@@ -283,7 +283,7 @@ async fn fs_c18_applied_writes_form_a_prefix_if_pipeline_is_interrupted() {
 }
 
 #[tokio::test]
-async fn fs_k3_healthy_period_is_shorter_if_reply_is_delayed() {
+async fn fs_k3_delayed_reply_reduces_remaining_session_time() {
     let timeout = Duration::from_secs(8);
     let fixture = SessionFixture::start(timeout).await;
     let delay = Duration::from_secs(3);

@@ -62,7 +62,7 @@ async fn data_is_compressed_on_write_and_decompressed_on_read() {
 }
 
 #[tokio::test]
-async fn recipes_inherit_client_compression() {
+async fn recipes_inherit_compression_setting_from_client() {
     let fixture = RecipeFixture::new("gzip-recipes").await;
     let plain = fixture.client().await;
     let gzip = plain.with_gzip();

@@ -121,7 +121,7 @@ async fn or_set_data_completes_under_write_contention() {
 }
 
 #[tokio::test]
-async fn path_based_acl_is_used_for_parents_multi_and_recipes() {
+async fn path_based_acls_apply_to_parent_nodes_transactions_and_recipes() {
     let fixture = fixture("acl").await;
     let client = fixture.client().await;
     client.add_auth("digest", "bob:secret").await.unwrap();

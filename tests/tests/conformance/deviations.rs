@@ -174,7 +174,7 @@ fn exists_requires_read_permission_since_3_9() {
 }
 
 #[test]
-fn recursive_watch_skips_events_of_unreadable_node() {
+fn recursive_watch_skips_events_for_unreadable_nodes() {
     let mut fixture = Fixture::start();
     fixture.create("/a", unreadable());
     let body = AddWatchRequest {
@@ -250,7 +250,7 @@ fn persistent_watcher_types_are_supported_since_3_9() {
 }
 
 #[test]
-fn data_watch_removal_does_not_match_persistent_watch_since_3_9() {
+fn removing_data_watch_keeps_persistent_watch_since_3_9() {
     let mut fixture = Fixture::start();
     let body = AddWatchRequest {
         path: "/a".into(),

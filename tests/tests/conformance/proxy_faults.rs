@@ -72,7 +72,7 @@ async fn stalled_request_is_held_until_proxy_is_healed() {
 }
 
 #[tokio::test]
-async fn disconnect_at_request_withholds_or_delivers_request() {
+async fn proxy_can_disconnect_before_or_after_forwarding_request() {
     for (fate, path) in [
         (RequestFate::Withheld, "/before"),
         (RequestFate::Delivered, "/after"),

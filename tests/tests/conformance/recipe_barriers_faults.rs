@@ -233,7 +233,7 @@ async fn curator_318_both_members_or_neither_enter_when_timeout_races_arrival() 
 }
 
 #[tokio::test]
-async fn netflix_99_members_beyond_barrier_size_can_enter_and_leave() {
+async fn netflix_99_extra_members_can_enter_and_leave_full_barrier() {
     let fixture = fixture("beyond").await;
     let client = fixture.client().await;
     let barrier = double_barrier(&fixture, &client, 2);

@@ -248,7 +248,7 @@ async fn cancelled_double_barrier_member_does_not_block_others() {
 }
 
 #[tokio::test]
-async fn no_change_is_lost_when_stream_next_is_cancelled() {
+async fn change_streams_are_cancel_safe() {
     let fixture = fixture("changes").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let path = format!("{}/group", fixture.path);

@@ -111,7 +111,7 @@ async fn put_error_is_reported_by_flush_on_every_clone() {
 }
 
 #[tokio::test]
-async fn at_most_once_consumer_removes_nothing_without_a_waiting_caller() {
+async fn at_most_once_consumer_removes_items_only_on_demand() {
     let fixture = fixture("no-caller").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -131,7 +131,7 @@ async fn at_most_once_consumer_removes_nothing_without_a_waiting_caller() {
 }
 
 #[tokio::test]
-async fn item_is_not_lost_if_next_is_cancelled_during_its_removal() {
+async fn item_is_not_lost_if_next_is_cancelled_while_removing_it() {
     let fixture = fixture("in-flight").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -167,7 +167,7 @@ async fn item_is_not_lost_if_next_is_cancelled_during_its_removal() {
 }
 
 #[tokio::test]
-async fn close_returns_item_in_error_if_removal_outcome_is_unknown() {
+async fn close_error_contains_item_if_removal_outcome_is_unknown() {
     let fixture = fixture("in-doubt").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
@@ -218,7 +218,7 @@ async fn at_most_once_requeue_completes_even_if_cancelled() {
 }
 
 #[tokio::test]
-async fn next_take_returns_item_removed_by_cancelled_take() {
+async fn item_is_returned_by_later_call_if_take_is_cancelled() {
     let fixture = fixture("take").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let queue = SimpleDistributedQueue::new(&client, &fixture.path).unwrap();
@@ -280,7 +280,7 @@ async fn each_set_data_call_gets_its_own_result() {
 }
 
 #[tokio::test]
-async fn errors_of_cancelled_set_data_and_close_become_background_errors() {
+async fn cancelled_set_data_and_close_report_failures_as_background_errors() {
     let fixture = fixture("background").await;
     let client = fixture.client().await;
     let path = format!("{}/node", fixture.path);

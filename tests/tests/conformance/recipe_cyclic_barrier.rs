@@ -94,7 +94,7 @@ async fn unrelated_child_nodes_are_not_counted_as_members() {
 }
 
 #[tokio::test]
-async fn members_pass_generations_in_lockstep() {
+async fn members_advance_through_generations_in_lockstep() {
     const MEMBERS: u32 = 5;
     let fixture = fixture("together").await;
     let client = fixture.client().await;
@@ -131,7 +131,7 @@ async fn members_pass_generations_in_lockstep() {
 
 /// Every member except the last to arrive needs one write and two reads.
 #[tokio::test]
-async fn generation_costs_three_requests_per_member() {
+async fn waiting_member_sends_three_requests_per_generation() {
     let fixture = fixture("cost").await;
     let (client, (counted, proxy)) = (fixture.client().await, fixture.proxied(LONG_SESSION).await);
     let barrier = barrier(&fixture, &client, 2);

@@ -341,7 +341,7 @@ async fn curator_705_first_lookup_waits_for_initial_load() {
 }
 
 #[tokio::test]
-async fn provider_selects_many_instances_evenly_by_default() {
+async fn provider_distributes_lookups_evenly_across_instances_by_default() {
     const CLIENTS: usize = 5;
     const INSTANCES_PER_CLIENT: usize = 60;
     let fixture = fixture("many").await;

@@ -377,7 +377,7 @@ async fn only_one_of_two_concurrent_hand_overs_succeeds() {
 }
 
 #[tokio::test]
-async fn election_has_a_leader_and_all_participants_after_cancelled_hand_over() {
+async fn cancelled_hand_over_does_not_break_election() {
     let fixture = RecipeFixture::new("hand-over-dropped").await;
     let latches = start_latches(&fixture, ["0", "1", "2", "3"]).await;
     let mut last = None;

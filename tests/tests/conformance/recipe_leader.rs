@@ -74,7 +74,7 @@ async fn latches_report_participants_and_leader() {
 }
 
 #[tokio::test]
-async fn leadership_lasts_until_latch_and_last_guard_are_gone() {
+async fn leadership_is_held_until_latch_is_closed_and_guards_are_released() {
     let fixture = RecipeFixture::new("leader-guards").await;
     let client = fixture.client().await;
     let first = start_latch(&client, &fixture, "first");
@@ -145,7 +145,7 @@ async fn curator_171_leader_steps_down_when_its_node_is_deleted() {
 }
 
 #[tokio::test]
-async fn lost_state_includes_why_leadership_was_lost() {
+async fn latch_state_reports_why_leadership_was_lost() {
     let fixture = RecipeFixture::new("leader-reasons").await;
     let watcher = fixture.client().await;
     for loss in [

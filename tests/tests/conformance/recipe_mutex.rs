@@ -202,7 +202,7 @@ async fn curator_43_mutex_ignores_unrelated_child_nodes() {
 }
 
 #[tokio::test]
-async fn extra_lock_name_makes_mutex_wait_for_kazoo_node() {
+async fn mutex_waits_for_kazoo_node_when_configured_with_extra_lock_name() {
     let fixture = RecipeFixture::new("respect").await;
     let client = fixture.client().await;
     let kazoo = client
@@ -452,7 +452,7 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
 /// A waiter with one node ahead of it acquires the lock as soon as that node is deleted. A waiter
 /// with two nodes ahead of it must list the queue again after a deletion.
 #[tokio::test]
-async fn next_waiter_acquires_lock_without_relisting_queue() {
+async fn next_waiter_acquires_lock_without_listing_children_again() {
     let fixture = RecipeFixture::new("first-in-line").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(tests::recipe_fixture::LONG_SESSION).await;

@@ -619,7 +619,7 @@ async fn authenticated_client(fixture: &RecipeFixture, user: &str) -> Client {
 
 /// Clients with the same identity contend normally, while other identities get `NoAuth`.
 #[tokio::test]
-async fn only_same_identity_can_wait_for_lock_with_creator_only_acl() {
+async fn creator_only_acl_rejects_waiters_with_different_identity() {
     let fixture = RecipeFixture::new("creator-only").await;
     let watcher = fixture.client().await;
     // Create the parent up front. Otherwise it would get the first contender's ACL, which denies

@@ -92,7 +92,7 @@ async fn put(client: &Client, path: &str, item: &str) {
 }
 
 #[tokio::test]
-async fn curator_605_fenced_write_of_old_delivery_fails_in_new_session() {
+async fn curator_605_fenced_write_fails_for_delivery_from_previous_session() {
     let fixture = fixture("fence").await;
     let (a, b) = (fixture.client().await, fixture.client().await);
     put(&b, &fixture.path, "1").await;
@@ -117,7 +117,7 @@ async fn curator_605_fenced_write_of_old_delivery_fails_in_new_session() {
 }
 
 #[tokio::test]
-async fn fenced_write_of_old_guard_fails_in_new_session() {
+async fn fenced_write_fails_for_guard_from_previous_session() {
     let fixture = fixture("lock").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
     let guard = with_timeout(fixture.mutex(&client).acquire())
@@ -325,7 +325,7 @@ async fn slow_member_does_not_delete_ready_node_of_next_round() {
 }
 
 #[tokio::test]
-async fn cleanup_of_stale_ready_node_does_not_delete_new_one() {
+async fn cleanup_of_stale_ready_node_does_not_delete_its_replacement() {
     let fixture = fixture("stale-ready").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

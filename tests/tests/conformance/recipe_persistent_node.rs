@@ -166,7 +166,7 @@ async fn fs_r19_node_from_previous_session_is_replaced_atomically() {
 }
 
 #[tokio::test]
-async fn second_client_takes_over_node_and_first_regains_it_after_close() {
+async fn original_owner_regains_node_after_new_owner_closes() {
     let fixture = fixture("two").await;
     let (early, late) = (fixture.client().await, fixture.client().await);
     let path = &format!("{}/a", fixture.path);

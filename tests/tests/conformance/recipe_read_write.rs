@@ -365,7 +365,7 @@ async fn writer_can_acquire_read_lock_but_reader_cannot_upgrade() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writer_stays_exclusive_under_random_schedules() {
+async fn write_lock_is_exclusive_under_random_workload() {
     /// The amount that a writer adds to the `holders` counter. A reader adds one.
     const WRITER: usize = 1_000;
     let fixture = fixture("random").await;

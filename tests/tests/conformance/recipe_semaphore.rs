@@ -114,7 +114,7 @@ async fn acquire_waits_when_lease_limit_is_reached() {
 }
 
 #[tokio::test]
-async fn acquire_many_rejects_zero_or_more_than_limit() {
+async fn acquire_many_rejects_out_of_range_lease_count() {
     let fixture = fixture("never").await;
     let client = fixture.client().await;
     let semaphore = semaphore(&fixture, &client, 2);
@@ -342,7 +342,7 @@ async fn acquire_restarts_if_session_expires_before_lease_is_created() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lease_limit_is_never_exceeded_under_random_schedules() {
+async fn lease_limit_is_never_exceeded_under_random_workload() {
     const LEASES: usize = 3;
     let fixture = fixture("random").await;
     let observer = fixture.client().await;
@@ -515,7 +515,7 @@ async fn single_lease_semaphore_is_unavailable_while_semaphore_mutex_is_held() {
 /// The lease limit is lowered, and then a lease is released. The waiter receives both notifications
 /// at once, and must apply the new limit rather than take the released lease.
 #[tokio::test]
-async fn released_lease_is_not_granted_under_stale_limit() {
+async fn waiter_does_not_take_released_lease_after_limit_is_lowered() {
     let fixture = fixture("smaller").await;
     let other = fixture.client().await;
     let limit = SharedCount::new(&other, format!("{}-limit", fixture.path), 3).unwrap();

@@ -216,7 +216,7 @@ async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
 /// The client disconnects without waiting for the reply to `closeSession`, so the member that it
 /// was connected to must resend the request to the new leader.
 #[tokio::test]
-async fn session_is_closed_despite_leader_change() {
+async fn close_session_takes_effect_despite_leader_change() {
     let ensemble =
         ZkEnsemble::builder().configure(|config| config.max_session_timeout = Some(600_000));
     let ensemble = ensemble.start().await.unwrap();
@@ -271,7 +271,7 @@ async fn client_reads_its_own_writes_in_order() {
 }
 
 #[tokio::test]
-async fn mutex_stays_exclusive_while_leaders_are_killed() {
+async fn mutual_exclusion_holds_when_leader_is_repeatedly_killed() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     let holders = Arc::new(AtomicUsize::new(0));
     let stop = Arc::new(AtomicBool::new(false));

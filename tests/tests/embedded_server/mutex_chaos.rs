@@ -352,7 +352,7 @@ async fn run_chaos<R: TimedRecipe, Other: TimedRecipe>(
 }
 
 #[tokio::test(start_paused = true)]
-async fn mutex_stays_exclusive_under_chaos() {
+async fn mutex_preserves_mutual_exclusion_under_chaos() {
     run_chaos::<InterProcessMutex, InterProcessMutex>(1, 1, 1).await;
 }
 
@@ -367,11 +367,11 @@ async fn semaphore_respects_lease_limit_under_chaos() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn semaphore_mutex_stays_exclusive_under_chaos() {
+async fn semaphore_mutex_preserves_mutual_exclusion_under_chaos() {
     run_chaos::<InterProcessSemaphoreMutex, InterProcessSemaphoreMutex>(1, 1, 1).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn multi_lock_stays_exclusive_under_chaos() {
+async fn multi_lock_preserves_mutual_exclusion_under_chaos() {
     run_chaos::<InterProcessMultiLock, InterProcessMultiLock>(1, 1, 1).await;
 }

@@ -69,7 +69,7 @@ async fn fs_m9_garbage_on_peer_ports_does_not_disrupt_ensemble() {
 /// The new members start empty and only one has an `initialize` file, so they cannot form a quorum
 /// until the member with the data joins.
 #[tokio::test]
-async fn standalone_server_grows_into_ensemble_without_data_loss() {
+async fn converting_standalone_server_to_ensemble_preserves_data() {
     let mut ensemble = MixedEnsemble::prepare("", None, 3, 0);
     let data = ensemble.data_dir(0);
     let config = format!("dataDir={}\nclientPort=0\n", data.display());

@@ -21,13 +21,13 @@ fn heartbeats(proxy: &testkit::proxy::Proxy) -> usize {
 }
 
 #[tokio::test]
-async fn lock_holders_stop_in_time_when_their_server_is_partitioned() {
+async fn partitioned_lock_holders_stop_work_before_session_expiry() {
     partitions::isolated_holders_stop_in_time(None, Ours, 200).await;
 }
 
 #[tokio::test]
 #[ignore = "slow: waits for real timeouts"]
-async fn partitioned_lock_holders_stop_in_time_when_tick_is_long() {
+async fn partitioned_lock_holders_stop_work_before_session_expiry_with_long_tick_time() {
     partitions::isolated_holders_stop_in_time(None, Ours, 1000).await;
 }
 
@@ -38,7 +38,7 @@ async fn work_survives_rolling_restart_but_not_quorum_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn briefly_held_lock_needs_heartbeat_only_after_idle_period() {
+async fn short_lived_lock_sends_heartbeat_only_if_session_was_idle() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     let client = proxy.client(TIMEOUT).await;
@@ -143,7 +143,7 @@ async fn work_survives_silent_connection_failure() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_guard_is_safe_for_a_third_of_session_timeout_after_idling() {
+async fn safe_for_exceeds_one_third_of_session_timeout_after_acquire() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let proxy = server.proxy();
     proxy.latency(Duration::from_millis(1));

@@ -101,7 +101,7 @@ fn semaphore_counts_leases_from_both_libraries() {
 /// The lease limit is stored in a `SharedCount`, which Curator increases while we wait.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
-fn lease_added_by_curator_wakes_our_waiter() {
+fn waiter_acquires_lease_when_curator_raises_limit() {
     on_both_servers(async |curator, target| {
         let ours = client(&target).await;
         let theirs = curator.connect(target.addr()).await;

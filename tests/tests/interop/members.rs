@@ -522,7 +522,7 @@ async fn stale_connections_are_fenced_after_session_moves_to_apache_follower() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Apache ZooKeeper"]
-async fn lock_holders_stop_in_time_when_their_apache_server_is_partitioned() {
+async fn lock_holders_stop_work_before_session_expiry_when_apache_server_is_partitioned() {
     let apache = Distribution::from_env().unwrap();
     for tick_ms in [400, 1000] {
         partitions::isolated_holders_stop_in_time(Some(&apache), Apache, tick_ms).await;

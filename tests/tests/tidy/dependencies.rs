@@ -250,7 +250,7 @@ fn cargo_tree(options: &[&str]) -> String {
 /// Uses `cargo tree` because the lockfile also lists the dependencies of features that are never
 /// enabled.
 #[test]
-fn no_crate_is_compiled_in_two_versions() {
+fn dependency_tree_has_no_duplicate_crate_versions() {
     let tree = cargo_tree(&["--workspace", "-e", "normal,build,dev"]);
     let mut versions = BTreeMap::<_, BTreeSet<_>>::new();
     for package in tree.lines() {

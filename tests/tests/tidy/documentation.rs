@@ -285,7 +285,7 @@ fn migration_guide_listings_match_tested_programs() {
 }
 
 #[test]
-fn rust_samples_are_compiled() {
+fn rust_samples_in_docs_are_compiled_as_doctests() {
     let doctests = read("examples/src/lib.rs");
     let mut violations = find_files("docs", &[".md"]);
     // The samples in `docs/testing.md` are `#[test]` functions, so they are not compiled as

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn reply_to_create_is_rejected_if_path_is_wrong() {
+    fn create_reply_is_rejected_if_path_is_wrong() {
         let mut source = CreateRequests::new("/p", 1);
         let mut out = Vec::new();
         source.put_request(1, &mut out);

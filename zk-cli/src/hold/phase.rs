@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn reconnecting_after_sigterm_postpones_sigkill_but_keeps_phase() {
+    fn reconnect_after_sigterm_delays_sigkill_but_does_not_reset_phase() {
         let mut tracker = PhaseTracker::new(ms(6_000));
         tracker.update(HELD, ms(6_000));
         tracker.update(SUSPENDED, ms(500));

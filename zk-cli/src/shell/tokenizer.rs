@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn split_partial_returns_incomplete_token_last() {
+    fn split_partial_includes_incomplete_last_token() {
         for (line, start, last) in [
             ("", 0, ""),
             ("ge", 0, "ge"),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn split_restores_quoted_token() {
+    fn quote_and_split_round_trip() {
         for token in ["/a", "/a b", "", "it's", "\"q\"", "a \"q\" b", "{\"x\":1}"] {
             assert_eq!(split(&quote(token)), Ok(vec![token.to_owned()]), "{token}");
         }

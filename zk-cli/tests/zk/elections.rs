@@ -52,7 +52,7 @@ fn leader_runs_command_and_propagates_exit_status() {
 }
 
 #[test]
-fn leadership_without_command_is_held_until_eof_or_signal() {
+fn leadership_is_held_until_eof_or_signal_if_no_command_is_given() {
     let fixture = Fixture::start();
     for command in COMMANDS {
         for release_by in ["input", "TERM"] {
@@ -223,7 +223,7 @@ fn waiting_candidate_exits_on_signal_with_or_without_auto_requeue() {
 }
 
 #[test]
-fn leader_changes_are_printed_with_watch_option() {
+fn watch_option_prints_leader_changes() {
     let fixture = Fixture::start();
     let no_leader = fixture.zk(&["leader", "/a"]);
     let expected = "zk: /a: the election has no leader; use --watch to wait for one\n";

@@ -129,7 +129,7 @@ fn skip_to_line(process: &mut Process, expected: &str) {
 }
 
 #[test]
-fn persistent_node_is_recreated_and_yields_to_newer_owner() {
+fn persistent_node_is_recreated_and_can_be_taken_over_by_newer_client() {
     let fixture = Fixture::start();
     let args = ["persistent-node", "/services/web", "--data"];
     let mut first = fixture.spawn_zk(&[&args[..], &["1"]].concat());

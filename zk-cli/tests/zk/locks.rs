@@ -32,7 +32,7 @@ fn lock_runs_command_and_propagates_exit_status() {
 }
 
 #[test]
-fn lock_without_command_is_held_until_eof_or_signal() {
+fn lock_is_held_until_eof_or_signal_if_no_command_is_given() {
     let fixture = Fixture::start();
     for release_by in ["input", "TERM"] {
         let mut holder = fixture.spawn_zk(&["lock", "/a"]);

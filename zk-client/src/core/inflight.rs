@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn xids_wrap_to_one() {
+    fn xid_wraps_around_to_one_on_overflow() {
         let mut requests = InFlight::<()>::new(10);
         requests.next_xid = i32::MAX;
         assert_eq!(

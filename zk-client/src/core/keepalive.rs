@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deadlines_match_protocol_reference() {
+    fn deadlines_match_protocol_spec() {
         let mut keepalive = Keepalive::new(10_000);
         keepalive.on_recv(Time(100));
         keepalive.on_send(Time(200));
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn fs_k3_health_deadline_counts_from_send_time() {
+    fn fs_k3_health_deadline_is_measured_from_send_time() {
         let mut keepalive = Keepalive::new(10_000);
         keepalive.on_ping_sent(Time(1_000));
         keepalive.on_ping_sent(Time(4_000));

@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn safety_deadline_is_never_later_than_expiry_on_leader() {
+    fn leader_never_expires_session_before_safety_deadline() {
         for tick in [TIMEOUT / 20, TIMEOUT / 5, TIMEOUT / 2] {
             let counterexamples = (0..200).filter(|seed| run_model(*seed, tick)).count();
             assert!(

@@ -232,7 +232,7 @@ mod tests {
 
     /// Simulates 12,000 evenly spread clients while hosts are added and removed.
     #[test]
-    fn clients_stay_evenly_spread_when_host_list_changes() {
+    fn clients_stay_evenly_distributed_when_host_list_changes() {
         for (old_count, old_indices, must_move) in [
             // In order: one host is added, two hosts are added, and the hosts are only reordered.
             (3, vec![Some(0), Some(1), Some(2), None], 0.25),

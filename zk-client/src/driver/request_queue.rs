@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_fifo_and_replies_reach_their_callers() {
+    fn requests_are_dequeued_in_order_and_each_caller_gets_its_reply() {
         let (sender, mut receiver) = request_channel(10);
         let mut first = submit_text(&sender, "first").unwrap();
         let mut second = submit_text(&sender, "second").unwrap();

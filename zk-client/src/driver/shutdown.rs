@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tcp_stream_drains_replies_until_server_closes() {
+    fn client_drains_replies_until_server_closes_tcp_connection() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         client.set_nonblocking(true).unwrap();

@@ -286,7 +286,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn n_times_and_one_time_policies_stop_after_max_retries() {
+    fn fixed_count_policies_stop_after_max_retries() {
         let n = RetryNTimes::new(3, MS);
         assert_eq!(
             (0..5).map(|a| n.delay(a, MS)).collect::<Vec<_>>(),
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_can_come_from_fixed_list() {
+    fn delays_policy_accepts_fixed_list() {
         let policy = Delays::new(vec![MS, MS * 2].into_iter());
         assert_eq!(
             (0..3).map(|a| policy.delay(a, MS)).collect::<Vec<_>>(),
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_can_come_from_backon_builder() {
+    fn delays_policy_accepts_backon_builder() {
         let policy = Delays::new(
             backon::ExponentialBuilder::default()
                 .with_min_delay(MS * 10)

@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn retrying_stops_after_first_success() {
+    async fn retry_loop_stops_after_first_success() {
         let retry = Retry::new(RetryForever::new(SECOND));
         let remaining = Cell::new(2);
         let value = retry.run(|| {

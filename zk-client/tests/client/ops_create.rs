@@ -285,7 +285,7 @@ async fn orphan_node_is_deleted_after_protected_create_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idempotent_create_accepts_only_its_own_node() {
+async fn idempotent_create_succeeds_only_if_it_created_the_node() {
     let fake = FakeServer::start().await;
     let client = connect_retrying(&fake).await;
     fake.inject_fault(CREATE, Fault::DisconnectAfter);

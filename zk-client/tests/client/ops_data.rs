@@ -92,7 +92,7 @@ async fn errors_include_opcode_path_and_error_code() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_are_retried_but_writes_with_unknown_outcome_are_not() {
+async fn unknown_outcome_is_retried_for_reads_but_not_for_writes() {
     let fake = FakeServer::start().await;
     let client = connect_retrying(&fake).await;
     client.create("/a", "0").await.unwrap();

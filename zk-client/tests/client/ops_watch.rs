@@ -225,7 +225,7 @@ async fn persistent_watches_survive_reconnect_and_report_gap() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c6_session_expiry_closes_every_watch_once() {
+async fn fs_c6_every_watch_receives_one_closed_event_on_session_expiry() {
     let fake = FakeServer::start().await;
     let client = connect(&fake).await;
     client.create("/a", "").await.unwrap();

@@ -29,7 +29,7 @@ async fn wait_for_task_count(expected: usize) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c16_closing_client_ends_its_session_and_its_watches_and_tasks() {
+async fn fs_c16_close_cleans_up_session_watches_and_tasks() {
     let fake = FakeServer::start().await;
     let before = alive_tasks();
     let client = connect(&fake).await;
@@ -132,7 +132,7 @@ async fn fs_c16_dropping_disconnected_client_leaks_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_c16_close_terminates_despite_pending_requests_or_connection_faults() {
+async fn fs_c16_close_completes_despite_pending_requests_or_connection_faults() {
     let fake = FakeServer::start().await;
     let before = alive_tasks();
     // In-flight requests complete before the session closes.
@@ -161,7 +161,7 @@ async fn fs_c16_close_terminates_despite_pending_requests_or_connection_faults()
 }
 
 #[tokio::test]
-async fn no_tasks_leak_if_connect_or_add_auth_or_close_is_canceled() {
+async fn canceled_connect_add_auth_and_close_calls_do_not_leak_tasks() {
     let fake = FakeServer::start().await;
     let before = alive_tasks();
     let mut finished = 0;

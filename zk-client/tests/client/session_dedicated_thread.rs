@@ -50,7 +50,7 @@ fn session_survives_blocked_runtime() {
 }
 
 #[test]
-fn session_closes_when_runtime_shuts_down_or_client_is_dropped_or_closed() {
+fn session_ends_on_runtime_shutdown_client_drop_and_explicit_close() {
     let (server_runtime, fake) = start_server();
     let (runtime, first) = connect(&fake);
     let create = first.create("/mine", "").mode(CreateMode::Ephemeral);

@@ -17,7 +17,7 @@ async fn stall(pause: Duration) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fs_k3_session_loss_is_reported_before_any_reply_after_long_pause() {
+async fn fs_k3_session_is_reported_lost_immediately_after_long_pause() {
     let fake = FakeServer::start().await;
     let builder = builder_via(fake.proxy()).session_timeout(SESSION_TIMEOUT);
     let client = builder.connect().await.unwrap();
@@ -53,7 +53,7 @@ async fn fs_k3_session_loss_is_reported_before_any_reply_after_long_pause() {
 /// The pause is shorter than the session timeout, so the session has not expired. However, the
 /// client must not report it as healthy until a server replies again.
 #[tokio::test(start_paused = true)]
-async fn fs_k3_session_is_unhealthy_after_short_pause_until_next_reply() {
+async fn fs_k3_short_pause_makes_session_unhealthy_until_next_reply() {
     let fake = FakeServer::start().await;
     let builder = builder_via(fake.proxy()).session_timeout(SESSION_TIMEOUT);
     let client = builder.connect().await.unwrap();

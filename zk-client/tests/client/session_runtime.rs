@@ -91,7 +91,7 @@ fn fs_c16_pending_requests_are_sent_before_runtime_shutdown_closes_session() {
 /// A client typically outlives its runtime when several tests share it through a `static`, because
 /// each test has a separate runtime.
 #[test]
-fn call_after_runtime_shutdown_fails_with_explanation() {
+fn call_after_runtime_shutdown_returns_descriptive_error() {
     let (server_runtime, fake) = start_server();
     for runtime in runtimes() {
         let client = runtime.block_on(async { Client::connect(fake.addr.to_string()).await });

@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn initial_message_accepts_legacy_form_and_rejects_bad_fields() {
+    fn initial_message_decoder_accepts_legacy_format_and_rejects_invalid_fields() {
         let decode = |bytes: &[i64]| {
             let bytes: Vec<_> = bytes.iter().flat_map(|value| value.to_be_bytes()).collect();
             InitialMessage::decode(&mut BytesMut::from(&bytes[..]))

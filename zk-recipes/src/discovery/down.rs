@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instance_is_down_after_enough_errors_and_recovers_after_timeout() {
+    fn instance_is_marked_down_at_error_threshold_and_recovers_after_timeout() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut down = DownInstances::new(DownInstancePolicy::default());

@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn parser_accepts_missing_or_null_or_unknown_fields() {
+    fn parser_accepts_missing_null_and_unknown_fields() {
         let minimal = parse::<Value>("{}").unwrap();
         assert_eq!((&*minimal.name, &*minimal.id), ("web", "i-7"));
         assert_eq!(minimal.service_type, ServiceType::Dynamic);

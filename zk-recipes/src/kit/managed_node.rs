@@ -777,7 +777,7 @@ mod tests {
     }
 
     #[test]
-    fn other_clients_node_is_replaced_only_before_first_create() {
+    fn node_owned_by_another_client_is_replaced_only_at_startup() {
         let mut ownership = Ownership::default();
         let decide = |ownership: &Ownership, owner| {
             ownership.decide(

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn is_movable_returns_flag_passed_to_new_id() {
+    fn movable_flag_round_trips_through_node_name() {
         for _ in 0..100 {
             for movable in [true, false] {
                 let name = format!("_c_{}-latch-0000000007", new_id(movable));

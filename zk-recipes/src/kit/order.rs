@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn mutex_waits_for_kazoo_node_if_its_role_is_added() {
+    fn mutex_waits_for_kazoo_node_when_configured_to_recognize_it() {
         let kazoo = "2f3c__lock__0000000001";
         let own_name = "_c_00000000-0000-4000-8000-000000000000-lock-0000000002";
         assert_eq!(mutex(&[kazoo, own_name], own_name).turn, Turn::Granted);

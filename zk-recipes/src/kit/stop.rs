@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn each_policy_stops_work_at_or_after_its_threshold() {
+    fn each_policy_stops_work_once_its_condition_is_met() {
         let (held, suspended) = (HoldState::Held, HoldState::Suspended);
         let loss = LossReason::SessionEnded;
         assert_eq!(

@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn fencing_tokens_increase_for_every_order_of_handover_events() {
+    fn fencing_tokens_increase_regardless_of_handover_event_order() {
         for java in [None, Some(1), Some(2), Some(3), Some(LEADER)] {
             let checked = check(&Model::new(java), &mut Vec::new(), 5);
             assert!(checked > 1000, "{checked}");

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn item_name_preserves_priority_due_time_and_id() {
+    fn priority_due_time_and_id_round_trip_through_item_name() {
         for priority in [i32::MIN, -1, 0, 5, i32::MAX] {
             let name = format!("{}0000000007", priority_prefix(priority));
             let found = key(Kind::Priority, &name);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn name_is_parsed_only_if_it_has_item_prefix() {
+    fn parse_key_accepts_only_names_with_item_prefix() {
         for name in [
             "",
             "q",

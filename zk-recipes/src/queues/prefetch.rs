@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefetch_is_enabled_only_for_fast_processing() {
+    fn items_are_prefetched_only_when_processing_is_fast() {
         let mut estimator = PrefetchEstimator::default();
         assert_eq!(estimator.target(), 0);
         let mut now = Duration::ZERO;

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn new_configuration_gets_one_node_per_key() {
+    fn initial_plan_creates_one_node_per_key() {
         let new = json!({"colour": "red", "web": {"port": 80}});
         let keys = [
             r#"create /app/colour "red""#,
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn key_is_rejected_if_invalid_or_taken_by_ephemeral_node() {
+    fn plan_rejects_keys_that_are_invalid_or_conflict_with_ephemeral_nodes() {
         let tree = tree(&[("/app", ""), ("/app/receipt-1", "")]);
         for (name, expected) in [
             ("a/b", r#"BadName("a/b")"#),

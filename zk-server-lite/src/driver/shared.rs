@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn engine_lock_is_fair_to_waiting_thread() {
+    fn engine_lock_is_fair() {
         let shared = shared();
         let acquired = AtomicBool::new(false);
         std::thread::scope(|scope| {

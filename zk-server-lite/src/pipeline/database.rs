@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_mismatch_is_reported_unless_next_txn_matches() {
+    fn snapshot_digest_mismatch_is_reported_unless_next_txn_digest_matches() {
         for next in [
             &[][..],
             &[None],

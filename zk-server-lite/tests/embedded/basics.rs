@@ -65,7 +65,7 @@ fn reconnecting_keeps_ephemeral_nodes_and_closes_old_connection() {
 }
 
 #[test]
-fn restarted_server_reuses_port_and_keeps_data_unless_it_crashed() {
+fn in_memory_server_reuses_port_on_restart_and_loses_data_only_on_crash() {
     let runtime = runtime();
     let server = runtime.block_on(ZkServer::start()).unwrap();
     let address = server.addr().unwrap();

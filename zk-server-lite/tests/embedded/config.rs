@@ -473,7 +473,7 @@ fn ttl_nodes_require_extended_types_enabled() {
 }
 
 #[test]
-fn create_fails_above_hard_quota_if_enforce_quota_is_set() {
+fn create_fails_when_hard_quota_is_exceeded_and_enforcement_is_enabled() {
     for (line, expected) in [
         ("enforceQuota=true", ErrorCode::QUOTA_EXCEEDED),
         ("", ErrorCode::OK),

@@ -228,12 +228,12 @@ fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
 }
 
 #[test]
-fn fs_d7_server_stops_without_acknowledging_if_log_fsync_fails() {
+fn fs_d7_server_stops_without_acknowledging_write_if_log_fsync_fails() {
     check_log_failure(FileOp::Fsync, io::ErrorKind::Other, true);
 }
 
 #[test]
-fn fs_d7_server_stops_without_acknowledging_if_log_write_fails() {
+fn fs_d7_server_stops_without_acknowledging_request_if_log_write_fails() {
     check_log_failure(FileOp::Write, io::ErrorKind::Other, true);
 }
 
@@ -243,7 +243,7 @@ fn fs_d7_server_stops_if_log_write_fails_even_without_force_sync() {
 }
 
 #[test]
-fn fs_d8_server_stops_without_acknowledging_if_log_disk_is_full() {
+fn fs_d8_server_stops_without_acknowledging_write_if_log_disk_is_full() {
     check_log_failure(FileOp::Write, io::ErrorKind::StorageFull, true);
 }
 

@@ -237,7 +237,7 @@ fn only_whitelisted_commands_are_executed() {
 }
 
 #[test]
-fn command_may_be_fragmented_or_have_trailing_bytes() {
+fn command_is_accepted_when_fragmented_or_followed_by_extra_bytes() {
     let server = start(|_| ());
     let address = server.addr().unwrap();
     let mut conn = RawConnection::open(address).unwrap();

@@ -206,7 +206,7 @@ fn exercise(server: &ZkServer, mode: &str) {
 }
 
 #[tokio::test]
-async fn every_mntr_key_changes_on_standalone_server() {
+async fn standalone_server_updates_every_mntr_metric() {
     let dir = tempfile::tempdir().unwrap();
     let builder = ZkServer::builder().data_dir(dir.path());
     let server = builder.configure(configure).start().await.unwrap();
@@ -221,14 +221,14 @@ async fn every_mntr_key_changes_on_standalone_server() {
 }
 
 #[tokio::test]
-async fn every_mntr_key_changes_on_leader() {
+async fn leader_updates_every_mntr_metric() {
     let builder = ZkEnsemble::builder().members(1).configure(configure);
     let ensemble = builder.start().await.unwrap();
     exercise(ensemble.member(0).unwrap(), "leader");
 }
 
 #[tokio::test]
-async fn every_mntr_key_changes_on_follower() {
+async fn follower_updates_every_mntr_metric() {
     let builder = ZkEnsemble::builder().configure(configure);
     let ensemble = builder.start().await.unwrap();
     let follower = (with_timeout(ensemble.wait_for_leader()).await + 1) % 3;

@@ -74,7 +74,7 @@ impl DataDirectory {
 }
 
 #[test]
-fn new_zxids_exceed_all_zxids_in_fuzzy_snapshot_if_log_is_lost() {
+fn zxids_are_not_reused_after_recovering_from_fuzzy_snapshot_without_log() {
     let dir = DataDirectory::new();
     let (server, mut client) = dir.start_with(|config| config.snap_count = 2);
     let mut created = 0;
@@ -266,7 +266,7 @@ fn snapshot_of_large_tree_is_delayed_until_log_reaches_snapshot_size() {
 /// Each fuzzy snapshot records the tree digest at its completion. Replaying the log on top of the
 /// snapshot must reproduce that digest.
 #[test]
-fn snapshots_taken_under_load_recover_to_same_state() {
+fn server_recovers_same_state_from_snapshots_taken_under_load() {
     let dir = DataDirectory::new();
     let (server, _) = dir.start_with(|config| config.snap_count = 100);
     let address = server.addr().unwrap();

@@ -557,7 +557,7 @@ fn snapshot_serializes_acls_and_nodes_in_bounded_batches() {
 /// A small request can produce a large transaction, because an `auth` ACL expands to all of the
 /// client's identities. Here a few bytes expand to about 60 KB.
 #[test]
-fn small_requests_with_large_txns_are_prepared_in_batches() {
+fn small_requests_that_produce_large_txns_are_processed_in_batches() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     for number in 0..100 {

@@ -494,7 +494,7 @@ fn internal_and_unknown_opcodes_close_connection() {
 }
 
 #[test]
-fn sequence_number_counts_children_created_under_parent() {
+fn sequence_number_increases_with_each_child_created() {
     let (mut harness, mut client) = setup(config());
     let mut created_path = |path: &'static str, op, flags| {
         let (_, header, body) =

@@ -326,7 +326,7 @@ fn cve_2026_100235_requests_are_authorized_against_pending_acl_changes() {
 }
 
 #[test]
-fn cve_2026_100302_multi_read_reply_is_bounded_while_it_is_built() {
+fn cve_2026_100302_oversized_multi_read_uses_bounded_memory() {
     let mut harness = Harness::new(config());
     let mut client = harness.connect();
     let large = create("/a", &"x".repeat(1_000_000), 0);

@@ -116,7 +116,7 @@ fn replies_arrive_in_order_when_burst_exceeds_output_limit() {
 }
 
 #[test]
-fn reads_after_pending_write_are_accepted_only_while_replies_fit() {
+fn reads_after_pending_write_are_throttled_by_output_limit() {
     // The node is small now, but it will be large when the reads are served, even though a later
     // write shrinks it again.
     let mut harness = harness();
@@ -365,7 +365,7 @@ fn throttled_client_keeps_its_session_while_it_reads_replies() {
 }
 
 #[test]
-fn session_expiry_is_deferred_only_while_session_waits_for_slow_log() {
+fn session_expiry_is_deferred_only_while_client_is_throttled_by_slow_log() {
     let mut harness = harness();
     let (mut waiting, mut dead) = (
         harness.connect_with_timeout(1000),

@@ -422,7 +422,7 @@ fn create_is_checked_against_pending_acl_change_on_root() {
 /// Clients can overwrite the quota stats node. Apache ZooKeeper then continues counting from the
 /// written value, and wraps on overflow.
 #[test]
-fn quota_usage_wraps_on_overflow_when_serving_and_replaying() {
+fn quota_usage_wraps_on_overflow_both_at_runtime_and_during_replay() {
     const STATS: &str = "/zookeeper/quota/a/zookeeper_stats";
     let limits =
         "count=-1,bytes=-1=;byteHardLimit=9223372036854775807;countHardLimit=9223372036854775807";

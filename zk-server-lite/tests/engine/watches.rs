@@ -624,7 +624,7 @@ fn events_triggered_by_set_watches_have_no_zxid() {
 }
 
 #[test]
-fn watches_are_checked_and_removed_by_type() {
+fn check_watches_and_remove_watches_respect_watcher_type() {
     let registrations = [
         (
             OpCode::GET_CHILDREN,

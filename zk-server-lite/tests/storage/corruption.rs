@@ -109,7 +109,7 @@ fn fs_d2_earlier_entries_are_recovered_if_log_is_truncated_at_any_byte() {
 }
 
 #[test]
-fn fs_d4_recovery_fails_or_drops_only_last_entry_after_bit_flip_in_log() {
+fn fs_d4_bit_flip_in_log_fails_recovery_or_loses_only_last_entry() {
     let path = Path::new("/log/log.1");
     let original = disk_with_log(4, no_preallocation());
     let bytes = original.content(path).unwrap();

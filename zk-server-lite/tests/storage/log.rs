@@ -62,7 +62,7 @@ fn rewriting_java_log_produces_identical_bytes() {
 }
 
 #[test]
-fn snapshot_of_java_tree_round_trips_and_matches_java_length() {
+fn snapshot_round_trips_and_has_same_size_as_java_snapshot() {
     let sample = load_sample("standalone-plain/version-2", "standalone-plain/version-2");
     let (_, model) = recover_model(&sample).unwrap();
     for compression in [Compression::None, Compression::Gzip, Compression::Snappy] {
@@ -101,7 +101,7 @@ fn snapshot_of_java_tree_round_trips_and_matches_java_length() {
 }
 
 #[test]
-fn snapshot_replaces_one_with_same_zxid_but_different_compression() {
+fn new_snapshot_replaces_old_one_with_same_zxid_even_if_compression_differs() {
     let disk = empty_disk();
     let mut model = initial_model();
     for compression in [Compression::None, Compression::Gzip, Compression::Snappy] {
@@ -468,7 +468,7 @@ fn epoch_files_are_durable_and_validated() {
 }
 
 #[test]
-fn fs_d13_data_dir_is_locked_persists_secret_and_rejects_misplaced_files() {
+fn fs_d13_data_dir_holds_lock_persists_secret_and_rejects_misplaced_files() {
     use std::os::unix::fs::PermissionsExt;
     let root = tempfile::tempdir().unwrap();
     let (data, logs) = (root.path().join("data"), root.path().join("logs"));

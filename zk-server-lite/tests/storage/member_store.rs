@@ -355,7 +355,7 @@ fn log_size_excludes_preallocated_zeros() {
 /// The `initialize` file must also work for a member that has been started before. Its effect must
 /// survive restarts until a leader is elected.
 #[test]
-fn lost_log_flag_is_durably_cleared_by_initialize_file() {
+fn initialize_file_clears_lost_log_flag_across_restarts() {
     let disk = MemoryDisk::new();
     let may_have_lost_log = || open(&disk).unwrap().1.3;
     assert!(may_have_lost_log());

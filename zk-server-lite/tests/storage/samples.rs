@@ -218,7 +218,7 @@ fn fs_d6_log_without_snapshot_is_recovered_only_if_trust_empty_is_set() {
 }
 
 #[test]
-fn minimal_directory_not_written_by_java_is_recovered() {
+fn recovery_accepts_minimal_data_dir_from_another_implementation() {
     let (recovered, model) = open("foreign-minimal");
     assert_eq!(recovered.last_zxid, Zxid(4));
     assert_eq!(model.nodes["/x"].data, None);
@@ -229,7 +229,7 @@ fn minimal_directory_not_written_by_java_is_recovered() {
 }
 
 #[test]
-fn ensemble_member_directories_recover_with_their_epochs() {
+fn recovery_restores_epochs_from_member_data_dirs() {
     let expected = [
         ("node1", 0x4_0000_0002, 0x5_0000_0001, 5),
         ("node2", 0x3_0000_0005, 0, 0),
@@ -263,7 +263,7 @@ fn ensemble_member_directories_recover_with_their_epochs() {
 }
 
 #[test]
-fn truncated_log_is_byte_identical_to_java() {
+fn log_truncation_produces_same_bytes_as_apache() {
     let disk = load_sample(
         "ensemble/node2/data/version-2",
         "ensemble/node2-before-trunc/version-2",

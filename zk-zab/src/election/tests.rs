@@ -66,7 +66,7 @@ fn take_sent(election: &mut Election) -> Vec<(i64, Vote, i64)> {
 }
 
 #[test]
-fn e1_look_for_leader_starts_round_and_notifies_all_voters() {
+fn e1_new_election_starts_a_round_and_notifies_all_voters() {
     let own = candidate(1, 5);
     let mut election = member(3, own);
     let proposal = vote(2, own);
@@ -196,7 +196,7 @@ fn e6_election_does_not_wait_for_disconnected_peers() {
 }
 
 #[test]
-fn e7_member_follows_existing_leader_only_if_it_reports_leading() {
+fn e7_member_follows_existing_leader_only_if_leader_is_in_leading_state() {
     let mut election = member(5, candidate(1, 5));
     take_sent(&mut election);
     let leader = vote(5, candidate(4, 0));
@@ -431,7 +431,7 @@ fn e16_member_abstains_while_a_peer_has_reconfig_enabled() {
 }
 
 #[test]
-fn e13_log_without_txns_is_treated_as_empty_even_if_an_epoch_started() {
+fn e13_log_without_txns_is_treated_as_empty_regardless_of_epoch() {
     let lost_log = Candidate {
         may_have_lost_log: true,
         ..Candidate::default()
@@ -580,7 +580,7 @@ proptest! {
     /// Once the network heals, a single leader is elected, and its log is at least as recent as the
     /// logs of a quorum.
     #[test]
-    fn election_converges_on_one_leader_after_faults_heal(
+    fn election_converges_on_one_leader_after_network_heals(
         histories in prop::collection::vec((0_u32..3, 0_u32..3, any::<bool>()), 3..6),
         steps in prop::collection::vec((0_u8..8, 0_usize..5, 0_usize..5), 0..200),
     ) {

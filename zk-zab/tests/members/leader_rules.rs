@@ -44,7 +44,7 @@ fn propose(harness: &mut Harness, counter: u32) -> Vec<String> {
 }
 
 #[test]
-fn p1_new_epoch_is_higher_than_any_epoch_the_quorum_accepted() {
+fn p1_new_epoch_is_higher_than_all_previously_accepted_epochs() {
     let mut harness = Harness::leader(recovered(1..4));
     harness.disk_is_slow = true;
     let (_, outputs) = harness.connect_learner(1, 6, b"");
@@ -145,7 +145,7 @@ fn p6_leader_steps_down_if_a_learner_has_accepted_a_later_epoch() {
 }
 
 #[test]
-fn p9_leaderinfo_carries_extension_only_for_zk_zab_learners() {
+fn p9_extension_marker_is_sent_only_to_zk_zab_learners() {
     let mut harness = leader();
     assert_eq!(
         harness.connect_learner(3, 1, b"zk-zab 1").1,
@@ -434,7 +434,7 @@ fn h8_diverged_apache_learner_is_resynced_even_after_snap() {
 }
 
 #[test]
-fn b7_learner_waiting_for_quorum_does_not_time_out() {
+fn b7_learner_does_not_time_out_while_leader_waits_for_quorum() {
     let mut harness = Harness::leader(recovered(1..4));
     let (voter, _) = harness.connect_learner(1, 1, b"zk-zab 1");
     let (observer, _) = harness.connect_learner(7, 1, b"zk-zab 1");
@@ -486,7 +486,7 @@ fn b2_b3_proposal_is_committed_once_any_quorum_acknowledges_it() {
 }
 
 #[test]
-fn b6_b7_leader_pings_learners_and_steps_down_if_quorum_is_silent() {
+fn b6_b7_leader_pings_learners_and_steps_down_if_too_few_respond() {
     let mut harness = leader();
     assert_eq!(harness.advance_ms(0), ["PING 1:3"]);
     assert!(harness.advance_ms(299).is_empty());
@@ -631,7 +631,7 @@ fn h7_txns_committed_during_snapshot_transfer_are_sent_afterward() {
 /// A learner that requests a snapshot may have acknowledged transactions that the leader has logged
 /// but not applied. The learner would lose these transactions if the snapshot did not include them.
 #[test]
-fn h16_snapshot_includes_everything_learner_may_have_acked() {
+fn h16_snapshot_includes_all_txns_that_the_learner_may_have_acked() {
     for (epoch, expected) in [
         (
             None,

@@ -161,7 +161,7 @@ fn h10_learner_with_inconsistent_log_requests_one_snapshot_per_epoch() {
 }
 
 #[test]
-fn h10_learner_sends_its_real_zxid_to_new_leader_before_requesting_snapshot() {
+fn h10_learner_reports_its_last_zxid_to_new_leader_before_requesting_snapshot() {
     let mut harness = follower(ZK_ZAB_EXTENSION);
     harness.recv(proposal(2, 2));
     let outputs = harness.recv(leader_info(3));
@@ -327,7 +327,7 @@ fn b9_ack_and_commit_are_cumulative_between_zk_zab_members() {
 }
 
 #[test]
-fn b7_learner_disconnects_from_silent_leader() {
+fn b7_learner_disconnects_from_unresponsive_leader() {
     let (mut with_zk_zab, mut with_apache) = (follower(ZK_ZAB_EXTENSION), follower(Bytes::new()));
     for harness in [&mut with_zk_zab, &mut with_apache] {
         assert!(harness.advance_ms(1199).is_empty());
@@ -350,7 +350,7 @@ fn b7_learner_disconnects_from_silent_leader() {
 }
 
 #[test]
-fn w2_current_epoch_is_written_before_its_transactions() {
+fn w2_current_epoch_is_persisted_before_txns_from_that_epoch() {
     let mut harness = Harness::follower(recovered(1..4));
     harness.recv(leader_info(4));
     harness.recv(QuorumMessage::Diff(zxid(3, 1)));

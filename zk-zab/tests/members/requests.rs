@@ -96,7 +96,7 @@ fn q6_requests_are_dropped_when_there_is_no_leader() {
 /// Uses the usual `zoo.cfg` timeouts. With these, relying on `syncLimit` would take ten seconds to
 /// detect the failure.
 #[test]
-fn b7_failover_from_silent_leader_takes_under_two_seconds() {
+fn b7_failover_takes_under_two_seconds_when_leader_is_unresponsive() {
     let timeouts = Timeouts {
         tick_time: Duration::from_secs(2),
         init_limit: 10,
@@ -123,7 +123,7 @@ fn b7_failover_from_silent_leader_takes_under_two_seconds() {
 }
 
 #[test]
-fn q7_rejoining_follower_knows_which_writes_were_lost() {
+fn q7_follower_detects_lost_writes_after_rejoining() {
     let mut world = World::started(3);
     let leader = world.run_until(World::leader);
     let index = (leader + 1) % 3;

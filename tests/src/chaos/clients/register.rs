@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn unacknowledged_write_commits_at_most_once_after_it_starts() {
+    fn unacknowledged_write_cannot_commit_twice_or_before_it_starts() {
         let a = write(0, Some(1), "a", Some(1));
         let in_doubt = write(2, None, "b", None);
         assert!(is_linearizable(&[

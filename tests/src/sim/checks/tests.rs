@@ -323,7 +323,7 @@ fn history(txns: &[Txn<'_>]) -> Result<History, String> {
 }
 
 #[test]
-fn i3_detects_committed_txn_that_cannot_apply() {
+fn i3_detects_committed_txn_that_cannot_be_applied() {
     let a = create("/a", "1", false);
     for (expected, txns) in [
         ("already exists", vec![a.clone(), create("/a", "2", false)]),
@@ -343,7 +343,7 @@ fn i3_detects_committed_txn_that_cannot_apply() {
 }
 
 #[test]
-fn i8_session_must_close_only_once_and_delete_only_its_ephemeral_nodes() {
+fn i8_detects_double_close_and_invalid_ephemeral_node_changes() {
     let close = |paths: &[&'static str]| Txn::CloseSession {
         paths: Some(paths.iter().map(|path| (*path).into()).collect()),
     };

@@ -344,7 +344,7 @@ async fn measure_overlap(when: StopWhen, seed: u64) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_overlaps_only_if_it_runs_until_lock_is_lost() {
+async fn work_never_overlaps_unless_stop_condition_is_lock_loss() {
     let seed = super::seed();
     assert_eq!(
         measure_overlap(StopWhen::MayHaveExpired, seed).await,

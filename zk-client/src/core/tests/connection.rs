@@ -150,7 +150,7 @@ fn measure_backoffs(script: &mut Script, mut disconnect: impl FnMut(&mut Script)
 }
 
 #[test]
-fn fs_c13_backoff_grows_when_server_closes_after_handshake() {
+fn fs_c13_backoff_grows_when_server_disconnects_after_handshake() {
     let mut script = Script::new(config(1));
     let backoffs = measure_backoffs(&mut script, Script::disconnect);
     assert!(backoffs[0] <= 300 && backoffs[11] >= 2_500, "{backoffs:?}");

@@ -158,7 +158,7 @@ fn requests_never_time_out_if_connection_timeout_is_u64_max() {
 }
 
 #[test]
-fn fs_c13_add_auth_times_out_when_server_closes_after_handshake() {
+fn fs_c13_add_auth_times_out_when_server_disconnects_after_handshake() {
     let mut script = Script::connected(config(1));
     script.input(Input::AddAuth {
         scheme: "digest".to_owned(),

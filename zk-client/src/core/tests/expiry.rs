@@ -240,7 +240,7 @@ fn fs_c16_session_has_no_safety_deadline_while_closing() {
 }
 
 #[test]
-fn fs_k3_delayed_reply_renews_session_as_of_when_request_was_sent() {
+fn fs_k3_health_deadline_uses_send_time_when_reply_is_delayed() {
     let mut script = Script::connected(config(1));
     let sent_at = script.now + 100;
     script.now = sent_at;
@@ -268,7 +268,7 @@ fn fs_k3_delayed_reply_renews_session_as_of_when_request_was_sent() {
 }
 
 #[test]
-fn fs_k3_each_reply_renews_session_as_of_when_its_request_was_sent() {
+fn fs_k3_health_deadline_uses_send_time_of_each_request() {
     let mut script = Script::connected(config(1));
     script.now = 1_000;
     script.submit(OpCode::EXISTS, "/a", None);
@@ -297,7 +297,7 @@ fn fs_k3_each_reply_renews_session_as_of_when_its_request_was_sent() {
 }
 
 #[test]
-fn fs_k3_handshake_renews_session_as_of_when_connect_request_was_sent() {
+fn fs_k3_health_deadline_uses_send_time_of_connect_request() {
     let mut script = Script::new(config(1));
     script.advance_until_connect();
     script.now = 500;

@@ -134,7 +134,7 @@ fn oversized_credentials_are_rejected_and_not_stored() {
 }
 
 #[test]
-fn oversized_reply_fails_only_its_own_request() {
+fn oversized_reply_does_not_fail_other_requests() {
     for chunk_bytes in [1 << 22, 100_000, 7_001] {
         let mut script = Script::connected(config(1));
         let read = script.submit(OpCode::GET_CHILDREN2, "/a", None);

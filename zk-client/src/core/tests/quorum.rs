@@ -59,7 +59,7 @@ impl Script {
 }
 
 #[test]
-fn heartbeat_is_multi_that_only_checks_config_node() {
+fn heartbeat_contains_only_check_op_on_config_node() {
     let multi =
         MultiRequest::decode(&mut Reader::new(&QUORUM_HEARTBEAT.into(), "Multi")).map(|multi| {
             let path = "/zookeeper/config".into();

@@ -23,7 +23,7 @@ fn has_disconnected(script: &Script) -> bool {
 }
 
 #[test]
-fn client_waits_for_replies_before_leaving_removed_host() {
+fn client_waits_for_replies_before_disconnecting_from_removed_host() {
     let mut script = Script::connected(config(1));
     let in_flight = script.submit(OpCode::CREATE, "/a", None);
     script.sent();
@@ -54,7 +54,7 @@ fn client_waits_for_replies_before_leaving_removed_host() {
 }
 
 #[test]
-fn client_leaves_removed_host_after_one_second_without_reply() {
+fn client_disconnects_from_removed_host_after_drain_timeout() {
     let mut script = Script::connected(config(1));
     let in_flight = script.submit(OpCode::CREATE, "/a", None);
     script.input(Input::UpdateHosts(host_names(&[2])));
@@ -75,7 +75,7 @@ fn client_stays_connected_when_hosts_are_reordered() {
 }
 
 #[test]
-fn pending_move_is_cancelled_when_new_hosts_are_removed() {
+fn pending_server_switch_is_canceled_when_new_hosts_are_removed() {
     let mut script = Script::connected(config(1));
     let many: Vec<_> = (1..100).collect();
     script.input(Input::UpdateHosts(host_names(&many)));

@@ -27,7 +27,7 @@ fn read_bytes(bytes: &[u8]) -> (Result<ServerConfig, ConfigErrors>, Vec<String>)
 }
 
 #[test]
-fn debian_default_config_produces_warnings_only_for_ensemble_keys() {
+fn debian_default_config_only_warns_about_ensemble_keys() {
     let (config, warnings) = parse_with_base(
         "initLimit=10\nsyncLimit=5\nmaxClientCnxns=60\nautopurge.snapRetainCount=1\n",
     )
@@ -569,7 +569,7 @@ fn access_restriction_in_dynamic_config_file_prevents_startup() {
 }
 
 #[test]
-fn security_settings_produce_only_warnings_if_they_do_not_restrict_access() {
+fn non_restrictive_security_settings_only_produce_warnings() {
     let readable = tempfile::NamedTempFile::new().unwrap();
     for lines in [
         "secureClientPort=2281",
@@ -598,7 +598,7 @@ fn security_settings_produce_only_warnings_if_they_do_not_restrict_access() {
 }
 
 #[test]
-fn diagnostics_omit_password_in_jvm_flag_or_wrapped_line() {
+fn errors_and_warnings_do_not_leak_passwords() {
     let base = "dataDir=/data\nclientPort=2181\n";
     let flag = parse(&format!("{base}-Dzookeeper.ssl.keyStore.password=hunter2"));
     let error = flag.config.unwrap_err().to_string();
