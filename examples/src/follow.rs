@@ -1,10 +1,10 @@
 //! Helpers that publish a node's data or a group's members to a tokio `watch` channel.
 //!
-//! Both functions survive connection loss, session expiry and node deletion. They run until their
-//! future is dropped or the client is closed.
+//! Both functions keep working after connection loss, session expiry or node deletion. They run
+//! until their future is dropped or the client is closed.
 //!
-//! A one-shot watch is enough for a single node: rereading the node after each event can skip
-//! intermediate values, but never misses the latest value.
+//! A one-shot watch is enough to track a single node. The node is read again after each event, so
+//! intermediate values may be skipped, but the latest value is never missed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use zk_client::retry::RetryForever;
 use zk_client::{Client, Error};
 use zk_recipes::Group;
 
-/// Returns a client handle that retries requests until the client is closed, so that they survive
-/// an outage of any length.
+/// Returns a client handle that retries failed requests indefinitely, until the client is closed.
 fn retry_forever(client: &Client) -> Client {
     client.with_retry(RetryForever::new(Duration::from_millis(100)))
 }
 
-/// Sends a node's data to the `data` channel, initially and after each change.
+/// Sends a node's current data to the `data` channel, then sends an update whenever the data
+/// changes.
 ///
 /// The value is `None` while the node does not exist.
 ///
@@ -55,7 +55,8 @@ pub async fn node(
     }
 }
 
-/// Sends the ids of a group's members to the `ids` channel, initially and after each change.
+/// Sends the ids of a group's current members to the `ids` channel, then sends an update whenever
+/// the group changes.
 ///
 /// # Errors
 /// Fails under the same conditions as [`node`].

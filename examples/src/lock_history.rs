@@ -1,11 +1,12 @@
-//! Checks a recorded lock history for mutual exclusion, fairness and fencing.
+//! Checks a recorded lock history for violations of mutual exclusion, fairness and fencing.
 //!
-//! The checker takes events in the order a single process observed them. It performs no I/O.
+//! Events must be recorded by a single process, in the order they were observed. The checker
+//! performs no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-/// An event recorded for a client that contends for the lock.
+/// An event in the lock history, such as a client acquiring or releasing the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The contender joined the queue.
@@ -32,7 +33,7 @@ pub enum Event {
     },
 }
 
-/// The lock events of one program run, in the order they were observed.
+/// The lock events recorded during a run, in the order they were observed.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     events: Vec<(&'static str, Event)>,
@@ -43,40 +44,40 @@ pub struct History {
 pub enum Violation {
     /// Two contenders held the lock at once.
     TwoHolders {
-        /// The existing holder.
+        /// The contender that already held the lock.
         holder: &'static str,
         /// The contender that acquired the lock while it was still held.
         intruder: &'static str,
     },
-    /// The lock was granted out of queue order.
+    /// A contender acquired the lock ahead of its turn.
     OutOfTurn {
         /// The contender that acquired the lock.
         granted: &'static str,
         /// The contender at the head of the queue, which should have acquired the lock.
         expected: Option<&'static str>,
     },
-    /// The lock was granted with a fencing token that is not greater than all earlier tokens.
+    /// The lock was granted with a fencing token that was less than or equal to an earlier token.
     TokenNotGreater {
         /// The contender that acquired the lock.
         granted: &'static str,
-        /// The highest earlier token.
+        /// The highest fencing token issued previously.
         before: u64,
         /// The new token.
         token: u64,
     },
     /// The resource accepted a write with a stale token.
     StaleWrite {
-        /// The former holder.
+        /// The former lock holder that performed the write.
         writer: &'static str,
         /// The stale token.
         token: u64,
     },
-    /// A holder was never notified that its session was killed.
+    /// A lock holder's session was killed, but the holder was never notified that it lost the lock.
     LossNotReported {
-        /// The former holder.
+        /// The contender that lost the lock.
         holder: &'static str,
     },
-    /// A contender was still waiting for the lock or holding it when the history ended.
+    /// At the end of the run, a contender was still holding the lock or waiting for it.
     Unfinished {
         /// The contender's name.
         contender: &'static str,
@@ -137,9 +138,9 @@ impl History {
 
     /// Returns all violations in the history.
     ///
-    /// A contender no longer counts as the lock holder once its session is killed. It may keep
-    /// working until it is notified of the loss, so its later writes are checked only for stale
-    /// fencing tokens.
+    /// Once a contender's session is killed, it no longer counts as the lock holder. However, it
+    /// may keep writing until it learns that it lost the lock. Those writes are violations only if
+    /// the resource accepts a stale fencing token.
     pub fn violations(&self) -> Vec<Violation> {
         let mut violations = Vec::new();
         let mut queue: VecDeque<&'static str> = VecDeque::new();

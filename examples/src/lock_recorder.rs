@@ -63,7 +63,7 @@ impl Recorder {
 
     /// Checks the history and prints the result. Returns `true` if there are no violations.
     ///
-    /// On success, `summary` is appended to the printed line.
+    /// If the check passes, `summary` is appended to the success message.
     pub fn report(&self, summary: &str) -> bool {
         let history = locked(&self.history);
         let violations = history.violations();

@@ -9,15 +9,15 @@ use nix::unistd::Pid;
 use tokio::process::{Child, ChildStdin, Command};
 use zk_client::Client;
 
-/// Extra time allowed for the process that takes over to receive its watch event and start work,
-/// even on a heavily loaded machine.
+/// Extra time for another process to receive its watch event and take over during failover. The
+/// margin is generous to allow for heavily loaded machines.
 const FAILOVER_MARGIN: Duration = Duration::from_secs(5);
 
-/// Returns the longest time that failover may take after a process is killed.
+/// Returns an upper bound on the failover time after a process is killed.
 ///
-/// The killed process is assumed to have the same session timeout as `client`. Servers expire a
-/// session at the first tick after it times out. By default the session timeout is at least two
-/// ticks, so waiting for that tick adds at most half the timeout.
+/// This assumes that the killed process has the same session timeout as `client`. Servers check for
+/// expired sessions once per tick, so expiry can be up to one tick late. With the default settings,
+/// a tick is at most half of the session timeout.
 #[must_use]
 pub fn max_failover_time(client: &Client) -> Duration {
     let timeout = client.session_timeout();
@@ -39,8 +39,9 @@ pub fn exit_with_parent() {
 #[derive(Debug)]
 pub struct Process {
     child: Child,
-    /// The pipe that keeps a child running after it calls [`exit_with_parent`]. It is stored
-    /// outside `child` because `Child::wait` would close it.
+    /// The write end of the child's stdin pipe. A child that has called [`exit_with_parent`] exits
+    /// when this pipe is closed. The pipe is stored outside `child` because `Child::wait` would
+    /// otherwise close it.
     _stdin: Option<ChildStdin>,
 }
 

@@ -1,5 +1,6 @@
-//! Selects the server that an example uses: the ensemble given with `--connect`, or an embedded
-//! server by default.
+//! Server setup for the examples.
+//!
+//! An example starts an embedded server unless `--connect` specifies an existing ensemble.
 
 use clap::Parser;
 use zk_client::{Client, Error};
@@ -62,7 +63,7 @@ impl Server {
 
     /// Connects a new client with its own session.
     ///
-    /// The examples use each client to simulate a separate process.
+    /// In the examples, each client represents a separate process.
     ///
     /// # Errors
     /// Fails if no server is reachable.

@@ -14,7 +14,7 @@ use zk_proto::jute::{Decode as _, Encode, Reader};
 use zk_proto::session::{ConnectRequest, ConnectResponse, Password, ReplyHeader, RequestHeader};
 use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
-/// How long to try each server before moving on to the next.
+/// How long to spend trying to kill the session on one server before moving on to the next.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 

@@ -1,4 +1,4 @@
-//! Discovery of Apache ZooKeeper installations.
+//! Helpers for locating an Apache ZooKeeper installation.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use crate::process::Program;
 /// The environment variable that holds the class path of a ZooKeeper 3.9 distribution.
 pub const CLASSPATH_39_VAR: &str = "ZK_39_CLASSPATH";
 
-/// The jars of one version of Apache ZooKeeper.
+/// An installed version of Apache ZooKeeper.
 #[derive(Debug, Clone)]
 pub struct Distribution {
     pub(crate) class_path: String,
@@ -34,7 +34,9 @@ impl Distribution {
         })
     }
 
-    /// Locates ZooKeeper 3.9 if `ZK_TEST_SERVER` is `apache-3.9`, and Debian's package otherwise.
+    /// Locates the ZooKeeper distribution selected by `ZK_TEST_SERVER`.
+    ///
+    /// The value `apache-3.9` selects ZooKeeper 3.9. Otherwise, Debian's package is used.
     ///
     /// # Errors
     /// If Java or the selected distribution is missing.
@@ -57,7 +59,9 @@ impl Distribution {
         Ok(Self { class_path, java })
     }
 
-    /// Returns the server program, with the JVM tuned for fast startup and logging at `info`.
+    /// Returns the [`Program`] that runs this distribution's server.
+    ///
+    /// The JVM is tuned for fast startup, and the log level is `info`.
     #[must_use]
     pub fn program(&self) -> Program {
         let options = java::FAST_STARTUP_FLAGS.into_iter().chain([

@@ -1,7 +1,7 @@
 //! Helpers for testing cancel safety.
 //!
-//! These helpers drop a future at each of its await points, either before or after the event that
-//! it is waiting for occurs.
+//! These helpers let a test drop a future at each of its await points. The future can be dropped
+//! either while it is waiting or just after it is woken.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use std::task::Poll;
 /// The point at which to drop a future.
 #[derive(Clone, Copy, Debug)]
 pub enum DropPoint {
-    /// Right after the n-th poll, typically with a request in flight.
+    /// Drop the future right after the n-th poll. At this point, a request is typically in flight.
     AfterPoll(usize),
-    /// On the first wakeup after the n-th poll, typically with a reply received but not yet
-    /// processed.
+    /// Drop the future the first time it is woken after the n-th poll. At this point, a reply has
+    /// typically arrived but has not been processed.
     OnWake(usize),
 }
 
@@ -22,7 +22,7 @@ pub enum DropPoint {
 /// completes before that point.
 ///
 /// # Cancellation
-/// Drops `future` early.
+/// Canceling this call also drops `future`.
 pub async fn drop_at<F: Future>(future: F, point: DropPoint) -> Option<F::Output> {
     let mut future = Box::pin(future);
     let (polls, woken) = match point {
@@ -52,7 +52,7 @@ pub fn drop_points(polls: usize) -> impl Iterator<Item = DropPoint> {
 /// Polls `future` at most `polls` times, then drops it. Returns its output if it completed.
 ///
 /// # Cancellation
-/// Drops `future` early.
+/// Canceling this call also drops `future`.
 pub async fn drop_after<F: Future>(future: F, polls: usize) -> Option<F::Output> {
     drop_at(future, DropPoint::AfterPoll(polls)).await
 }
@@ -66,7 +66,7 @@ pub async fn is_pending<F: Future>(future: Pin<&mut F>) -> bool {
     std::future::poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx).is_pending())).await
 }
 
-/// A guard that sets its flag when dropped.
+/// A guard that sets the wrapped flag to `true` when dropped.
 #[derive(Debug)]
 pub struct DropFlag(pub Arc<AtomicBool>);
 

@@ -1,4 +1,4 @@
-//! Remote-controlled Apache Curator 5.4.0 clients for interoperability tests.
+//! Apache Curator 5.4.0 clients that interoperability tests can control from Rust.
 //!
 //! The clients run in a single JVM (`testkit/java/CuratorClients.java`). Each [`CuratorClient`] has
 //! its own session and thread, so one can block on a lock while the others continue. All recipes
@@ -24,13 +24,13 @@ mod queue;
 
 pub use queue::{Items, Queue};
 
-/// The channels that receive the JVM's output, keyed by command id or client name.
+/// The channels to which the JVM's output is dispatched, keyed by command id or client name.
 #[derive(Debug, Default)]
 struct Listeners {
     replies: HashMap<u64, oneshot::Sender<String>>,
     revocations: HashMap<String, mpsc::UnboundedSender<()>>,
     items: HashMap<String, mpsc::UnboundedSender<String>>,
-    /// For each client, the number of times that a watch event has woken one of its recipes.
+    /// The number of times each client's recipes have been woken by a watch event.
     wakeups: HashMap<String, watch::Sender<u64>>,
 }
 
@@ -43,7 +43,7 @@ pub struct Curator {
     listeners: Arc<Mutex<Listeners>>,
     next_id: AtomicU64,
     child: Mutex<Child>,
-    /// Becomes `true` once the program is running. The channel closes if the JVM exits.
+    /// Set to `true` once the Java program has started. The channel closes if the JVM exits.
     ready: watch::Receiver<bool>,
 }
 
@@ -53,8 +53,8 @@ pub struct Curator {
 /// is separate from the timeout for replies.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The default session timeout. It is long enough that sessions survive on a loaded machine and
-/// through a brief network partition.
+/// The default session timeout. It is long enough for a session to survive heavy machine load or a
+/// brief network partition.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -83,7 +83,7 @@ impl Curator {
         Self::start().map(|curator| &*Box::leak(Box::new(curator)))
     }
 
-    /// Kills the JVM with SIGKILL. Its clients' sessions remain until they time out.
+    /// Kills the JVM with SIGKILL. The sessions of its clients stay open until they expire.
     ///
     /// # Panics
     /// If the process cannot be killed or reaped.
@@ -101,7 +101,8 @@ impl Curator {
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("java/CuratorClients.java");
         let mut child = Command::new(java::runtime()?)
             .args(java::FAST_STARTUP_FLAGS)
-            // Tests restart servers often, and Curator would log little but reconnect noise.
+            // Disable logging. Tests restart servers often, so the output would be mostly reconnect
+            // messages.
             .arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=off")
             .args(["-cp", &java::class_path(&jars)])
             .arg(program)
@@ -143,7 +144,7 @@ impl Curator {
     /// If the JVM fails to start or the client fails to connect.
     ///
     /// # Cancellation
-    /// The client may still be created in the JVM.
+    /// If the future is dropped, the client may still be created in the JVM.
     pub async fn connect(&'static self, addr: SocketAddr) -> CuratorClient {
         self.connect_with_timeout(addr, SESSION_TIMEOUT).await
     }
@@ -191,7 +192,7 @@ impl Curator {
         self.listeners.lock().replies.insert(id, sender);
         let line = format!("{id} {client} {command}\n");
         if self.commands.lock().write_all(line.as_bytes()).is_err() {
-            // The JVM is gone. Dropping the senders fails all pending commands.
+            // The JVM has exited. Drop the senders so that all pending commands fail.
             self.listeners.lock().replies.clear();
         }
         reply
@@ -287,7 +288,9 @@ impl std::fmt::Display for Recipe {
     }
 }
 
-/// The node that backs an acquired recipe. For a multi-lock, this is the node under its first path.
+/// The znode that was created when a recipe was acquired.
+///
+/// For a multi-lock, this is the node of the first lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldNode {
     /// The node's full path.
@@ -314,7 +317,7 @@ impl CuratorClient {
         &self.name
     }
 
-    /// Acquires the recipe at `path`, or returns `None` after `timeout`.
+    /// Acquires the recipe at `path`. Returns `None` if it is not acquired within `timeout`.
     ///
     /// Recipes that are reentrant in Curator can be acquired again while held.
     ///
@@ -322,10 +325,10 @@ impl CuratorClient {
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The outcome is unknown: the client keeps waiting and may still acquire the recipe.
+    /// If the future is dropped, the Curator client keeps waiting and may still acquire the recipe.
     pub async fn acquire(&self, recipe: Recipe, path: &str, timeout: Duration) -> Option<HeldNode> {
         let command = format!("acquire {recipe} {path} {}", timeout.as_millis());
-        // Curator enforces `timeout`; allow the usual reply timeout on top of it.
+        // Curator enforces `timeout` itself, so allow extra time for its reply to arrive.
         let reply =
             tokio::time::timeout(timeout + WAIT_TIMEOUT, self.send_and_wait(&command)).await;
         let reply = reply.unwrap_or_else(|_| {
@@ -352,14 +355,15 @@ impl CuratorClient {
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn release(&self, recipe: Recipe, path: &str) {
         self.call(&format!("release {recipe} {path}"), "released")
             .await;
     }
 
-    /// Returns the recipe's holders and waiters, as node paths for a lock or participant ids for an
-    /// election.
+    /// Returns the recipe's holders and waiters.
+    ///
+    /// The result contains node paths for a lock, and participant ids for an election.
     ///
     /// Curator cannot list the participants of [`Recipe::SemaphoreMutex`] or [`Recipe::MultiLock`].
     ///
@@ -376,7 +380,8 @@ impl CuratorClient {
 
     /// Returns whether this client considers itself the leader.
     ///
-    /// The recipe must be a latch or a selector that was previously acquired.
+    /// `recipe` must be a leader latch or a leader selector, and this client must have acquired it
+    /// before.
     ///
     /// # Panics
     /// If the command fails.
@@ -394,7 +399,7 @@ impl CuratorClient {
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The client keeps waiting.
+    /// If the future is dropped, the Curator client keeps waiting.
     pub async fn wait_on_barrier(&self, path: &str, timeout: Duration) -> bool {
         let command = format!("wait-barrier {path} {}", timeout.as_millis());
         let reply =
@@ -428,16 +433,16 @@ impl CuratorClient {
         (SessionId(id), digits.map(byte).collect())
     }
 
-    /// Makes a lock revocable, starting with its next acquisition.
+    /// Makes a lock revocable. This takes effect the next time the lock is acquired.
     ///
-    /// Applies to a mutex and to either side of a read-write lock. See
+    /// Mutexes, read locks and write locks are supported. See
     /// [`wait_revocation_request`](Self::wait_revocation_request).
     ///
     /// # Panics
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn make_revocable(&self, recipe: Recipe, path: &str) {
         self.call(&format!("revocable {recipe} {path}"), "revocable")
             .await;
@@ -455,7 +460,8 @@ impl CuratorClient {
         request.expect("the Curator JVM is running");
     }
 
-    /// Waits until watch events have woken this client's recipes a total of `times` times or more.
+    /// Waits until this client's recipes have been woken by watch events at least `times` times in
+    /// total.
     ///
     /// Curator wakes recipes on a separate thread, so a wakeup can happen some time after the
     /// client receives the event.
@@ -471,16 +477,16 @@ impl CuratorClient {
         wakeups.expect("the Curator JVM is running");
     }
 
-    /// Waits until the client has replaced a lost session and notified all its recipes.
+    /// Waits until the client has established a new session after a session loss and has notified
+    /// all its recipes.
     ///
-    /// Each replaced session completes exactly one call, so a second call waits for the next
-    /// replacement.
+    /// Each recovery is reported only once, so a second call waits for the next recovery.
     ///
     /// # Panics
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The client keeps waiting.
+    /// If the future is dropped, the Curator client keeps waiting.
     pub async fn wait_recovered(&self) {
         self.call("recovered", "recovered").await;
     }
@@ -492,18 +498,18 @@ impl CuratorClient {
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn close(self) {
         self.call("close", "closed").await;
     }
 
-    /// Requests that the holder of the lock node `node` release its lock.
+    /// Asks the holder of a lock to release it. `node` is the path of the holder's lock node.
     ///
     /// # Panics
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn attempt_revoke(&self, node: &str) {
         self.call(&format!("revoke {node}"), "revoke sent").await;
     }
@@ -520,19 +526,19 @@ impl CuratorClient {
         count.parse().expect("count is an integer")
     }
 
-    /// Sets a `SharedCount`.
+    /// Sets the value of a `SharedCount`.
     ///
     /// # Panics
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn set_count(&self, path: &str, count: i32) {
         let command = format!("set-count {path} {count}");
         self.call(&command, "count set").await;
     }
 
-    /// Returns the contents of a `SharedValue`, which must be text without spaces.
+    /// Returns the contents of a `SharedValue`. The value must be text without spaces.
     ///
     /// # Panics
     /// If the command fails.
@@ -543,20 +549,20 @@ impl CuratorClient {
         self.call(&format!("value {path}"), "value").await
     }
 
-    /// Sets a `SharedValue`.
+    /// Sets the contents of a `SharedValue` to `text`.
     ///
     /// # Panics
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn set_value(&self, path: &str, text: &str) {
         let command = format!("set-value {path} {text}");
         self.call(&command, "value set").await;
     }
 
-    /// Adds `delta` to an atomic counter, repeats this until `times` additions are done, and
-    /// returns the resulting value.
+    /// Repeatedly adds `delta` to an atomic counter and returns the final value. `times` is the
+    /// number of additions.
     ///
     /// `kind` is `long` for a `DistributedAtomicLong` or `integer` for a
     /// `DistributedAtomicInteger`. Under contention, Curator falls back to a lock at `<path>-lock`
@@ -566,7 +572,7 @@ impl CuratorClient {
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn add(&self, kind: &str, path: &str, delta: i32, times: u32) -> i64 {
         let command = format!("add {kind} {path} {delta} {times}");
         let sum = self.call(&command, "added").await;
@@ -591,25 +597,27 @@ impl CuratorClient {
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn compare_and_set(&self, path: &str, expected: &str, text: &str) -> bool {
         let command = format!("swap {path} {expected} {text}");
         self.call(&command, "swapped").await == "true"
     }
 
-    /// Writes `text` to a node with Curator's `compressed()`. The text must not contain spaces.
+    /// Compresses `text` and writes it to a node, using Curator's `compressed()`. The text must not
+    /// contain spaces.
     ///
     /// # Panics
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn set_compressed(&self, path: &str, text: &str) {
         self.call(&format!("compress {path} {text}"), "compressed")
             .await;
     }
 
-    /// Reads a node's data as text with Curator's `decompressed()`.
+    /// Reads and decompresses a node's data, using Curator's `decompressed()`. Returns the data as
+    /// text.
     ///
     /// # Panics
     /// If the command fails, for example because the data is not compressed.
@@ -630,7 +638,7 @@ impl CuratorClient {
     /// If the command fails, for example because the node already exists.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn create(&self, path: &str) {
         self.call(&format!("create {path}"), "created").await;
     }
@@ -641,7 +649,7 @@ impl CuratorClient {
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn delete(&self, path: &str) {
         self.call(&format!("delete {path}"), "deleted").await;
     }

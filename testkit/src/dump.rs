@@ -20,11 +20,12 @@ use crate::raw::RawConnection;
 /// The password of the `super` user in tests.
 pub const SUPER_PASSWORD: &str = "open-sesame";
 
-/// `DigestAuthenticationProvider.superDigest` for [`SUPER_PASSWORD`].
+/// The value of the `DigestAuthenticationProvider.superDigest` setting that matches
+/// [`SUPER_PASSWORD`].
 pub const SUPER_DIGEST: &str = "super:LP2KnUF9suyHm7CDSqpcMKUtKxE=";
 
-/// The session timeout for a dump. The reader sends no pings, so this must be long enough for a
-/// slow machine.
+/// The timeout of the session that reads the tree. No pings are sent, so the timeout must be long
+/// enough for a slow machine.
 const SESSION_TIMEOUT_MS: i32 = 60_000;
 
 /// The number of nodes to read in one batch. The reads in a batch are pipelined to keep large dumps
@@ -34,7 +35,8 @@ const BATCH_NODES: usize = 50;
 /// A node as seen by a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// The node's data. Null (`None`) is distinct from empty.
+    /// The node's data, or `None` if the data is null. ZooKeeper distinguishes null data from empty
+    /// data.
     pub data: Option<Bytes>,
     /// The full `Stat`, including timestamps.
     pub stat: Stat,

@@ -48,7 +48,9 @@ fn find_tool(name: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Returns the paths of the named Debian jars. Their manifests pull in their dependencies.
+/// Returns the paths of the given jars in Debian's jar directory.
+///
+/// Dependencies do not need to be listed, because each jar's manifest references them.
 ///
 /// # Errors
 /// If a jar is missing. The message names the jar and suggests installing `package`.
@@ -108,7 +110,7 @@ pub fn compile(source: &Path, jars: &[PathBuf], out_dir: &Path) -> Result<(), St
     }
 }
 
-/// Returns the public classes in `jars`, each with the names of its public methods and constants.
+/// Returns a map from each public class in `jars` to the names of its public methods and constants.
 ///
 /// Classes are keyed by binary name (`package.Outer$Inner`). Constructors and the methods common to
 /// all classes or enums are omitted.

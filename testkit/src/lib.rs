@@ -1,8 +1,8 @@
 //! Test utilities shared by all crates in the workspace. Not published.
 //!
-//! The only workspace dependency is `zk-proto`, so client and server tests can both use this crate
-//! without relying on each other's code. Helpers that need the client or the server (server
-//! selection, simulated time, differential testing) are in the library of the `tests` package.
+//! This crate depends on no other workspace crate except `zk-proto`, so both client and server
+//! tests can use it. Helpers that depend on the client or the server live in the `tests` crate.
+//! These include server selection, simulated time and differential testing.
 //!
 //! * [`wait`]: wait for a condition or a future, with a deadline.
 //! * [`cancel`]: drop a future at each of its await points.
@@ -17,7 +17,7 @@
 //! * [`process`]: run `zk-server` or [Apache ZooKeeper](apache) as a child process, configured
 //!   through [`options`].
 //! * [`ports`]: reserve a port for a child process.
-//! * [`server_launcher`]: run many Apache ZooKeeper servers in sequence in one JVM.
+//! * [`server_launcher`]: run many Apache ZooKeeper servers, one after another, in a single JVM.
 //! * [`curator`]: drive Apache Curator recipes, such as locks and leader elections.
 //! * [`dump`]: dump a server's data tree and compare it with another.
 //! * [`line_process`]: control a child process through a line-based protocol.

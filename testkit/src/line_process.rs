@@ -19,8 +19,9 @@ pub struct LineProcess {
 }
 
 impl LineProcess {
-    /// Spawns `command`, which inherits the test's stderr by default. `name` is used in error
-    /// messages.
+    /// Spawns `command`. `name` identifies the process in error messages.
+    ///
+    /// By default, the process inherits the test's stderr.
     ///
     /// # Errors
     /// If the process cannot be spawned.
@@ -62,7 +63,7 @@ impl LineProcess {
         }
     }
 
-    /// Returns the next line of output, or `None` after `timeout`.
+    /// Returns the next line of output, or `None` if no line arrives within `timeout`.
     ///
     /// # Panics
     /// If the process has exited.
@@ -87,7 +88,8 @@ impl LineProcess {
         }
     }
 
-    /// Sends a command, asserts that the reply starts with `prefix` and returns the remainder.
+    /// Sends a command, asserts that the reply starts with `prefix` and returns the rest of the
+    /// reply.
     ///
     /// # Panics
     /// If the reply does not match or does not arrive in time.
@@ -97,7 +99,8 @@ impl LineProcess {
         self.expect(prefix)
     }
 
-    /// Asserts that the next line starts with `prefix` and returns the remainder.
+    /// Reads the next line of output, asserts that it starts with `prefix` and returns the rest of
+    /// the line.
     ///
     /// # Panics
     /// If the line does not match or does not arrive in time.

@@ -1,4 +1,5 @@
-//! Capture of `tracing` output, for assertions on log lines and for debugging failed tests.
+//! Helpers for capturing `tracing` output, so that tests can assert on log lines and failures are
+//! easier to debug.
 
 use std::io::Write;
 use std::sync::{Arc, OnceLock};
@@ -36,17 +37,16 @@ pub fn init_from_env() {
 pub struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
 impl LogCapture {
-    /// Captures the events that this thread logs at `level` or a more severe level, until the
+    /// Starts capturing this thread's log events at `level` and above. Capturing stops when the
     /// returned guard is dropped.
     ///
     /// Events from tasks are captured only if the tasks run on this thread, as they do in a default
     /// `#[tokio::test]`.
     #[must_use]
     pub fn start(level: Level) -> (Self, DefaultGuard) {
-        // If only one dispatcher exists, `tracing` decides whether a callsite is enabled on the
-        // first thread that reaches it, and caches the result globally. If that thread belongs to
-        // another test and has no subscriber, the callsite stays disabled for this test too.
-        // Registering a second dispatcher prevents this.
+        // Register a second dispatcher to work around callsite caching in `tracing`. With a single
+        // dispatcher, the first thread to reach a callsite determines whether it is enabled for all
+        // threads. Another test without a subscriber could then disable the callsite for this test.
         static SECOND_DISPATCH: OnceLock<Dispatch> = OnceLock::new();
         SECOND_DISPATCH.get_or_init(|| {
             let silent = tracing_subscriber::fmt().with_max_level(LevelFilter::OFF);

@@ -16,7 +16,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The unit of atomic disk writes.
+/// The size of a disk sector. Writes to a single sector are atomic.
 const SECTOR_BYTES: u64 = 512;
 
 /// The effect of a power loss on changes that were not fsynced.
@@ -46,12 +46,13 @@ struct UndoRecord {
     length: u64,
     /// The file size before the change.
     size: u64,
-    /// The overwritten bytes. Shorter than `length` if the change extended the file.
+    /// The bytes that were overwritten. There are fewer than `length` of them if the change
+    /// extended the file.
     bytes: Vec<u8>,
 }
 
 impl LossyDisk {
-    /// Creates a disk that covers all files under `directory`.
+    /// Creates a simulated disk that tracks writes to all files under `directory`.
     ///
     /// The process must access these files by absolute path. `journal_dir` must be outside
     /// `directory`, on the same file system, and not shared with another disk.
@@ -84,7 +85,7 @@ impl LossyDisk {
         })
     }
 
-    /// Configures `command` to run on this disk.
+    /// Configures `command` so that its process uses this simulated disk.
     ///
     /// # Errors
     /// If the journal cannot be read or repaired.
@@ -113,7 +114,7 @@ impl LossyDisk {
         Ok(())
     }
 
-    /// Sets whether the disk is full. While it is, files cannot grow.
+    /// Sets whether the disk is full. Files cannot grow while the disk is full.
     ///
     /// # Errors
     /// If the marker file cannot be created or removed.
@@ -167,8 +168,9 @@ impl LossyDisk {
         Ok(())
     }
 
-    /// Returns the journal files whose names start with `kind`, each mapped to the inode of the
-    /// file or directory whose changes it records.
+    /// Returns the journal files whose names start with `kind`.
+    ///
+    /// The map's values are the inode numbers of the tracked files or directories.
     fn journal_files(&self, kind: &str) -> io::Result<BTreeMap<PathBuf, u64>> {
         let mut journals = BTreeMap::new();
         for entry in fs::read_dir(&self.journal_dir)? {
@@ -184,12 +186,14 @@ impl LossyDisk {
 
     /// Reverts a create, unlink or rename.
     ///
-    /// Changes are journaled before they are made, so the last one may never have happened.
+    /// Changes are journaled before they are made, so the last change in the journal may not have
+    /// been applied.
     fn undo_dir_change(&self, change: &str) -> io::Result<()> {
         let restore = |inode: &str, path: &str| {
             let lost = self.journal_dir.join(format!("lost-{inode}"));
             if lost.exists() {
-                // `rename` does nothing if both paths are hard links to the same file.
+                // Remove the destination first, because `rename` does nothing if both paths are
+                // hard links to the same file.
                 remove_if_exists(Path::new(path))?;
                 fs::rename(lost, path)?;
             }
@@ -230,7 +234,9 @@ fn index_by_inode(directory: &Path, files: &mut HashMap<u64, PathBuf>) -> io::Re
     Ok(())
 }
 
-/// Returns the complete records in a journal, oldest first, and their total length in bytes.
+/// Parses the undo records in a journal, ignoring a truncated record at the end.
+///
+/// Returns the records, oldest first, and their total length in bytes.
 fn parse_undo_records(journal: &[u8]) -> (Vec<UndoRecord>, u64) {
     let (mut changes, mut rest) = (Vec::new(), journal);
     while let Some((head, tail)) = rest.split_first_chunk::<24>() {
@@ -295,11 +301,11 @@ fn undo(file: &File, changes: &[UndoRecord], rng: Option<&mut fastrand::Rng>) ->
 mod tests {
     use super::*;
 
-    /// Returns a file that has received two overlapping writes, and the undo records for those
-    /// writes.
+    /// Creates a file with two overlapping writes applied. Returns the file and the undo records
+    /// for both writes.
     ///
-    /// The file originally held 600 bytes of value 1. The first write stored 2s and the second
-    /// stored 3s.
+    /// The original contents are 600 bytes of `0x01`. The first write uses `0x02` bytes, and the
+    /// second uses `0x03` bytes.
     fn overwritten_file() -> (tempfile::NamedTempFile, Vec<UndoRecord>) {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().write_all_at(&[3; 2000], 0).unwrap();
@@ -340,8 +346,8 @@ mod tests {
                 seen.insert((index, byte_runs));
             }
         }
-        // The first sector must be seen in three states: unchanged, after the first write, and
-        // after the second write.
+        // Across all seeds, the first sector should end up in each of its three possible states:
+        // the original data, the result of the first write, and the result of the second write.
         let first = seen.iter().filter(|(at, _)| *at == 0).count();
         assert_eq!(first, 3, "{seen:?}");
     }

@@ -9,11 +9,11 @@ pub struct Options {
 }
 
 impl Default for Options {
-    /// Returns settings suited to tests.
+    /// Returns the default settings for tests.
     ///
-    /// The tick is 200 ms, and session timeouts can range from two ticks to ten minutes.
-    /// Connections are unlimited, log preallocation is small, and TTL nodes are enabled. The
-    /// container check interval is longer than any test.
+    /// `tickTime` is 200 ms, and session timeouts can range from two ticks to ten minutes. There is
+    /// no connection limit, log preallocation is small, and TTL nodes are enabled. The container
+    /// check interval is long enough that the check never runs during a test.
     fn default() -> Self {
         let mut options = Self::empty();
         for (key, value) in [
@@ -41,7 +41,7 @@ impl Options {
         }
     }
 
-    /// Sets the keys in `lines`, one `key=value` per line.
+    /// Applies the settings in `lines`. Each line must have the form `key=value`.
     ///
     /// # Panics
     /// If a line has no `=`.
@@ -56,7 +56,7 @@ impl Options {
         self
     }
 
-    /// Sets one key.
+    /// Sets `key` to `value`.
     #[must_use]
     pub fn set(mut self, key: &str, value: impl ToString) -> Self {
         self.put(key, value);

@@ -1,12 +1,12 @@
-//! Port reservation for child servers, which must be able to restart on the same port.
+//! Port reservation for server processes that need to restart on the same port.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::sync::Mutex;
 
-/// The lowest port that can be reserved. The whole range lies below the kernel's ephemeral ports
-/// (32768 and up).
+/// The lowest port that can be reserved. All reserved ports are below the kernel's ephemeral port
+/// range, which starts at 32768.
 const FIRST_PORT: u16 = 12_000;
 const PORT_COUNT: usize = 20_000;
 
@@ -18,8 +18,8 @@ const PORT_COUNT: usize = 20_000;
 /// If no port is available.
 pub fn reserve_loopback_port() -> std::io::Result<SocketAddr> {
     static TRIED: AtomicUsize = AtomicUsize::new(0);
-    // Binding the UDP port with the same number locks the TCP port against other test processes.
-    // This is safe because the servers do not use UDP.
+    // A TCP port is reserved by binding the UDP port with the same number. Other test processes
+    // then skip that port. The servers do not use UDP, so they are not affected.
     static RESERVATIONS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     let start = std::process::id() as usize * 97;
     for _ in 0..PORT_COUNT {

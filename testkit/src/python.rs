@@ -1,4 +1,4 @@
-//! Discovery of a Python interpreter with kazoo, the Python ZooKeeper client.
+//! Helpers for locating a Python interpreter that has the kazoo ZooKeeper client installed.
 
 use std::process::{Command, Stdio};
 

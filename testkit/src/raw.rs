@@ -54,7 +54,7 @@ pub struct Reply {
 pub struct RawConnection {
     /// The underlying socket.
     pub stream: TcpStream,
-    /// The bytes of the next frame received so far, including its length prefix.
+    /// The partially received frame, including its length prefix.
     partial: Vec<u8>,
     last_xid: i32,
 }
@@ -105,7 +105,8 @@ impl RawConnection {
         self.recv_attach()
     }
 
-    /// Sends the connect request of [`attach`](Self::attach) without waiting for the response.
+    /// Like [`attach`](Self::attach), but only sends the connect request and does not wait for the
+    /// response.
     ///
     /// # Errors
     /// If the connection is closed.
@@ -278,7 +279,7 @@ impl RawConnection {
         }
     }
 
-    /// Returns whether the connection stays open and receives no data for a short period.
+    /// Waits briefly and returns `true` if no data has arrived and the connection is still open.
     ///
     /// # Errors
     /// If the read timeout cannot be set.
@@ -473,7 +474,8 @@ pub fn read(path: &str, watch: bool) -> PathWatchRequest<'_> {
     }
 }
 
-/// A request body of raw bytes, for payloads that no record type can represent.
+/// A request body that is written as raw bytes. Use it for payloads that the record types cannot
+/// represent.
 #[derive(Debug, Clone)]
 pub struct Body<T>(pub T);
 
@@ -483,8 +485,8 @@ impl<T: AsRef<[u8]>> Encode for Body<T> {
     }
 }
 
-/// Kills a client's session by attaching to it from a new connection and closing it, as Curator's
-/// tests do.
+/// Kills a client's session by resuming it on a new connection and then closing the session.
+/// Curator's tests use the same technique.
 ///
 /// Returns once the server has confirmed that the session is gone.
 ///
@@ -506,9 +508,9 @@ pub fn kill_session(addr: SocketAddr, session_id: SessionId, passwd: &[u8]) -> i
             }
         })
     };
-    // The session's owner reconnects at once and can take the session back at any point, even
-    // before the connect response arrives here. The server then drops this connection or replies
-    // `SessionMoved`, so keep retrying.
+    // The client that owns the session reconnects immediately. It can take the session back at any
+    // time, even before we receive the connect response. The server then drops our connection or
+    // replies with `SessionMoved`, so keep retrying.
     let mut result = Ok(false);
     wait_until("the session is closed", || {
         result = try_close();
@@ -521,8 +523,8 @@ pub fn kill_session(addr: SocketAddr, session_id: SessionId, passwd: &[u8]) -> i
 
 /// Sends a four-letter word and returns the server's response.
 ///
-/// The response is empty if the server rejects the connection. This includes a connection reset,
-/// which occurs if the command was already in flight when the server closed the connection.
+/// The response is empty if the server rejects the connection. A connection reset also counts as a
+/// rejection. A reset occurs if the server closes the connection while the command is in flight.
 ///
 /// # Errors
 /// If the server is unreachable or does not finish its response in time.
@@ -530,7 +532,8 @@ pub fn four_letter(addr: SocketAddr, command: &str) -> io::Result<String> {
     four_letter_with_timeout(addr, command, WAIT_TIMEOUT)
 }
 
-/// Like [`four_letter`], with a custom timeout for connecting and for each read.
+/// Like [`four_letter`], but with a custom timeout. The timeout applies to the connection attempt
+/// and to each read.
 fn four_letter_with_timeout(
     addr: SocketAddr,
     command: &str,

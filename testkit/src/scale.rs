@@ -1,8 +1,10 @@
 //! Workload scaling for long-running tests.
 
-/// Returns `full` if `ZK_TEST_FULL` is set, as in CI's `full` step, and `quick` otherwise.
+/// Returns `full` if `ZK_TEST_FULL` is set, and `quick` otherwise. The `full` CI step sets this
+/// variable.
 ///
-/// Use it for round counts, data sizes and simulated durations, never for timeouts.
+/// Use this to scale iteration counts, data sizes and simulated durations. Do not use it for
+/// timeouts.
 #[must_use]
 pub fn scaled<T>(quick: T, full: T) -> T {
     match std::env::var_os("ZK_TEST_FULL") {

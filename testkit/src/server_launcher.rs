@@ -1,4 +1,4 @@
-//! A launcher that runs many Apache ZooKeeper servers in sequence in one JVM.
+//! A launcher that runs many Apache ZooKeeper servers, one after another, in a single JVM.
 //!
 //! Shrinking a failing differential test case needs hundreds of fresh servers, and starting a JVM
 //! for each would be too slow. The Java side is `testkit/java/ManyServers.java`.
@@ -24,7 +24,7 @@ use crate::wait::WAIT_TIMEOUT;
 pub struct ServerLauncher {
     process: LineProcess,
     options: Options,
-    /// The client address, reused by every server.
+    /// The address that clients connect to. Every server listens on the same address.
     addr: SocketAddr,
     current: Option<TempDir>,
     _classes: TempDir,
@@ -74,7 +74,7 @@ impl ServerLauncher {
         Ok(())
     }
 
-    /// Returns the client address, which is the same for every server.
+    /// Returns the address that clients connect to. Every server listens on the same address.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr

@@ -19,8 +19,8 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 /// The DER encoding of `basicConstraints: CA:TRUE`.
 ///
-/// Used as a serial number to catch code that searches for these bytes instead of parsing the
-/// certificate.
+/// These bytes are used as a certificate's serial number. This exposes code that scans a
+/// certificate for the extension instead of parsing it.
 const CA_TRUE_EXTENSION: [u8; 12] = [
     0x06, 0x03, 0x55, 0x1d, 0x13, 0x04, 0x05, 0x30, 0x03, 0x01, 0x01, 0xff,
 ];
@@ -93,28 +93,32 @@ impl Certificates {
         self.file("authority.pem")
     }
 
-    /// Returns the path of a server key and certificate for `localhost` and `127.0.0.1`.
+    /// Returns the path of a PEM file with a server key and certificate. The certificate is valid
+    /// for `localhost` and `127.0.0.1`.
     #[must_use]
     pub fn server(&self) -> PathBuf {
         self.file("server-both.pem")
     }
 
-    /// Returns the path of a server key and certificate for `localhost`, without an IP address.
+    /// Returns the path of a PEM file with a server key and certificate. The certificate is valid
+    /// for `localhost`, but not for any IP address.
     #[must_use]
     pub fn server_without_ip(&self) -> PathBuf {
         self.file("localhost-both.pem")
     }
 
-    /// Returns the path of a server key and certificate for a different host name.
+    /// Returns the path of a PEM file with a server key and certificate. The certificate is issued
+    /// for a host other than `localhost`.
     ///
-    /// The certificate is `CA:FALSE`, but its serial number contains the encoding of `CA:TRUE`.
+    /// The certificate is marked `CA:FALSE`, but its serial number contains the encoding of
+    /// `CA:TRUE`.
     #[must_use]
     pub fn server_wrong_host(&self) -> PathBuf {
         self.file("elsewhere-both.pem")
     }
 
-    /// Returns the path of a server key and certificate for `localhost`, signed by an issuer that
-    /// is not a CA.
+    /// Returns the path of a PEM file with a server key and a forged certificate. The certificate
+    /// is for `localhost`, but its issuer is not a CA.
     ///
     /// The issuer is the [`server_wrong_host`](Self::server_wrong_host) certificate.
     #[must_use]
@@ -122,14 +126,15 @@ impl Certificates {
         self.file("forged-both.pem")
     }
 
-    /// Returns the path of the CA's key and certificate, for a server that presents the CA
-    /// certificate as its server certificate.
+    /// Returns the path of a PEM file with the CA's key and certificate.
+    ///
+    /// Use this to test a server that presents the CA certificate as its own.
     #[must_use]
     pub fn ca_as_server(&self) -> PathBuf {
         self.file("authority-both.pem")
     }
 
-    /// Returns the path of a client key and certificate.
+    /// Returns the path of a PEM file with a client key and certificate.
     #[must_use]
     pub fn client(&self) -> PathBuf {
         self.file("client-both.pem")

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 /// The default timeout for waits in tests.
 ///
-/// It is long enough for a loaded two-core machine, so reaching it means that the test has failed.
+/// This is long enough even for a heavily loaded two-core machine, so a timeout indicates a real
+/// test failure.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -16,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Blocks until `condition` returns `true`.
 ///
 /// # Panics
-/// After [`WAIT_TIMEOUT`], with `what` in the message.
+/// If the condition is not met within [`WAIT_TIMEOUT`]. The panic message includes `what`.
 #[track_caller]
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -32,10 +33,10 @@ pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 /// Polls `condition` until it returns `Some`, and returns the value. Uses tokio's clock.
 ///
 /// # Panics
-/// After `timeout`, with `what` in the message.
+/// If the condition is not met within `timeout`. The panic message includes `what`.
 ///
 /// # Cancellation
-/// Cancel safe if `condition` is.
+/// Cancel safe if `condition` is cancel safe.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(
     what: &str,
     timeout: Duration,
@@ -60,10 +61,10 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
 /// Use this to wait for in-flight activity to settle.
 ///
 /// # Panics
-/// If the value is still changing after [`WAIT_TIMEOUT`], with `what` in the message.
+/// If the value is still changing after [`WAIT_TIMEOUT`]. The panic message includes `what`.
 ///
 /// # Cancellation
-/// Cancel safe if `sample` is.
+/// Cancel safe if `sample` is cancel safe.
 pub async fn wait_stable<T: PartialEq>(what: &str, mut sample: impl AsyncFnMut() -> T) -> T {
     const STABLE_SAMPLES: usize = 20;
     let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
@@ -81,13 +82,13 @@ pub async fn wait_stable<T: PartialEq>(what: &str, mut sample: impl AsyncFnMut()
     last
 }
 
-/// Awaits `future` for at most [`WAIT_TIMEOUT`] on tokio's clock.
+/// Awaits `future` with a timeout of [`WAIT_TIMEOUT`]. Uses tokio's clock.
 ///
 /// # Panics
 /// If the timeout elapses.
 ///
 /// # Cancellation
-/// Drops `future`.
+/// Canceling this call also drops `future`.
 pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(WAIT_TIMEOUT, future).await {
         Ok(output) => output,
@@ -101,7 +102,7 @@ pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
 /// If `work` panics.
 ///
 /// # Cancellation
-/// `work` keeps running.
+/// `work` keeps running even if the future is dropped.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work)
         .await

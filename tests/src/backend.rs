@@ -1,5 +1,7 @@
-//! The server that a test fixture uses. It is simulated on virtual time unless `ZK_TEST_SERVER` is
-//! set.
+//! The server used by test fixtures.
+//!
+//! By default, this is a simulated server that runs on virtual time. Set `ZK_TEST_SERVER` to use a
+//! real server.
 //!
 //! The same tests run on simulated and real servers. In simulation, timeouts elapse instantly and
 //! do not depend on the machine's load. CI also runs the tests on real servers.
@@ -20,12 +22,12 @@ use crate::embedded;
 use crate::simulated::SimulatedServer;
 use crate::target::{self, Target};
 
-/// A server for a test.
+/// The simulated or real server that a test runs against.
 #[derive(Debug, Clone)]
 pub enum Backend {
     /// The `zk-server-lite` engine, running on tokio's paused clock.
     Simulated(SimulatedServer),
-    /// A server with sockets, on the system clock.
+    /// A server that uses real sockets and the system clock.
     Real {
         /// The server or ensemble.
         target: Arc<Target>,
@@ -35,7 +37,7 @@ pub enum Backend {
 }
 
 impl Backend {
-    /// Starts a simulated server if possible, and otherwise a real one.
+    /// Starts a simulated server if possible, or falls back to a real server.
     ///
     /// # Panics
     /// If the server does not start.
@@ -53,7 +55,7 @@ impl Backend {
     /// Pauses tokio's clock and starts a simulated server.
     ///
     /// Returns `None` if `ZK_TEST_SERVER` selects a real server, or if the runtime is
-    /// multi-threaded and so cannot pause its clock.
+    /// multi-threaded. Tokio cannot pause the clock of a multi-threaded runtime.
     ///
     /// # Panics
     /// If an option is invalid.
@@ -72,7 +74,7 @@ impl Backend {
         )))
     }
 
-    /// Wraps a running server.
+    /// Creates a backend for a real server that is already running.
     #[must_use]
     pub fn real(target: Arc<Target>) -> Self {
         let pinned = None;
@@ -89,7 +91,7 @@ impl Backend {
         self
     }
 
-    /// Returns the address for the next client.
+    /// Returns the address that the next client should connect to.
     ///
     /// # Panics
     /// If the server is simulated.
@@ -97,15 +99,17 @@ impl Backend {
     #[track_caller]
     pub fn addr(&self) -> SocketAddr {
         match self {
-            Self::Simulated(_) => panic!("a simulated server has no address; use a real one"),
+            Self::Simulated(_) => {
+                panic!("a simulated server has no socket address; use a real server for this test")
+            }
             Self::Real { target, pinned } => pinned.unwrap_or_else(|| target.addr()),
         }
     }
 
-    /// Returns a builder for a client that connects directly.
+    /// Returns a builder for a client that connects directly to the server.
     ///
     /// # Panics
-    /// Never: a socket address is a valid connect string.
+    /// Does not panic in practice, because a socket address is always a valid connect string.
     pub fn builder(&self, session_timeout: Duration) -> ClientBuilder {
         match self {
             Self::Simulated(server) => server.proxy().builder(session_timeout),
@@ -113,16 +117,17 @@ impl Backend {
         }
     }
 
-    /// Connects a client directly.
+    /// Creates a client that is connected directly to the server.
     ///
     /// # Panics
-    /// If it cannot connect.
+    /// If the client cannot connect.
     pub async fn client(&self, session_timeout: Duration) -> Client {
         let client = self.builder(session_timeout).connect().await;
         client.expect("the client should connect")
     }
 
-    /// Starts a proxy in front of the server. Clients connect with [`Connect`].
+    /// Starts a proxy in front of the server. Use the [`Connect`] trait to connect clients through
+    /// it.
     ///
     /// # Panics
     /// If no port is available.
@@ -135,7 +140,7 @@ impl Backend {
         }
     }
 
-    /// Closes a client's session from another connection; see [`kill_session`].
+    /// Closes a client's session from another connection. See [`kill_session`] for details.
     ///
     /// # Panics
     /// If the client has no session, or the server is unreachable.
@@ -184,11 +189,11 @@ impl Backend {
     }
 }
 
-/// Connects clients through a [`Proxy`], over TCP or in memory.
+/// An extension trait for connecting clients through a TCP or in-memory [`Proxy`].
 ///
-/// This is not part of `testkit`, which must not depend on the client.
+/// It is defined here because `testkit` must not depend on the client.
 pub trait Connect {
-    /// Returns a builder for a client behind the proxy.
+    /// Returns a builder for a client that connects through the proxy.
     fn builder(&self, session_timeout: Duration) -> ClientBuilder;
 
     /// Connects a client through the proxy, and panics if that fails.
@@ -224,7 +229,7 @@ pub(crate) fn tcp_builder(addr: SocketAddr, session_timeout: Duration) -> Client
 
 /// Pauses tokio's clock unless it is already paused.
 ///
-/// Tokio panics on a second pause and offers no way to query the state.
+/// Tokio panics if the clock is paused twice, and has no API to check whether it is paused.
 fn pause_clock() {
     let before = tokio::time::Instant::now();
     let system = std::time::Instant::now();

@@ -48,20 +48,21 @@ pub fn snapshot_nodes(snapshot: &CacheSnapshot) -> Nodes {
         .collect()
 }
 
-/// A copy of a cache's contents, rebuilt only from its change stream.
+/// Reconstructs a cache's contents by replaying its change stream.
 #[derive(Debug)]
 pub struct ChangeReplayer {
     changes: CacheChanges,
-    /// The nodes that result from the changes applied so far.
+    /// The cache contents after all changes applied so far.
     pub nodes: Nodes,
-    /// Whether the stream has reported `Live` and has not reported `Stale` since.
+    /// Whether the cache is live. A `Live` change sets this flag, and a `Stale` change clears it.
     pub is_live: bool,
-    /// One line per applied change, such as `+ /a`, `= /a`, `- /a`, `stale` or `live`.
+    /// A log of the applied changes. Entries look like `+ /a` (created), `= /a` (changed), `- /a`
+    /// (deleted), `stale` or `live`.
     pub events: Vec<String>,
 }
 
 impl ChangeReplayer {
-    /// Creates an empty replayer for a stream that has not been read yet.
+    /// Creates an empty replayer. `changes` must be a new stream that has not been read from.
     #[must_use]
     pub fn new(changes: CacheChanges) -> Self {
         Self {

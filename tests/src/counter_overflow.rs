@@ -1,7 +1,7 @@
 //! Helpers that fast-forward a node's version counters, for overflow tests.
 //!
-//! Billions of real writes would take days, so these helpers append forged transactions to the log
-//! of a stopped server (`zk-server-lite` or Apache ZooKeeper).
+//! Overflowing a counter with real writes would take days. Instead, these helpers append synthetic
+//! transactions to the log of a stopped server (`zk-server-lite` or Apache ZooKeeper).
 
 use std::path::Path;
 use std::sync::Arc;

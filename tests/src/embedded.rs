@@ -1,4 +1,5 @@
-//! An in-process `zk-server-lite`, configured from the same `zoo.cfg` text as Apache ZooKeeper.
+//! An in-process `zk-server-lite` server. It is configured with the same `zoo.cfg` settings as
+//! Apache ZooKeeper.
 //!
 //! The functions in this module block, so tests without a runtime can use them. They are also safe
 //! to call inside a runtime, because the server starts and runs on dedicated threads.
@@ -42,7 +43,7 @@ impl Server {
         })
     }
 
-    /// Returns the client address.
+    /// Returns the address that clients connect to.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
@@ -57,7 +58,7 @@ impl Server {
         }
     }
 
-    /// Crashes the server.
+    /// Simulates a server crash.
     ///
     /// # Errors
     /// If the helper thread or its runtime fails.

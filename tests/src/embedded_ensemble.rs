@@ -1,7 +1,7 @@
 //! An in-process `zk-server-lite` ensemble, optionally with a thread that keeps killing the leader.
 //!
 //! The ensemble takes the same options as the standalone server in [`embedded`](crate::embedded).
-//! As in that module, the functions are blocking.
+//! All functions in this module are blocking.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,27 +17,29 @@ use zk_server_lite::{StartError, ZkEnsemble};
 use crate::embedded::{block_on, parse_config};
 
 const VOTERS: usize = 3;
-/// The number of observers that serve clients during leader churn.
+/// The number of observers to start when leader churn is enabled. Clients connect only to these
+/// observers.
 const OBSERVERS: usize = 2;
-/// The number of transactions that a leader must reach in its epoch before it is killed.
+/// The minimum number of transactions in a leader's epoch before that leader is killed.
 const TXNS_PER_TERM: u32 = 50;
-/// Every n-th leader is kept alive for at least [`LONG_TERM`], where n is this value.
+/// How often a leader is allowed to run for at least [`LONG_TERM`]. A value of 4 means every fourth
+/// leader.
 ///
-/// Each new leader resets all session timeouts, so under constant churn no session would ever
-/// expire.
+/// Each new leader resets all session timeouts. If every leader were killed quickly, no session
+/// would ever expire.
 const LONG_TERM_EVERY: usize = 4;
-/// The minimum term of a long-lived leader. It exceeds the timeout of any session that a test
-/// expects to expire.
+/// How long a long-lived leader runs before it may be killed. It must be longer than the timeout of
+/// every session that is expected to expire.
 const LONG_TERM: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The storage used by the members.
+/// Where the ensemble members store their data.
 #[derive(Debug, Clone, Copy)]
 pub enum Disks<'a> {
-    /// One simulated disk per member, which avoids contention on the machine's real disk.
+    /// Each member uses its own simulated disk. This avoids contention on the real disk.
     Simulated,
-    /// Real files that a test can inspect and modify. The first member uses `data/1` in this
-    /// directory.
+    /// Members store real files under this directory, so a test can inspect and modify them. For
+    /// example, the first member uses the subdirectory `data/1`.
     Directory(&'a Path),
 }
 
@@ -58,7 +60,7 @@ struct Ensemble {
     /// Whether the test has killed all members. Leader churn is suspended while this is `true`.
     is_down: bool,
     killed: usize,
-    /// When a leader was last killed.
+    /// The time at which the most recent leader was killed.
     last_kill: Instant,
 }
 
@@ -71,10 +73,11 @@ impl EmbeddedEnsemble {
         Self::start_with(options, disks, 0)
     }
 
-    /// Starts three voters and two observers, and kills each leader after a few transactions.
+    /// Starts three voters and two observers, plus a background thread that kills each leader after
+    /// a few transactions.
     ///
-    /// Clients connect only to the observers, which are never killed. The clients are expected to
-    /// stay connected through each election and to see only slower replies.
+    /// Clients connect only to the observers, which are never killed. Clients should stay connected
+    /// during elections, although replies may be delayed.
     ///
     /// # Errors
     /// Same as [`start`](Self::start).
@@ -114,7 +117,8 @@ impl EmbeddedEnsemble {
         })
     }
 
-    /// Returns the next client address in round-robin order, to spread clients across members.
+    /// Returns the address that the next client should connect to. Members are chosen in
+    /// round-robin order to spread the load.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         let index = self.next_addr.fetch_add(1, Ordering::Relaxed);
@@ -151,7 +155,7 @@ impl EmbeddedEnsemble {
         })
     }
 
-    /// Crashes all members.
+    /// Simulates a crash of all members.
     ///
     /// # Errors
     /// If the helper thread or its runtime fails.
@@ -186,10 +190,10 @@ impl Ensemble {
         }
     }
 
-    /// Performs one step of leader churn, and returns whether a leader was killed.
+    /// Restarts the previous leader or kills the current one. Returns whether a leader was killed.
     ///
-    /// If a killed leader has been replaced, this restarts the killed member. Otherwise, it kills
-    /// the current leader if that leader has served long enough.
+    /// The previous leader is restarted once a new leader has been elected. The current leader is
+    /// killed once it has served long enough.
     async fn churn_step(&mut self) -> Result<bool, StartError> {
         let Some(leader) = self.members.leader().filter(|_| !self.is_down) else {
             return Ok(false);
@@ -214,7 +218,8 @@ impl Ensemble {
     }
 }
 
-/// A background thread that kills leaders until it is dropped.
+/// A background thread that repeatedly kills the current leader. Dropping this value stops the
+/// thread.
 #[derive(Debug)]
 struct LeaderKiller {
     stop: Arc<AtomicBool>,

@@ -1,7 +1,7 @@
-//! Scenarios in which a session's requests must stay ordered across connections.
+//! Scenarios that check that a session's requests stay in order when the client reconnects.
 //!
-//! They run on any mix of `zk-server-lite` and Apache ZooKeeper members. The last member is the
-//! leader.
+//! The scenarios run on any mix of `zk-server-lite` and Apache ZooKeeper members. They assume that
+//! the last member is the leader.
 
 use std::net::SocketAddr;
 
@@ -43,8 +43,10 @@ fn set_data<'a>(path: &'a str, data: &[u8]) -> SetDataRequest<'a> {
     }
 }
 
-/// Moves a session from member 0 to member 1, kills the leader, and then sends a delayed write on
-/// the old connection.
+/// Checks that a delayed write on a session's old connection is rejected after a leader change.
+///
+/// The session moves from member 0 to member 1, and then the leader is killed. The write is sent to
+/// member 0 after the election.
 ///
 /// # Panics
 /// If the delayed write commits.
@@ -76,8 +78,10 @@ pub async fn delayed_write_after_leader_change(ensemble: &mut MixedEnsemble) {
     assert_eq!(data.await.as_deref(), Some(&b"new"[..]));
 }
 
-/// Reconnects from member 0 to member `to` with a create in flight, then checks whether the node
-/// exists, as Curator's protected create does.
+/// Checks that a create that is in flight during a reconnect cannot take effect after a later read.
+///
+/// The client sends a create to member 0 and reconnects to member `to`. It then checks whether the
+/// node exists, as Curator's protected create does.
 ///
 /// # Panics
 /// If the in-flight create takes effect after the existence check.
@@ -131,7 +135,7 @@ async fn session_with_node(addr: SocketAddr, path: &str) -> (ConnectResponse, Zx
     .await
 }
 
-/// Encodes a handshake, followed by a write with xid 1.
+/// Encodes a connect request followed by a `setData` request with xid 1.
 fn handshake_with_write(
     session: &ConnectResponse,
     seen: Zxid,
@@ -159,8 +163,9 @@ fn open_and_send(addr: SocketAddr, bytes: &[u8]) -> RawConnection {
     connection
 }
 
-/// Waits for the connect response, sends `rest` to complete a partially sent write request, and
-/// returns the header of the reply.
+/// Completes a partially sent write request and returns the reply header.
+///
+/// This waits for the connect response and then sends the remaining bytes, `rest`.
 fn finish_write(connection: &mut RawConnection, rest: &[u8]) -> ReplyHeader {
     let attached = connection
         .recv_attach()
@@ -175,10 +180,10 @@ fn finish_write(connection: &mut RawConnection, rest: &[u8]) -> ReplyHeader {
         .header
 }
 
-/// Checks that a write pipelined after a stale handshake is rejected.
+/// Checks that the server rejects a write that is pipelined behind a stale handshake.
 ///
-/// The client first moves its session to member `to` and writes there. Member 0 then receives the
-/// handshake and the write from a connection attempt that the client had abandoned.
+/// The client first moves its session to member `to` and writes there. A delayed handshake and
+/// write from an abandoned connection attempt then arrive at member 0.
 ///
 /// # Panics
 /// If the stale write commits, or if a client that pipelines a write after every handshake cannot
@@ -212,8 +217,11 @@ pub async fn delayed_handshake_with_pipelined_write(ensemble: &MixedEnsemble, to
     }
 }
 
-/// Checks that a member rejects a write pipelined after a stale handshake, even if the member was
-/// down when the session moved and caught up through a SNAP sync.
+/// Checks that a member still detects a stale handshake after a SNAP sync, and rejects the write
+/// pipelined behind it.
+///
+/// The member is down when the session moves to another member. It then restarts and catches up
+/// from a snapshot.
 ///
 /// # Panics
 /// If the pipelined write commits.
@@ -223,8 +231,8 @@ pub async fn delayed_handshake_after_snap_sync(ensemble: &mut MixedEnsemble) {
     ensemble.kill(0).await;
     ensemble.wipe(0);
     let mut new = attach(second, &session).await;
-    // Force a SNAP sync. The leader sends a snapshot if it is smaller than the transactions that
-    // the follower is missing.
+    // Force a SNAP sync. The leader sends a snapshot if the follower's missing transactions are
+    // larger than the snapshot.
     blocking(move || {
         (0..700).for_each(|_| assert_eq!(new.set("/snap", &[7; 16_000]), ErrorCode::OK));
     })
@@ -239,7 +247,7 @@ pub async fn delayed_handshake_after_snap_sync(ensemble: &mut MixedEnsemble) {
     assert_eq!(reply.err, ErrorCode::CONNECTION_LOSS);
 }
 
-/// Checks that a write on a stale connection is rejected when the session's current connection is
+/// Checks that a write on a stale connection is rejected when the stale and current connections go
 /// to the same member.
 ///
 /// While the leader is paused, member 0 receives the handshake of the current connection and then
@@ -275,8 +283,8 @@ pub async fn delayed_handshake_overtaken_at_one_member(ensemble: &MixedEnsemble)
     stale
         .send_bytes(&write[..8])
         .expect("the connection should be open");
-    // The member has only one poller, so it reads the partial write before it replies to this
-    // `mntr`.
+    // The member handles all connections on one polling thread, so it reads the partial write
+    // before it replies to this `mntr` command.
     revalidations(2).await;
     ensemble.set_paused(2, false);
     let rest = write[8..].to_vec();

@@ -1,5 +1,4 @@
-//! Checks of the guarantees that a `zk-server-lite` leader provides beyond those of Apache
-//! ZooKeeper.
+//! Checks for the guarantees that a `zk-server-lite` leader provides but Apache ZooKeeper does not.
 //!
 //! Each function starts an ensemble with one voter per entry in `kinds`. The last voter is the
 //! leader, and a majority must run `zk-server-lite`.
@@ -12,7 +11,7 @@ use zk_client::{Client, SessionState};
 
 use crate::mixed::{Kind, MixedEnsemble};
 
-/// Keeps client connections open for up to 30 seconds during an election.
+/// A `zoo.cfg` setting that keeps client connections open for up to 30 seconds during an election.
 ///
 /// The default of one second can be too short, because elections write to disk and all members
 /// share the same disk.
@@ -60,8 +59,10 @@ pub async fn clients_stay_connected_when_leader_is_killed(
     }
 }
 
-/// Checks that the ensemble replaces a leader that is paused with its connections open. The old
-/// leader must rejoin as a follower when it resumes.
+/// Checks that the ensemble elects a new leader when the current leader is paused but its
+/// connections stay open.
+///
+/// The old leader must rejoin as a follower when it resumes.
 ///
 /// # Panics
 /// If the guarantee is violated.
@@ -126,7 +127,7 @@ pub async fn wiped_member_does_not_form_quorum(apache: Option<&Distribution>, ki
     let builder = builder.connection_timeout(Duration::from_secs(3));
     assert!(
         builder.connect().await.is_err(),
-        "a quorum formed although none of its members has the committed write"
+        "members formed a quorum even though none of them has the committed write"
     );
     ensemble.start_member(lagging.end, kinds[lagging.end]).await;
     ensemble.wait_all_serving().await;

@@ -1,12 +1,13 @@
-//! Integration test support that depends on the client, the recipes or the server.
+//! Integration test helpers that depend on the client, recipes or server crates.
 //!
 //! Helpers without those dependencies live in [`testkit`]. The integration tests themselves are in
 //! `tests/tests`.
 //!
-//! * [`backend`]: the server behind a fixture, simulated by default.
-//! * [`target`]: a real server (`zk-server-lite` or Apache ZooKeeper), selected by the environment.
+//! * [`backend`]: the server that a fixture uses, which is simulated by default.
+//! * [`target`]: a real server (`zk-server-lite` or Apache ZooKeeper), selected by an environment
+//!   variable.
 //! * [`embedded`]: an in-process standalone server.
-//! * [`embedded_ensemble`]: an in-process ensemble, optionally with leader churn.
+//! * [`embedded_ensemble`]: an in-process ensemble, optionally with repeated leader failures.
 //! * [`mixed`]: an ensemble of `zk-server-lite` and Apache ZooKeeper members on real sockets.
 //! * [`guarantees`]: checks of the extra guarantees that a `zk-server-lite` leader provides.
 //! * [`fencing`]: checks that a session's requests stay ordered across connections.
@@ -18,9 +19,10 @@
 //! * [`cache_checker`]: helpers that compare a cache and its change stream with the server.
 //! * [`recipe_fixture`]: the fixture for recipe tests.
 //! * [`recipe`]: traits that let one test suite cover every lock and election recipe.
-//! * [`queue_workload`]: a queue consumer and a ledger that checks delivery guarantees.
+//! * [`queue_workload`]: a queue consumer that checks delivery guarantees.
 //! * [`session_fixture`]: the fixture for session tests.
-//! * [`differential`]: differential testing of two servers with seeded histories and shrinking.
+//! * [`differential`]: differential testing of two servers with random operation sequences and
+//!   shrinking.
 
 pub mod backend;
 pub mod cache_checker;

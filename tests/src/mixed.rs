@@ -1,4 +1,5 @@
-//! An ensemble on real sockets in which each member runs `zk-server-lite` or Apache ZooKeeper.
+//! An ensemble that can mix `zk-server-lite` and Apache ZooKeeper members. The members communicate
+//! over real sockets.
 //!
 //! Both implementations use the same configuration and data directories.
 
@@ -16,7 +17,8 @@ use testkit::raw::four_letter;
 use testkit::wait::{blocking, eventually};
 use zk_server_lite::{ZkServer, ZkServerBuilder, zoo_cfg};
 
-/// How long to wait for members to start serving. Allows for several JVMs starting at once.
+/// How long to wait for members to start serving. This is long enough for several JVMs to start at
+/// the same time.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The server implementation that a member runs.
@@ -30,14 +32,16 @@ pub enum Kind {
     Apache,
 }
 
-/// A [`Cluster`] whose members can also run inside the test's process.
+/// An ensemble whose members can run either as child processes or inside the test process. It is
+/// built on [`Cluster`].
 #[derive(Debug)]
 pub struct MixedEnsemble {
     cluster: Cluster,
-    /// The members that currently run as [`Kind::Ours`], by index.
+    /// The in-process server for each member, or `None` if the member is not running as
+    /// [`Kind::Ours`].
     embedded: Vec<Option<ZkServer>>,
     apache: Option<Program>,
-    /// Each proxy, with the two members that it connects.
+    /// The proxies between members. Each is stored with the indices of the two members it connects.
     proxies: Vec<([usize; 2], Proxy)>,
     /// The members' temporary directory. Declared last, so that it is removed after the members
     /// have stopped.
@@ -45,7 +49,8 @@ pub struct MixedEnsemble {
 }
 
 impl MixedEnsemble {
-    /// Prepares voters and observers without starting them.
+    /// Configures an ensemble with the given number of voters and observers, but does not start
+    /// them.
     ///
     /// `settings` holds extra `zoo.cfg` lines. `apache` is required for [`Kind::Apache`] members.
     ///
@@ -77,17 +82,20 @@ impl MixedEnsemble {
         }
     }
 
-    /// Routes connections between members through proxies, which [`isolate`](Self::isolate)
-    /// requires. This affects only members that start after the call.
+    /// Routes connections between members through proxies. This is required for
+    /// [`isolate`](Self::isolate) to work.
+    ///
+    /// Only members that are started after this call are affected.
     ///
     /// # Panics
     /// If ports are not available.
     pub async fn route_through_proxies(&mut self) {
         let proxies = self.cluster.route_through_proxies().await;
         self.proxies = proxies.expect("the proxies should start");
-        // A follower can connect before its new leader is listening. Apache ZooKeeper retries a
-        // refused connection for four seconds. But if the proxy accepts the connection and then
-        // closes it, the election fails, and recovery takes the full `initLimit`.
+        // Make the proxies wait for the leader, because a follower can connect before its new
+        // leader is listening. Apache ZooKeeper normally retries a refused connection for four
+        // seconds. If a proxy accepted the connection and then closed it, the election would fail
+        // and recovery would take the full `initLimit`.
         if self.apache.is_some() {
             for (_, proxy) in &self.proxies {
                 proxy.wait_for_upstream(Duration::from_secs(4));
@@ -95,8 +103,8 @@ impl MixedEnsemble {
         }
     }
 
-    /// Silently partitions one member from the others, or heals the partition if `member` is
-    /// `None`.
+    /// Partitions `member` from the rest of the ensemble without closing its connections. Pass
+    /// `None` to heal the partition.
     pub fn isolate(&self, member: Option<usize>) {
         for (ends, proxy) in &self.proxies {
             let is_partitioned = member.is_some_and(|member| ends.contains(&member));
@@ -106,7 +114,8 @@ impl MixedEnsemble {
         }
     }
 
-    /// Starts one voter per entry in `kinds`, followed by `observers` embedded observers.
+    /// Starts an ensemble with one voter per entry in `kinds` and the given number of in-process
+    /// observers.
     ///
     /// Waits until all members are serving and the last voter is the leader.
     ///
@@ -135,8 +144,9 @@ impl MixedEnsemble {
                 .expect("the data directory should be writable");
             mixed.start_member(member, *kind).await;
         }
-        // Members that started early may have elected a different leader. Kill each leader until
-        // the last voter is elected. It has the highest sid, so it wins once all logs are equal.
+        // Members that started early may have elected a different leader. Keep killing the leader
+        // until the last voter is elected. That voter has the highest server id, so it wins once
+        // all members have the same log.
         loop {
             let leader = mixed.wait_all_serving().await;
             if leader + 1 == kinds.len() {
@@ -164,7 +174,7 @@ impl MixedEnsemble {
         self.cluster.peer_addrs(member)
     }
 
-    /// Returns a member's client address.
+    /// Returns the address on which a member accepts client connections.
     #[must_use]
     pub fn addr(&self, member: usize) -> String {
         self.cluster.members[member].addr().to_string()
@@ -182,7 +192,7 @@ impl MixedEnsemble {
         self.cluster.members[member].data_dir()
     }
 
-    /// Starts a stopped member on its existing data.
+    /// Starts a stopped member, reusing its data directory.
     ///
     /// # Panics
     /// If the member fails to start.

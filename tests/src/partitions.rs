@@ -1,4 +1,5 @@
-//! Checks of lock safety during partitions and elections, for any kind of ensemble.
+//! Checks that locks remain safe during network partitions and leader elections. The checks work
+//! with any server implementation.
 
 use std::time::{Duration, Instant};
 
@@ -16,8 +17,9 @@ async fn connect(hosts: String, timeout: Duration) -> Client {
     client.expect("the client should connect")
 }
 
-/// Acquires a lock and spawns a task that does endless work under the guard. The task finishes with
-/// an error when the lock is no longer safe to rely on.
+/// Acquires a lock and spawns a task that runs a never-ending future under the lock's guard.
+///
+/// The task returns an error once the lock is no longer guaranteed to be held.
 async fn hold(client: &Client, path: &str) -> (GuardWatcher, JoinHandle<Result<(), Error>>) {
     let mutex = InterProcessMutex::new(client, path).expect("the path should be valid");
     let guard = with_timeout(mutex.acquire())
@@ -28,10 +30,12 @@ async fn hold(client: &Client, path: &str) -> (GuardWatcher, JoinHandle<Result<(
     (watcher, tokio::spawn(work))
 }
 
-/// Silently partitions a follower, the observer and the leader in turn, while their clients hold
-/// locks.
+/// Checks that a lock holder stops working before it loses the lock when its server is partitioned.
 ///
-/// The lock holders use several session timeouts, including the minimum of two ticks.
+/// A follower, the observer and the leader are partitioned in turn, without closing their
+/// connections.
+///
+/// Each lock holder uses a different session timeout, starting with the minimum of two ticks.
 ///
 /// # Panics
 /// If another client acquires a lock while its holder is still working.
@@ -65,7 +69,7 @@ pub async fn isolated_holders_stop_in_time(
             contenders.spawn(async move {
                 let mutex = InterProcessMutex::new(&next, &path).expect("the path should be valid");
                 let _guard = mutex.acquire().await.expect("acquire should succeed");
-                // `Guard::run` checks `safe_for` before each poll. Once it is zero, the old
+                // `Guard::run` checks `safe_for` before each poll. Once `safe_for` is zero, the old
                 // holder's work cannot continue, even if its task has not woken up yet.
                 assert!(watcher.safe_for().is_zero(), "{path} has two holders");
                 assert!(work.await.expect("the task should not panic").is_err());
@@ -77,14 +81,15 @@ pub async fn isolated_holders_stop_in_time(
         ensemble.isolate(Some(isolated));
         with_timeout(contenders.join_all()).await;
         println!(
-            "all locks had new holders after {:?}",
+            "other clients acquired all locks after {:?}",
             isolated_at.elapsed()
         );
         ensemble.isolate(None);
     }
 }
 
-/// Holds a lock through a rolling restart, and then kills a majority of the members.
+/// Checks that a lock holder keeps working during a rolling restart, but stops when a majority of
+/// the members is killed.
 ///
 /// # Panics
 /// If the lock holder's work stops during the restart, or keeps running after the quorum is lost.
@@ -116,14 +121,15 @@ pub async fn work_survives_rolling_restart_but_not_quorum_loss(
 /// Waits until the client's initial `safe_for` deadline has passed or has been extended by a
 /// heartbeat.
 ///
-/// The initial deadline is based on the session's creation, so it does not exercise heartbeats.
+/// The initial deadline is computed when the session is created. A test must wait past it to
+/// exercise heartbeats.
 async fn outlive_first_deadline(client: &Client) {
     let first = Instant::now() + client.safe_for();
-    // The margin is much larger than the error from reading the clock twice, but smaller than any
-    // extension by a heartbeat.
+    // Use a margin to tell a real extension from clock noise. The margin is much larger than the
+    // gap between two clock reads, but smaller than any heartbeat extension.
     let margin = client.session_timeout() / 8;
     eventually(
-        "the initial `safe_for` deadline is extended or passes",
+        "the initial `safe_for` deadline has passed or been extended",
         WAIT_TIMEOUT,
         async || {
             let (now, left) = (Instant::now(), client.safe_for());

@@ -1,7 +1,7 @@
-//! A queue consumer workload, and a ledger that checks the queue's delivery guarantees.
+//! A queue consumer for tests that records each delivery in a [`Ledger`] to check the queue's
+//! guarantees.
 //!
-//! No two live sessions may process an item at the same time, no item may be acknowledged twice,
-//! and none may be lost.
+//! An item must never be processed by two live sessions at once, acknowledged twice, or lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard};
@@ -15,7 +15,7 @@ use zk_recipes::{Delivery, QueueConsumer};
 /// unique.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// Items being processed, with the session that claimed each.
+    /// Maps each item that is being processed to the session that claimed it.
     working: BTreeMap<String, SessionId>,
     /// Sessions that the test has killed. Their clients may keep working briefly before they detect
     /// the expiry.
@@ -24,15 +24,16 @@ pub struct Ledger {
     acking: BTreeSet<String>,
     /// Items whose ack succeeded.
     pub acked: BTreeSet<String>,
-    /// Items whose ack has an unknown outcome, so they may be redelivered.
+    /// Items whose ack may or may not have succeeded. These items may be redelivered.
     ///
-    /// Either the session ended before the reply arrived, or the ack was canceled.
+    /// This happens if the ack is canceled or the session ends before the reply arrives.
     pub in_doubt: BTreeSet<String>,
 }
 
 impl Ledger {
-    /// Returns whether the item may have been acknowledged: its ack succeeded, is in flight, or has
-    /// an unknown outcome.
+    /// Returns whether the item may have been acknowledged.
+    ///
+    /// This is the case if its ack has succeeded, is still in flight, or has an unknown outcome.
     #[must_use]
     pub fn may_be_acked(&self, item: &str) -> bool {
         [&self.acked, &self.in_doubt, &self.acking]
@@ -53,8 +54,8 @@ impl SharedLedger {
 
     /// Records that `session` is about to be killed.
     ///
-    /// The session's items may then be redelivered to other consumers while its client is still
-    /// processing them.
+    /// After this call, the session's items are allowed to be redelivered to other consumers, even
+    /// if the original consumer is still processing them.
     pub fn mark_killed(&self, session: SessionId) {
         self.lock().killed.insert(session);
     }
@@ -70,10 +71,10 @@ impl SharedLedger {
         assert_ne!(
             other,
             Some(session),
-            "one session is processing {item} twice"
+            "the same session is already processing {item}"
         );
-        // A killed session may start work on an item after another session has taken the item over.
-        // It must not overwrite that session's claim.
+        // A killed session may start processing an item that another session has already claimed.
+        // In that case, keep the other session's claim.
         if other.is_none_or(|other| ledger.killed.contains(&other)) {
             ledger.working.insert(item.to_owned(), session);
         } else {
@@ -86,7 +87,7 @@ impl SharedLedger {
     }
 }
 
-/// Marks an item as being processed until the work completes or is canceled.
+/// A guard that marks an item as in progress for as long as the guard exists.
 struct WorkGuard<'b>(String, SessionId, &'b SharedLedger);
 
 impl Drop for WorkGuard<'_> {
@@ -108,16 +109,17 @@ pub fn item_text(delivery: &Delivery) -> String {
     String::from_utf8(delivery.data().to_vec()).expect("the payload should be UTF-8")
 }
 
-/// Consumes items until the stream ends, working on each for up to `max_work_time`.
+/// Consumes items until the stream ends. Processing each item takes a random time of up to
+/// `max_work_time`.
 ///
-/// Most items are acknowledged. At random, some are dropped or requeued instead, and some acks are
-/// canceled before the reply arrives.
+/// Most items are acknowledged. A few randomly chosen items are dropped or requeued instead, and
+/// some acks are canceled before the reply arrives.
 ///
 /// # Panics
 /// If a delivery guarantee is violated, or the stream yields an error.
 ///
 /// # Cancellation
-/// The current item is redelivered.
+/// If the future is dropped, the item being processed is redelivered.
 pub async fn run_consumer(
     mut consumer: QueueConsumer,
     ledger: SharedLedger,

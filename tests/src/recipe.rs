@@ -1,8 +1,10 @@
 //! Traits that let one test suite cover every lock and election recipe.
 //!
-//! Every recipe with a wait queue implements [`LockRecipe`], for `conformance/queueing.rs`. Recipes
-//! with a single holder also implement [`ExclusiveRecipe`], for `conformance/one_at_a_time.rs`, and
-//! recipes that return guards implement [`TimedRecipe`].
+//! * [`LockRecipe`] is implemented by every recipe with a wait queue. The tests in
+//!   `conformance/queueing.rs` use it.
+//! * [`ExclusiveRecipe`] is implemented by recipes with a single holder. The tests in
+//!   `conformance/one_at_a_time.rs` use it.
+//! * [`TimedRecipe`] is implemented by recipes that return guards.
 
 use std::pin::Pin;
 use std::sync::{Arc, MutexGuard};
@@ -21,7 +23,7 @@ use zk_recipes::{
 
 use crate::recipe_fixture::{RecipeFixture, synced_stat};
 
-/// A recipe whose clients queue to acquire a lock, a lease or leadership.
+/// A recipe in which clients wait in a queue to acquire a lock, a lease or leadership.
 pub trait LockRecipe: Clone + Send + Sync + 'static {
     /// The handle returned by a successful acquire.
     type Held: Held;
@@ -44,9 +46,11 @@ pub trait LockRecipe: Clone + Send + Sync + 'static {
     fn parents(path: &str) -> Vec<String>;
 }
 
-/// An acquired lock, lease or leadership term, which is released in the background on drop.
+/// A handle to an acquired lock, lease or leadership.
+///
+/// Dropping the handle starts a release in the background.
 pub trait Held: Send + Sync + 'static {
-    /// Returns a watcher for the state of the lock, lease or leadership term.
+    /// Returns a watcher that reports whether this lock, lease or leadership is still held.
     fn watcher(&self) -> GuardWatcher;
 
     /// Releases the lock, lease or leadership, and waits for the release to complete.
@@ -97,14 +101,15 @@ pub trait TimedRecipe: LockRecipe<Held = Guard> {
         timeout: Duration,
     ) -> impl Future<Output = Result<Option<Guard>, Error>> + Send;
 
-    /// Acquires the recipe, or returns `None` if that would require waiting for another client.
+    /// Tries to acquire the recipe without waiting for other clients. Returns `None` if it is not
+    /// available.
     fn try_acquire(&self) -> impl Future<Output = Result<Option<Guard>, Error>> + Send;
 }
 
 /// A recipe that has one holder at a time and serves waiters in FIFO order.
 pub trait ExclusiveRecipe: LockRecipe {}
 
-/// Returns the sessions of all holders and waiters, in queue order.
+/// Returns the session ids of all holders and waiters, in queue order.
 ///
 /// # Panics
 /// If a request fails.
@@ -119,7 +124,8 @@ pub async fn contender_sessions(recipe: &impl LockRecipe) -> Vec<SessionId> {
         .collect()
 }
 
-/// Like [`contender_sessions()`], but syncs first to see writes made through other members.
+/// Like [`contender_sessions()`], but calls `sync` first so that writes made through other ensemble
+/// members are visible.
 ///
 /// # Panics
 /// If a request fails.
@@ -131,7 +137,7 @@ pub async fn synced_contender_sessions<R: LockRecipe>(
     contender_sessions(&R::on(client, path)).await
 }
 
-/// Returns a fixture whose path is unique to this recipe and test.
+/// Creates a fixture with a path that is unique to the given recipe and test.
 pub async fn fixture<R: LockRecipe>(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("{}-{test}", R::NAME)).await
 }
@@ -154,7 +160,7 @@ pub async fn spawn_contender<R: LockRecipe>(
     task
 }
 
-/// Returns the number of nodes that the recipe has under `path`.
+/// Counts the nodes that the recipe currently has under `path`.
 ///
 /// # Panics
 /// If a request fails.
@@ -194,7 +200,7 @@ pub async fn wait_contenders<R: LockRecipe>(
     .await;
 }
 
-/// Waits until the recipe has no nodes or watches left.
+/// Waits until all of the recipe's nodes and watches have been removed.
 ///
 /// # Panics
 /// On timeout.
@@ -212,7 +218,7 @@ pub async fn wait_clean<R: LockRecipe>(fixture: &RecipeFixture, client: &Client)
 
 impl ExclusiveRecipe for InterProcessMultiLock {}
 
-/// A multi-lock of two mutexes. Waiters queue on the first one.
+/// Tests the multi-lock with two mutexes. Contenders wait in the queue of the first mutex.
 impl LockRecipe for InterProcessMultiLock {
     type Held = Guard;
     const NAME: &'static str = "multi-lock";
@@ -274,10 +280,10 @@ impl LatchRecipe {
         self.terms.lock()
     }
 
-    /// Waits until the latch nodes of previous leadership terms are deleted.
+    /// Waits until the nodes from previous leadership terms have been deleted.
     ///
-    /// Latches in the same process do not coordinate. The node of a guard that was just dropped
-    /// could otherwise still be ahead of a new latch's node in the queue.
+    /// Dropping a guard deletes its node in the background, and latches in the same process do not
+    /// coordinate. Without this wait, a new latch could be queued behind the old node.
     async fn wait_old_nodes_deleted(&self) {
         let is_finished = |term: &mut GuardWatcher| term.state().is_final();
         let finished: Vec<_> = self.terms().extract_if(.., is_finished).collect();
@@ -365,10 +371,10 @@ pub struct SelectorRecipe {
 
 type RunFuture = Pin<Box<dyn Future<Output = Result<Result<(), ()>, Error>> + Send>>;
 
-/// A leadership term of a [`SelectorRecipe`].
+/// A handle to the leadership acquired through a [`SelectorRecipe`].
 ///
 /// The selector's `run` future is not polled again until [`release`](Held::release) is called.
-/// Dropping the term cancels the future instead.
+/// Dropping this handle cancels the future.
 pub struct SelectorTerm {
     term: GuardWatcher,
     done: oneshot::Sender<()>,

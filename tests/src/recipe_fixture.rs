@@ -1,7 +1,7 @@
 //! The fixture for recipe tests.
 //!
-//! It provides a server, clients that connect directly or through a fault-injecting proxy, and
-//! checks for leaked nodes and watches.
+//! The fixture provides a server and creates clients that connect to it, either directly or through
+//! a fault-injecting proxy. It can also check for leaked nodes and watches.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -20,20 +20,21 @@ use crate::target::Target;
 
 /// A session timeout long enough that the session never expires during a test.
 pub const LONG_SESSION: Duration = Duration::from_secs(30);
-/// A session timeout for tests that wait for a session to expire. It must still be long enough for
-/// real servers on a busy machine.
+/// A short session timeout for tests that wait for a session to expire.
+///
+/// It must be long enough to avoid accidental expiry with a real server on a busy machine.
 pub const SHORT_SESSION: Duration = Duration::from_millis(1500);
 
-/// A server and a path reserved for one test.
+/// A fixture that gives a recipe test a server and a unique znode path.
 pub struct RecipeFixture {
-    /// The server. Real servers are shared with other tests.
+    /// The server that the test runs against. A real server is shared with other tests.
     pub server: Backend,
     /// A path that no other test uses.
     pub path: String,
 }
 
 impl RecipeFixture {
-    /// Returns a fixture on the default [`Backend`]. `name` must be unique among the tests.
+    /// Creates a fixture that uses the default [`Backend`]. Each test must pass a unique `name`.
     pub async fn new(name: &str) -> Self {
         match Backend::simulated(&Options::default()) {
             Some(server) => Self::on(server, name),
@@ -41,9 +42,10 @@ impl RecipeFixture {
         }
     }
 
-    /// Returns a fixture on a real server, for tests that need sockets, threads or the wall clock.
+    /// Creates a fixture that uses a real server. Use this for tests that need sockets, threads or
+    /// the system clock.
     pub async fn real(name: &str) -> Self {
-        // The server is shared. The first test that needs it starts it, and it stops when the last
+        // All fixtures share one server. It is started on first use and stopped when the last
         // fixture is dropped.
         static SHARED: Mutex<Weak<Target>> = Mutex::new(Weak::new());
         let target = blocking(|| {
@@ -63,7 +65,7 @@ impl RecipeFixture {
         Self { server, path }
     }
 
-    /// Connects a client directly.
+    /// Creates a client that is connected directly to the server.
     pub async fn client(&self) -> Client {
         self.server.client(LONG_SESSION).await
     }
@@ -93,7 +95,7 @@ impl RecipeFixture {
         self.server.watches_below(&self.path).await
     }
 
-    /// Syncs, then returns all children of this test's path.
+    /// Calls `sync`, then returns the children of this test's path.
     ///
     /// # Panics
     /// If a request fails.
@@ -128,7 +130,7 @@ impl RecipeFixture {
 
 /// Returns a node's `Stat`, or `None` if the node does not exist.
 ///
-/// Syncs first, to see writes made through other members.
+/// Calls `sync` first so that writes made through other ensemble members are visible.
 ///
 /// # Panics
 /// If a request fails.
@@ -182,10 +184,10 @@ pub async fn wait_state(client: &Client, predicate: impl FnMut(&SessionState) ->
         .expect("the client should not be closed");
 }
 
-/// Waits until the client's recipes stop sending requests, and returns how many they have sent.
+/// Waits until the client's recipes stop sending requests, and returns the number of requests sent.
 ///
-/// Each check makes a round trip on the client's connection, so a recipe that is waiting for a slow
-/// reply is not mistaken for an idle one.
+/// Before each count, this sends a probe request and waits for the reply. This ensures that a
+/// recipe waiting for a slow reply is not mistaken for an idle one.
 ///
 /// # Panics
 /// If the requests do not stop, or the connection is lost.

@@ -14,7 +14,9 @@ use zk_client::{Client, SessionState, StateChanges};
 use crate::backend::{Backend, Connect as _};
 use crate::recipe_fixture::LONG_SESSION;
 
-/// A dedicated server and two clients. The server starts with a node `/a` whose data is `0`.
+/// A fixture for session tests, with a dedicated server and two clients.
+///
+/// The server initially contains a node `/a` with the data `0`.
 #[derive(Debug)]
 pub struct SessionFixture {
     /// The server.
@@ -23,12 +25,13 @@ pub struct SessionFixture {
     pub proxy: Proxy,
     /// The client that connects through the proxy.
     pub client: Client,
-    /// A client that connects to the same member without the proxy.
+    /// A second client that connects to the same ensemble member directly, bypassing the proxy.
     pub direct: Client,
 }
 
 impl SessionFixture {
-    /// Starts the default [`Backend`]. `session_timeout` is for the client behind the proxy.
+    /// Creates a fixture that uses the default [`Backend`]. `session_timeout` applies to the client
+    /// that connects through the proxy.
     pub async fn start(session_timeout: Duration) -> Self {
         Self::on(Backend::start(Options::default()).await, session_timeout).await
     }
@@ -55,7 +58,7 @@ impl SessionFixture {
     }
 }
 
-/// Returns a client handle that retries retryable failures for up to [`WAIT_TIMEOUT`].
+/// Returns a client handle that retries on transient errors for up to [`WAIT_TIMEOUT`].
 #[must_use]
 pub fn retrying(client: &Client) -> Client {
     client
@@ -100,7 +103,7 @@ pub async fn subscribe_state(client: &Client) -> StateChanges {
 /// On timeout, or if the client is closed.
 ///
 /// # Cancellation
-/// States that were already skipped stay consumed.
+/// If the future is dropped, any states that it has already skipped are lost.
 pub async fn wait_for_change(
     changes: &mut StateChanges,
     predicate: impl Fn(&SessionState) -> bool,

@@ -1,8 +1,9 @@
-//! The `zk-server-lite` engine on the test's runtime, with in-memory connections.
+//! A simulated server that runs the `zk-server-lite` engine on the test's runtime and uses
+//! in-memory connections.
 //!
-//! The simulated server uses no threads, sockets or files, so it works on tokio's paused clock: an
-//! hour passes instantly, and a slow machine cannot cause a timeout. Transactions commit
-//! immediately. Tests that need sockets, disks or Apache ZooKeeper use a
+//! The simulated server uses no threads, sockets or files, so it can run while tokio's clock is
+//! paused. Long waits then complete instantly, and a slow machine cannot cause a timeout.
+//! Transactions commit immediately. Tests that need sockets, disks or Apache ZooKeeper use a
 //! [`Target`](crate::target::Target).
 
 use std::collections::BTreeMap;
@@ -113,7 +114,7 @@ impl SimulatedServer {
             .count()
     }
 
-    /// Attaches to a session from a new connection and closes the session, like
+    /// Kills a session by resuming it on a new connection and then closing the session, like
     /// [`raw::kill_session`].
     pub fn kill_session(&self, session_id: SessionId, password: &Password) {
         let connect = raw::frame(&ConnectRequest {
@@ -138,7 +139,8 @@ impl Server {
         self.state.lock()
     }
 
-    /// Calls the engine, commits its transactions and sends its output.
+    /// Runs `call` on the engine, then commits the resulting transactions and sends any output to
+    /// the clients.
     fn with_engine(&self, call: impl FnOnce(&mut Engine, Time, i64)) {
         let now = Time::from_duration(self.started.elapsed());
         let wall_ms = START_WALL_MS.saturating_add_unsigned(now.as_millis());
@@ -164,7 +166,8 @@ impl Server {
             if let Some(output) = outputs.get(&conn)
                 && let Some(bytes) = engine.output(conn).filter(|bytes| !bytes.is_empty())
             {
-                // Sending fails only while the runtime is dropping the connection's task.
+                // Sending fails only if the runtime is shutting down and has dropped the
+                // connection's task.
                 drop(output.send(bytes.split().freeze()));
             }
             if engine.close_reason(conn).is_some() {

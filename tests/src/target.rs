@@ -27,7 +27,7 @@ use crate::embedded_ensemble::{Disks, EmbeddedEnsemble};
 /// The environment variable that selects the server.
 pub const SERVER_VAR: &str = "ZK_TEST_SERVER";
 
-/// Returns whether [`SERVER_VAR`] is set to select a server.
+/// Returns whether the [`SERVER_VAR`] environment variable is set to a non-empty value.
 #[must_use]
 pub fn is_selected() -> bool {
     std::env::var_os(SERVER_VAR).is_some_and(|name| !name.is_empty())
@@ -122,9 +122,10 @@ impl Target {
             .map_err(|error| error.to_string())?
     }
 
-    /// Starts a server of the given kind in `directory`, which may hold another server's data.
+    /// Starts a server of the given kind that stores its data in `directory`.
     ///
-    /// Ensemble members keep their data in `data/1`, `data/2` and so on.
+    /// The directory may already contain data written by another server. Ensemble members keep
+    /// their data in `data/1`, `data/2` and so on.
     ///
     /// # Errors
     /// If the server is not installed or fails to start.
@@ -201,7 +202,7 @@ impl Target {
         addrs.join(",")
     }
 
-    /// Returns the embedded standalone server for fault injection, if one is running.
+    /// Returns the embedded standalone server, if one is running. Tests use it to inject faults.
     #[must_use]
     pub fn embedded(&self) -> Option<&zk_server_lite::ZkServer> {
         match &self.server {
@@ -210,7 +211,8 @@ impl Target {
         }
     }
 
-    /// Crashes the server or all members, keeping the data and ports for a restart.
+    /// Kills the server, or every member of the ensemble. The data and ports are kept for a
+    /// restart.
     ///
     /// # Errors
     /// If the server cannot be stopped.

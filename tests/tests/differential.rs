@@ -1,16 +1,16 @@
 //! Differential test of our server against Apache ZooKeeper.
 //!
-//! Runs the same seeded history of random operations on both servers and compares the results step
-//! by step. These environment variables configure a run:
+//! Runs the same randomly generated sequence of operations (a history) on both servers and compares
+//! the results step by step. These environment variables configure a run:
 //!
-//! * `ZK_DIFF_SEED`: the seed of a single history. By default a fixed set of seeds is used, so runs
-//!   are reproducible.
+//! * `ZK_DIFF_SEED`: run only the history generated from this seed. By default a fixed set of seeds
+//!   is used, so runs are reproducible.
 //! * `ZK_DIFF_OPS`: the number of operations (default 4000).
-//! * `ZK_DIFF_SHRINK_SECS`: the time limit for shrinking a failing history (default 120).
+//! * `ZK_DIFF_SHRINK_SECS`: how long to spend shrinking a failing history (default 120).
 //! * `ZK_TEST_SERVER=apache-3.9`: use 3.9 as the reference instead of Debian's 3.8.0.
-//!   `ZK_39_CLASSPATH` must list its jars.
-//! * `ZK_DIFF_SUBJECT`: test `apache` or `apache-3.9` instead of our server. Any difference is then
-//!   either a bug in the test or a difference between the versions that is not listed yet.
+//!   `ZK_39_CLASSPATH` must list the 3.9 jars.
+//! * `ZK_DIFF_SUBJECT`: test `apache` or `apache-3.9` instead of our server. A failure then
+//!   indicates either a bug in the test or an unlisted difference between Apache versions.
 //!
 //! Intentional differences are listed in `tests::differential::DEVIATIONS_38` and `HAZARDS`.
 
@@ -48,7 +48,7 @@ fn options() -> Options {
         .set("DigestAuthenticationProvider.superDigest", SUPER_DIGEST)
 }
 
-/// Runs a history on a fresh server.
+/// Runs `steps` on a fresh server and returns the recorded results.
 fn run_on(kind: Kind, rules: Rules, steps: &[Step]) -> Trace {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Target::start_in(kind, options(), directory.path()).unwrap();
@@ -144,7 +144,7 @@ fn compare(
     });
     let (expected, actual) = run_on_both(&smallest, reference, subject);
     panic!(
-        "seed {seed} (ZK_DIFF_SEED={seed} ZK_DIFF_OPS={count}): the servers differ on this shrunk history:\n{}",
+        "seed {seed} (ZK_DIFF_SEED={seed} ZK_DIFF_OPS={count}): the servers differ on this minimized history:\n{}",
         explain(&smallest, (&names.0, &expected), (&names.1, &actual))
     );
 }

@@ -1,9 +1,10 @@
 //! Keeps CPU cores out of idle states during a measurement.
 //!
-//! A loopback request takes four times as long when the core that serves it has to wake up first.
-//! On a quiet machine, how often that happens varies from second to second. This module runs a
-//! `SCHED_IDLE` busy loop on each core. The loop runs only when nothing else is runnable, so it
-//! keeps the core awake and the results match those of a busy machine.
+//! A loopback request takes four times as long if the core that handles it has to wake up first. On
+//! a lightly loaded machine, this happens unpredictably and makes the results noisy.
+//!
+//! This module runs a `SCHED_IDLE` busy loop on each core. The loop keeps the core awake, but runs
+//! only when no other task is runnable. The results then match those from a busy machine.
 
 use std::process::{Child, Command, Stdio};
 use std::thread::available_parallelism;

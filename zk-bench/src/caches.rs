@@ -1,8 +1,9 @@
-//! The `cache` subcommand: initial load time and memory use of a large cache.
+//! The `cache` subcommand, which measures the initial load time and memory use of a large cache.
 //!
-//! Compares `zk-recipes` with Apache Curator 5.4, alternating between them on the same server. Each
-//! library runs in a separate process and warms up by reopening the cache until its load time is
-//! stable. The measurements are taken in [`measure_cache`] and in `zk-bench/java/CuratorLoad.java`.
+//! It compares `zk-recipes` with Apache Curator 5.4, alternating between them on the same server.
+//! Each library runs in a separate process and warms up by reopening the cache until the load time
+//! is stable. The measurements are taken in [`measure_cache`] and in
+//! `zk-bench/java/CuratorLoad.java`.
 
 use std::path::Path;
 use std::process::Command;
@@ -36,8 +37,11 @@ const PATH: &str = "/zk-bench-cache";
 
 const CLIENTS: [&str; 2] = ["zk-recipes", "Curator 5.4"];
 
-/// The reported metrics. Each entry holds a label, the JSON field to read, a divisor that converts
-/// to the display unit, and the maximum allowed ratio of our value to Curator's.
+/// The metrics shown in the report.
+///
+/// Each entry is `(label, field, divisor, max_ratio)`. The value is read from the JSON field
+/// `field` and divided by `divisor` for display. `max_ratio` is the highest acceptable ratio of the
+/// `zk-recipes` result to the Curator result.
 const METRICS: [(&str, &str, f64, Option<f64>); 4] = [
     ("initial load, ms", "live_ms", 1.0, Some(0.5)),
     ("process RSS, MiB", "resident", 1_048_576.0, None),
@@ -53,13 +57,14 @@ pub(crate) struct Plan {
     pub(crate) kinds: Vec<ServerKind>,
 }
 
-/// Per-round results of both libraries on one server.
+/// The results for both libraries on one server, with one entry per round.
 pub(crate) struct Row {
     kind: ServerKind,
     results: [Vec<Value>; 2],
 }
 
-/// Loads the tree into a `zk-recipes` cache and returns the time, memory and CPU used.
+/// Loads the test tree into a `zk-recipes` cache and returns the load time, memory use and CPU
+/// time.
 pub(crate) fn measure_cache(load: &Load) -> BenchResult<Value> {
     /// The RSS of this process before it opened its first cache.
     static BASELINE_RSS: OnceLock<u64> = OnceLock::new();
@@ -102,7 +107,8 @@ pub(crate) fn measure_cache(load: &Load) -> BenchResult<Value> {
     })
 }
 
-/// Creates the tree on each server and measures both libraries in alternating order.
+/// Runs the cache benchmark. For each server, creates the test tree and then measures the two
+/// libraries in turn.
 pub(crate) fn run(
     plan: &Plan,
     programs: &Programs,
@@ -168,8 +174,9 @@ pub(crate) fn run(
     Ok(rows)
 }
 
-/// Creates the test tree with `nodes` leaves, rounded up to a multiple of 1,000. Returns the total
-/// node count, including inner nodes.
+/// Creates the test tree and returns its total node count, including parent nodes.
+///
+/// The number of leaves is `nodes`, rounded up to a multiple of 1,000.
 fn create_nodes(server: &str, nodes: usize) -> BenchResult<usize> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -196,7 +203,7 @@ fn create_nodes(server: &str, nodes: usize) -> BenchResult<usize> {
         Ok(1 + parents.div_ceil(PARENTS_PER_SHARD) + parents * (1 + CHILDREN_PER_PARENT))
     });
     created.map_err(|error: zk_client::Error| {
-        BenchError::Validation(format!("could not create the nodes to cache: {error}"))
+        BenchError::Validation(format!("failed to create the test tree: {error}"))
     })
 }
 

@@ -18,8 +18,8 @@ use crate::table::{self, Table};
 use crate::workload::{self, Span, Target, Workload};
 use crate::{caches, client, curator, ensemble, members, mutex, null, procfs, recipes, shells};
 
-/// Benchmark a ZooKeeper server, validating every reply, or compare zk-server with Apache ZooKeeper
-/// 3.8.0.
+/// Benchmark a ZooKeeper server, or compare zk-server with Apache ZooKeeper 3.8.0. Every reply is
+/// validated.
 #[derive(Parser)]
 #[command(name = "zk-bench", version)]
 struct Cli {
@@ -42,8 +42,8 @@ struct CommonArgs {
     server: Option<PathBuf>,
     /// Keep CPU cores awake with idle-priority busy loops.
     ///
-    /// Without this option, workloads with one request in flight measure how long an idle core
-    /// takes to wake up when the machine is quiet.
+    /// On a lightly loaded machine, cores go to sleep between requests. Without this option, their
+    /// wake-up time skews the results of workloads that send one request at a time.
     #[arg(long, global = true)]
     awake: bool,
 }
@@ -110,7 +110,7 @@ enum Command {
         #[command(flatten)]
         peers: PeerArgs,
     },
-    /// Measure an idle server's resident memory and the memory added by each idle session and each
+    /// Measure the resident memory of an idle server, and the memory cost per idle session and per
     /// node.
     Memory {
         /// Number of rounds.
@@ -119,7 +119,7 @@ enum Command {
         /// Number of nodes to create.
         #[arg(long, default_value_t = 1_000_000)]
         nodes: usize,
-        /// Number of idle sessions; must fit within the open file limit.
+        /// Number of idle sessions to open. The open file limit must allow this many connections.
         #[arg(long, default_value_t = 10_000)]
         sessions: usize,
         #[command(flatten)]
@@ -139,7 +139,7 @@ enum Command {
         #[command(flatten)]
         peers: PeerArgs,
     },
-    /// Compare `zk` with `zkCli.sh` on a single command and on a script.
+    /// Compare how long `zk` and `zkCli.sh` take to run a single command and a script.
     Shell {
         /// Number of rounds.
         #[arg(long, default_value_t = 10)]
@@ -161,7 +161,7 @@ enum Command {
         /// Number of times to kill the leader.
         #[arg(long, default_value_t = 50)]
         kills: usize,
-        /// Number of rounds of the create workload.
+        /// Number of times to run the create workload.
         #[arg(long, default_value_t = 3)]
         rounds: usize,
         #[command(flatten)]
@@ -173,7 +173,8 @@ enum Command {
         /// Number of rounds.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
-        /// Measurement time in seconds for each client at each number of requests in flight.
+        /// Duration of each measurement, in seconds. Each client is measured at several concurrency
+        /// levels.
         #[arg(long, default_value_t = 2.0)]
         seconds: f64,
         /// Path to the zk-bench-peers binary [default: next to this executable, or in
@@ -184,7 +185,7 @@ enum Command {
         #[arg(long)]
         without_peers: bool,
     },
-    /// Compare the zk-recipes mutex with the same algorithm written as raw ZooKeeper operations.
+    /// Compare the zk-recipes mutex with an equivalent lock that uses raw ZooKeeper operations.
     Mutex {
         /// Number of rounds.
         #[arg(long, default_value_t = 5)]
@@ -197,7 +198,7 @@ enum Command {
         #[command(flatten)]
         span: SpanArgs,
     },
-    /// Compare the locks of zk-recipes and Apache Curator.
+    /// Compare the lock recipes in zk-recipes and Apache Curator.
     ///
     /// Runs against both zk-server and Apache ZooKeeper.
     Locks {
@@ -211,8 +212,8 @@ enum Command {
     },
     /// Compare leader election in zk-recipes and Apache Curator.
     ///
-    /// Measures the time until the next leader takes over, both when the leader closes its latch
-    /// and when its session is closed from another connection. The election is also run with raw
+    /// Measures how long the next leader takes to take over in two cases: the leader closes its
+    /// latch, or another connection closes the leader's session. The election is also run with raw
     /// ZooKeeper operations, to show how much of that time is spent in the server. Runs against
     /// both zk-server and Apache ZooKeeper.
     Leader {
@@ -224,10 +225,10 @@ enum Command {
         #[command(flatten)]
         span: SpanArgs,
     },
-    /// Compare the work queues of zk-recipes and Apache Curator.
+    /// Compare the queue recipes in zk-recipes and Apache Curator.
     ///
-    /// Measures how many items per second producers can put, and how many per second consumers can
-    /// take and acknowledge. Runs against both zk-server and Apache ZooKeeper.
+    /// Measures how fast producers add items, and how fast consumers receive and acknowledge them.
+    /// Runs against both zk-server and Apache ZooKeeper.
     Queue {
         /// Number of rounds.
         #[arg(long, default_value_t = 5)]
@@ -235,10 +236,10 @@ enum Command {
         #[command(flatten)]
         peers: PeerArgs,
     },
-    /// Compare the caches of zk-recipes and Apache Curator.
+    /// Compare the cache recipes in zk-recipes and Apache Curator.
     ///
-    /// Measures the time to load all nodes and the memory used afterward. Runs against both
-    /// zk-server and Apache ZooKeeper.
+    /// Measures how long the cache takes to load all nodes, and how much memory it then uses. Runs
+    /// against both zk-server and Apache ZooKeeper.
     Cache {
         /// Number of rounds.
         #[arg(long, default_value_t = 5)]
@@ -256,16 +257,17 @@ enum Command {
         /// Data directory [default: keep data in memory]
         dir: Option<PathBuf>,
     },
-    /// Run zk-recipes workloads read from stdin (used by `locks`, `leader`, `queue` and `cache`).
+    /// Read zk-recipes workloads from stdin and run them (used by `locks`, `leader`, `queue` and
+    /// `cache`).
     #[command(hide = true)]
     Recipes,
     /// Run a busy loop (used by --awake).
     #[command(hide = true)]
     Spin,
-    /// Run the null server, which sends canned replies.
+    /// Run the null server, a stub that sends canned replies.
     ///
-    /// Its throughput is an upper bound for real servers. The client benchmarks also run against
-    /// it.
+    /// Its throughput is an upper bound on the throughput of a real server. It is also used to
+    /// benchmark client libraries.
     Null {
         /// Address to listen on; port 0 picks a free port.
         #[arg(long, default_value = "127.0.0.1:0")]
@@ -545,8 +547,8 @@ impl CommonArgs {
         Programs::find(self.server.clone())
     }
 
-    /// Returns the server binaries and the kinds of server to measure, including the baseline build
-    /// if `--baseline` was given.
+    /// Returns the paths of the server binaries and the list of servers to measure. Includes the
+    /// baseline build if `--baseline` was given.
     fn with_baseline(
         &self,
         baseline: Option<&Path>,
@@ -562,8 +564,8 @@ impl CommonArgs {
 
     /// Creates the scratch directory and returns its absolute path.
     ///
-    /// The default is inside the build directory, which is on disk even when the system's temporary
-    /// directory is a tmpfs.
+    /// By default, it is created in the build directory, because the system's temporary directory
+    /// may be a tmpfs rather than a real disk.
     fn scratch_dir(&self) -> BenchResult<PathBuf> {
         let dir = match &self.dir {
             Some(dir) => dir.clone(),

@@ -1,10 +1,12 @@
-//! The `client` subcommand: benchmarks client libraries against the null server.
+//! The `client` subcommand, which benchmarks client libraries against the null server.
 //!
-//! Each library runs in a separate process, one at a time. `zk-client` runs in `zk-client-probe`.
-//! The other libraries are in the `zk-bench/peers` package, which keeps their dependencies out of
-//! the workspace. All libraries run the workload in `client_load.rs`. The built-in load generator,
-//! which uses no client library, is measured too, to show the best result that the server and the
-//! socket allow.
+//! The libraries are measured one at a time, each in its own process. `zk-client` runs in
+//! `zk-client-probe`. The other libraries are built by the separate `zk-bench/peers` package, to
+//! keep their dependencies out of the workspace. All libraries run the workload in
+//! `client_load.rs`.
+//!
+//! The built-in load generator is also measured. It does not use a client library, so it shows the
+//! best performance possible with this server and transport.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,8 +26,8 @@ use crate::workload::{Span, Workload};
 const OURS: &str = "zk-client";
 const RAW: &str = "raw protocol";
 const PEERS: [&str; 3] = ["zookeeper-client", "tokio-zookeeper", "zookeeper-async"];
-/// The window sizes (requests in flight) to measure. A window of 1 measures latency; the larger
-/// windows have throughput goals.
+/// The window sizes (numbers of requests in flight) to benchmark. A window of 1 is used to measure
+/// latency, and the larger windows are used to measure throughput.
 const WINDOWS: [usize; 3] = [1, 64, 512];
 
 pub(crate) struct Plan {
@@ -35,7 +37,7 @@ pub(crate) struct Plan {
     pub(crate) peers: Option<PathBuf>,
 }
 
-/// Per-round results of one client at one window size.
+/// The results for one client library and window size, with one entry per round.
 pub(crate) struct Row {
     client: &'static str,
     window: usize,
@@ -238,14 +240,14 @@ fn goals_table(rows: &[Row]) -> Table {
             .filter_map(|peer| median(peer, window, "rate"))
             .max_by(f64::total_cmp);
         add_goal(
-            format!("{window} in flight: rate / fastest other client's"),
+            format!("{window} in flight: rate relative to the fastest other client"),
             ours.zip(best).map(|(ours, best)| ours / best),
             true,
             2.0,
             None,
         );
-        // This target is an absolute rate, so it is meaningful only on an idle machine about as
-        // fast as the one it was set on.
+        // This goal is an absolute rate, not a ratio. It is only meaningful on an idle machine that
+        // is comparable to the one used to set the goal.
         add_goal(
             format!("{window} in flight: rate"),
             ours,
@@ -265,7 +267,7 @@ fn goals_table(rows: &[Row]) -> Table {
         .zip(median(RAW, 1, "p50_us"))
         .map(|(ours, raw)| ours / raw);
     add_goal(
-        "closed loop: p50 / raw protocol's".into(),
+        "1 in flight: p50 relative to the raw protocol".into(),
         ratio,
         false,
         20.0 / 15.0,

@@ -1,12 +1,12 @@
-//! The `compare` subcommand: runs the same workloads on `zk-server` and Apache ZooKeeper.
+//! The `compare` subcommand, which runs the same workloads on `zk-server` and Apache ZooKeeper.
 //!
-//! Every server is started once with fsync and once without. For each workload, the servers are
-//! warmed up and then measured over several rounds in alternating order. The null server and the
-//! machine's raw loopback, disk and memory performance are measured as well. The report lists
-//! medians with their ranges and shows which goals are met.
+//! Every server is started twice: once with fsync enabled and once with it disabled. For each
+//! workload, the servers are warmed up and then measured over several rounds in alternating order.
+//! The null server and the machine's raw loopback, disk and memory performance are measured as
+//! well. The report lists the median and range of each result and shows which goals are met.
 //!
-//! An earlier build of `zk-server` can be included to show the effect of a change. Ratios to that
-//! baseline are computed per round, because the machine's speed varies between rounds.
+//! An earlier build of `zk-server` can be included as a baseline, to show the effect of a change.
+//! The two builds are compared round by round, because the machine's speed varies between rounds.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -40,14 +40,14 @@ pub(crate) struct Results {
     limits: Vec<Limits>,
 }
 
-/// Returns whether `workload` is measured on this server in this fsync mode.
+/// Returns `true` if `workload` should be run for the given server kind and fsync mode.
 fn should_run(kind: ServerKind, fsync: Fsync, workload: Workload) -> bool {
     match (kind, fsync) {
         (ServerKind::Null, Fsync::On) => false,
         (ServerKind::Null, Fsync::Off) => workload.supports_null_server(),
         (_, Fsync::On) => true,
-        // With fsync off, run only the pipelined create workloads and any workload that has a goal
-        // defined for fsync off.
+        // With fsync off, run only the pipelined create workloads and the workloads that have a
+        // goal for this mode.
         (_, Fsync::Off) => {
             GOALS
                 .iter()
@@ -90,8 +90,8 @@ pub(crate) fn run(
             let mut order: Vec<_> = servers.iter().filter(is_included).collect();
             let measure = |server: &Server, span| -> BenchResult<Sample> {
                 let run = workload.run(server.target(), span)?;
-                // Delete the run's nodes, or the faster server would start the next run with a
-                // larger data tree.
+                // Delete the nodes that this run created. Otherwise, the faster server would start
+                // the next run with a larger data tree.
                 run.clean_up()?;
                 Ok(run.sample)
             };
@@ -149,8 +149,8 @@ impl Results {
         )
     }
 
-    /// Computes the value to check against `goal` from the medians of all rounds. Returns `None` if
-    /// a required measurement is missing.
+    /// Computes the metric for `goal`, using the median results across all rounds. Returns `None`
+    /// if a required measurement is missing.
     fn goal_value(&self, plan: &Plan, goal: &Goal) -> Option<f64> {
         let index = plan
             .workloads
@@ -259,7 +259,7 @@ impl Results {
         }
         out.push_str(&rows.text());
         out.push('\n');
-        let mut starts = Table::new(&["startup to first read, ms", ""]);
+        let mut starts = Table::new(&["time from startup to first read, ms", ""]);
         for (kind, millis) in &self.startup_ms {
             starts.add_row(vec![
                 kind.to_string(),
@@ -276,8 +276,8 @@ impl Results {
         out
     }
 
-    /// Divides the `zk-server` result by the baseline build's in each round, and returns the median
-    /// and range of these ratios.
+    /// Computes the ratio of the `zk-server` result to the baseline result for each round. Returns
+    /// the median and range of the ratios.
     fn baseline_ratio(
         &self,
         index: usize,
@@ -330,7 +330,7 @@ impl Results {
         rows
     }
 
-    /// Returns the results as JSON, including every round.
+    /// Returns the results as JSON, including the samples from each round.
     pub(crate) fn json(&self, plan: &Plan) -> Value {
         let entries = self.samples.iter().map(|((index, fsync, kind), samples)| {
             json!({
@@ -372,20 +372,21 @@ impl Results {
     }
 }
 
-/// Formats the machine's loopback, disk and memory measurements from all rounds as a table.
+/// Formats the machine's loopback, disk and memory performance as a table, summarized across all
+/// rounds.
 pub(crate) fn limits_table(limits: &[Limits]) -> Table {
     let cell = |field: fn(&Limits) -> f64| table::spread(Spread::of(limits.iter().map(field)));
-    let mut rows = Table::new(&["machine limits during this run", ""]);
+    let mut rows = Table::new(&["hardware performance during this run", ""]);
     rows.add_row(vec![
         "loopback round trip of 100 B, p50 us".into(),
         cell(|limits| limits.round_trip_us),
     ]);
     rows.add_row(vec![
-        "4 KiB + fdatasync, zero-filled region, p50 us".into(),
+        "4 KiB write + fdatasync, preallocated file, p50 us".into(),
         cell(|limits| limits.sync_zeroed_us),
     ]);
     rows.add_row(vec![
-        "4 KiB + fdatasync, growing file, p50 us".into(),
+        "4 KiB write + fdatasync, growing file, p50 us".into(),
         cell(|limits| limits.sync_growing_us),
     ]);
     rows.add_row(vec![

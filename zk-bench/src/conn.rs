@@ -14,11 +14,13 @@ use mio::{Events, Interest, Poll, Token};
 use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::wire;
 
-/// Initial read buffer size for a busy connection. Fits 4 x 64 replies of 1 KiB each.
+/// Initial read buffer size for a high-traffic connection. It has room for about 256 replies of 1
+/// KiB each.
 const LARGE_BUFFER_BYTES: usize = 256 * 1024;
 
-/// Number of connections to open from one source address before switching to the next. Switching
-/// keeps workloads that open many sessions from running out of ephemeral ports.
+/// Number of connections to open from one source address before switching to the next address.
+///
+/// Workloads that open many sessions would run out of ephemeral ports on a single address.
 const CONNS_PER_SOURCE_ADDR: u32 = 10_000;
 
 /// Maximum number of concurrent handshakes. Kept below Apache ZooKeeper's listen backlog of 50.
@@ -57,11 +59,11 @@ impl Conn {
         })
     }
 
-    /// Reads all available data. The caller must then call [`Self::next_frame`] until it returns
-    /// `None`.
+    /// Reads all available data into the read buffer. The caller must then call
+    /// [`Self::next_frame`] until it returns `None`.
     ///
-    /// A short read means that the socket is drained; the poller reports any data that arrives
-    /// later.
+    /// Reading stops after a short read, which means that the socket has been drained. If more data
+    /// arrives, the poller reports a new event.
     fn fill(&mut self) -> BenchResult<()> {
         if self.start > 0 {
             self.read_buf.copy_within(self.start..self.end, 0);
@@ -147,7 +149,7 @@ pub(crate) enum ConnEvent<'a> {
     Closed,
 }
 
-/// The connections of one workload, polled on the caller's thread.
+/// The set of connections used by a workload. The connections are polled on the caller's thread.
 pub(crate) struct ConnPool {
     poll: Poll,
     events: Events,
@@ -323,9 +325,9 @@ impl ConnPool {
 /// The initial size of a connection's read buffer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum BufferSize {
-    /// For a few connections with heavy traffic.
+    /// A large buffer, for workloads with a few high-traffic connections.
     Large,
-    /// For thousands of connections.
+    /// A small buffer, for workloads with thousands of connections.
     Small,
 }
 
@@ -346,9 +348,9 @@ pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Connects to `addr`.
 ///
-/// On loopback, `source` selects the source address. Several addresses are needed because each has
-/// only about 28,000 ephemeral ports, and a closed connection keeps its port in `TIME_WAIT` for a
-/// minute.
+/// If `addr` is a loopback address, `source` selects the local address to bind to. A single local
+/// address is not enough: it has only about 28,000 ephemeral ports, and each port stays in
+/// `TIME_WAIT` for a minute after its connection closes.
 fn connect_socket(addr: SocketAddr, source: u32) -> BenchResult<StdStream> {
     use socket2::{Domain, Socket, Type};
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)
@@ -369,7 +371,7 @@ fn connect_socket(addr: SocketAddr, source: u32) -> BenchResult<StdStream> {
     Ok(socket.into())
 }
 
-/// A blocking connection for setup, probing and verification.
+/// A blocking connection, used to set up workloads, check server readiness and verify results.
 pub(crate) struct BlockingConn {
     stream: StdStream,
     /// The session ID and password.
@@ -386,8 +388,8 @@ impl BlockingConn {
             .map_err(|error| BenchError::Io(format!("failed to open a session on {addr}"), error))
     }
 
-    /// Opens a new session with the given timeout, for probing a server that may not be serving
-    /// yet.
+    /// Opens a new session, using `timeout` as the connect and read timeout. Used to check whether
+    /// a server is ready.
     pub(crate) fn try_open(addr: SocketAddr, timeout: Duration) -> std::io::Result<Self> {
         let stream = StdStream::connect_timeout(&addr, timeout)?;
         stream.set_nodelay(true)?;
@@ -450,7 +452,8 @@ impl BlockingConn {
         Ok((kind, String::from_utf8_lossy(path).into_owned()))
     }
 
-    /// Receives the next reply, which must match `xid`, and returns its error code and body.
+    /// Receives the next reply and returns its error code and body. Fails if the reply's xid is not
+    /// `xid`.
     pub(crate) fn recv_reply(&mut self, xid: i32) -> BenchResult<(i32, Vec<u8>)> {
         let frame = self
             .recv_frame()
@@ -464,7 +467,8 @@ impl BlockingConn {
         Ok((header.err, frame[16..].to_vec()))
     }
 
-    /// Pipelines the requests and fails unless all of them succeed.
+    /// Sends all requests in a pipeline and waits for the replies. Returns an error if any request
+    /// fails.
     pub(crate) fn call_all(
         &mut self,
         requests: impl IntoIterator<Item = Vec<u8>>,
@@ -505,10 +509,10 @@ impl BlockingConn {
         Ok(names)
     }
 
-    /// Deletes a subtree that is at most `levels` deep.
+    /// Deletes `path` and its descendants, which must be at most `levels` levels below it.
     ///
-    /// Nodes at the deepest level are assumed to be leaves. This saves one `getChildren` round trip
-    /// per leaf, and there can be a million leaves.
+    /// Nodes at the deepest level are assumed to be leaves. This avoids a `getChildren` round trip
+    /// for each leaf, which matters when there are a million of them.
     pub(crate) fn remove_tree(&mut self, path: &str, levels: usize) -> BenchResult<()> {
         if levels > 0 {
             for name in self.children(path)? {

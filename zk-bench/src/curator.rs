@@ -1,11 +1,13 @@
-//! The `locks`, `leader` and `queue` subcommands: `zk-recipes` versus Apache Curator 5.4.
+//! The `locks`, `leader` and `queue` subcommands, which compare `zk-recipes` with Apache Curator
+//! 5.4.
 //!
-//! The two libraries take turns on the same server. Each runs in a separate process that lives for
-//! the whole benchmark, so the JIT has to warm up only once. Both run the same workload,
-//! implemented in [`recipes`](crate::recipes) and `zk-bench/java/CuratorLoad.java`.
+//! The two libraries are measured in turn against the same server. Each library runs in its own
+//! long-lived process, so that the JIT has to warm up only once. Both run the same workload, which
+//! is implemented in [`recipes`](crate::recipes) and `zk-bench/java/CuratorLoad.java`.
 //!
-//! `leader` also runs the election with [raw ZooKeeper operations](crate::raw_election). If even
-//! that run misses a goal, the server is the bottleneck and no client library can meet the goal.
+//! `leader` also runs the election with [raw ZooKeeper operations](crate::raw_election). If the raw
+//! version also misses a goal, the server is the bottleneck and no client library could meet that
+//! goal.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
@@ -35,7 +37,7 @@ const RAW: &str = "raw operations";
 /// A benchmark scenario: its label, the recipe to run and the number of contenders.
 pub(crate) type Scenario = (&'static str, Recipe, usize);
 
-/// Scenarios of the `locks` subcommand.
+/// The scenarios that the `locks` subcommand runs.
 pub(crate) const LOCKS: &[Scenario] = &[
     ("mutex, uncontended", Recipe::Mutex, 1),
     ("mutex, 8 contenders", Recipe::Mutex, 8),
@@ -43,7 +45,7 @@ pub(crate) const LOCKS: &[Scenario] = &[
     ("semaphore, 3 leases, 8 contenders", Recipe::Semaphore(3), 8),
 ];
 
-/// Scenarios of the `leader` subcommand.
+/// The scenarios that the `leader` subcommand runs.
 pub(crate) const ELECTIONS: &[Scenario] = &[
     (
         "leader closes, 2 latches",
@@ -67,7 +69,7 @@ pub(crate) const ELECTIONS: &[Scenario] = &[
     ),
 ];
 
-/// Scenarios of the `queue` subcommand.
+/// The scenarios that the `queue` subcommand runs.
 pub(crate) const QUEUES: &[Scenario] = &[
     ("put, 1 producer", Recipe::Put(1000), 1),
     ("put, 8 producers", Recipe::Put(250), 8),
@@ -82,7 +84,7 @@ pub(crate) struct Plan {
     pub(crate) span: Span,
 }
 
-/// Per-round results of one scenario on one server, for both libraries.
+/// The results for one scenario on one server. Holds one entry per round for each library.
 ///
 /// Election scenarios also have results for raw ZooKeeper operations.
 pub(crate) struct Row {
@@ -141,8 +143,8 @@ pub(crate) fn run(
                 rate.ok_or_else(|| BenchError::Setup(format!("{name} did not report a rate")))
             })
         };
-        // Warm up with the mutex workload first, because elections run too few operations to warm
-        // up the JIT in the Java client and server.
+        // Run the mutex workload first. Elections perform too few operations to warm up the JIT in
+        // the Java client and server.
         let mutex = ("mutex", Recipe::Mutex, 8);
         warm_client(&mut curator, "Curator", mutex, warm_up::JVM_MIN_DURATION)?;
         for &scenario in plan.scenarios {
@@ -232,7 +234,8 @@ impl Drop for LoadProcess {
     }
 }
 
-/// Returns the jars needed to run Curator, or an error that names the package to install.
+/// Returns the jars needed to run Curator. If any are missing, the error says which package to
+/// install.
 pub(crate) fn curator_jars() -> BenchResult<Vec<PathBuf>> {
     let jars = ["curator-recipes.jar", "slf4j-nop.jar"];
     java::compiler()
@@ -265,31 +268,30 @@ impl Row {
         clients.map(|rounds| Spread::of(rounds.iter().filter_map(&metric)))
     }
 
-    /// Returns the median of `metric` for `zk-recipes` divided by the median for Curator.
+    /// Returns the ratio of the `zk-recipes` median to the Curator median for `metric`.
     fn ratio(&self, metric: impl Fn(&Value) -> Option<f64>) -> Option<f64> {
         let [ours, curator, _] = self.spreads(metric);
         Some(ours?.median / curator?.median)
     }
 
-    /// Returns the best handoff latency that any client could achieve on this server, as a fraction
-    /// of Curator's.
+    /// Returns the ratio of the handoff latency with raw ZooKeeper operations to the handoff
+    /// latency with Curator.
     ///
-    /// The latency of raw ZooKeeper operations is taken as the best achievable.
+    /// This is treated as the best ratio that any client library could achieve on this server.
     fn raw_ratio(&self) -> Option<f64> {
         let [_, curator, raw] = self.spreads(|result| result["p50_us"].as_f64());
         Some(raw?.median / curator?.median)
     }
 
-    /// Returns `true` if this row is a leader election scenario.
+    /// Returns `true` if this row is for a leader election scenario.
     ///
-    /// Each leader sleeps before it steps down, so the rate and CPU time of an election are not
-    /// meaningful. Only the handoff latency is reported.
+    /// Only handoff latency is reported for elections. Throughput and CPU time are not meaningful,
+    /// because each leader sleeps before it steps down.
     fn is_election(&self) -> bool {
         matches!(self.scenario.1, Recipe::Latch(_))
     }
 
-    /// Returns the goals for this row. Each is a tuple of the label, the measured value, whether
-    /// higher is better, and the required bound, if any.
+    /// Returns the goals for this row as `(label, value, higher_is_better, required_bound)` tuples.
     fn goals(&self) -> Vec<(&'static str, Option<f64>, bool, Option<f64>)> {
         let mut goals = Vec::new();
         match (self.scenario.1, self.scenario.2) {
@@ -409,8 +411,8 @@ pub(crate) fn json(rows: &[Row]) -> Value {
 mod tests {
     use super::*;
 
-    /// Builds the results of an election scenario. The median handoff latency for raw operations is
-    /// fixed at 40 us.
+    /// Builds a [`Row`] for an election scenario with the given handoff latencies. The median
+    /// latency for raw operations is always 40 us.
     fn election_row(step_down: StepDown, ours: [f64; 3], curator: [f64; 3]) -> Row {
         let rounds = |p50s: [f64; 3]| {
             let result =
@@ -427,8 +429,10 @@ mod tests {
         }
     }
 
-    /// Formats `row` and returns the cells for its handoff goal: the measured ratio, the bound and
-    /// the verdict, followed by the ratio and verdict for raw ZooKeeper operations.
+    /// Formats `row` as a report and returns the table cells for the handoff goal.
+    ///
+    /// The cells are the measured ratio, the bound, the verdict, the ratio for raw operations and
+    /// the verdict for raw operations.
     fn goal_cells(row: Row) -> Vec<String> {
         let text = text(&[row]);
         let line = text.lines().find(|line| line.contains("handoff p50 / "));

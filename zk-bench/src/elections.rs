@@ -1,7 +1,8 @@
-//! The `LeaderLatch` workload: each participant leads briefly, steps down and rejoins.
+//! The `LeaderLatch` workload, in which each participant becomes leader briefly, steps down and
+//! rejoins the election.
 //!
-//! A leader steps down only after all other participants have joined and had time to set their
-//! watches, so the measured handoff time includes only the election itself.
+//! A leader steps down only after all other participants have joined and have had time to set their
+//! watches. This keeps setup work out of the measured handoff time.
 //! `zk-bench/java/CuratorLoad.java` runs the same workload with Apache Curator, and
 //! [`raw_election`](crate::raw_election) runs it without a client library.
 
@@ -18,7 +19,8 @@ use zk_recipes::LeaderLatch;
 use crate::recipes::{self, GrantTracker, Load};
 use crate::wire;
 
-/// How long a leader keeps leadership after all other participants have joined the election.
+/// How long the leader waits before stepping down, once all other participants have joined the
+/// election.
 pub(crate) const TERM_DURATION: Duration = Duration::from_millis(20);
 
 /// How a leader gives up leadership.
@@ -30,7 +32,7 @@ pub(crate) enum StepDown {
     KillSession,
 }
 
-/// Takes part in elections until the measurement ends.
+/// Runs one participant, which repeatedly joins the election until the measurement period ends.
 pub(crate) async fn run_participant(
     mut client: Client,
     load: Load,
@@ -53,8 +55,8 @@ pub(crate) async fn run_participant(
             tracker.on_release();
             latch.close().await?;
         } else {
-            // Open this participant's next session before killing the current one, so that the next
-            // leader does not have to wait long for the participant to rejoin.
+            // Open the replacement session before killing the current one. This participant can
+            // then rejoin quickly, so the next leader does not have to wait long for it.
             let next_client = recipes::connect(&load.server).await?;
             let kill_task = {
                 let (tracker, server) = (Arc::clone(&tracker), load.server.parse()?);
@@ -85,7 +87,7 @@ fn kill_leader_session(
     tracker.on_release();
     connection.write_all(&requests)?;
     connection.read_to_end(&mut Vec::new())?;
-    // The client may have reconnected to its session before the close request was processed, so
-    // close the session again to be sure.
+    // Close the session a second time, in case the client resumed it before the server processed
+    // the first close request.
     Ok(kill_session(server, session, password.as_bytes())?)
 }

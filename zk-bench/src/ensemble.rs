@@ -1,12 +1,12 @@
-//! The `ensemble` subcommand: startup time, failover time and create throughput of a three-member
-//! ensemble.
+//! The `ensemble` subcommand, which measures the startup time, failover time and create throughput
+//! of a three-member ensemble.
 //!
-//! Startup and failover are measured on an in-process ensemble, like the ones that tests use.
+//! Startup and failover are measured on an in-process ensemble, like the ones used in tests.
 //! Failover time is how long writes are unavailable after the leader is killed.
 //!
 //! Create throughput is measured on both an ensemble and a standalone server. For this measurement,
-//! the servers run in a child process so that their CPU time is separate from the load generator's;
-//! see [`serve`].
+//! the servers run in a child process (see [`serve`]), so that their CPU time can be measured
+//! separately from the load generator's.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::SocketAddr;
@@ -34,7 +34,7 @@ const MEMBERS: usize = 3;
 pub(crate) struct Plan {
     pub(crate) starts: usize,
     pub(crate) kills: usize,
-    /// Number of rounds of the create workload.
+    /// Number of times to run the create workload.
     pub(crate) rounds: usize,
     pub(crate) workload: Workload,
     pub(crate) span: Span,
@@ -51,7 +51,8 @@ pub(crate) struct Results {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Setup {
     topology: Topology,
-    /// Whether the logs are fsynced to disk rather than kept in memory.
+    /// Whether transaction logs are written to disk and fsynced. If `false`, in-memory storage is
+    /// used.
     durable: bool,
 }
 
@@ -142,8 +143,14 @@ impl Results {
     pub(crate) fn text(&self, plan: &Plan) -> String {
         let mut times = Table::new(&["metric", "rounds", "median [min-max] ms"]);
         for (label, values) in [
-            ("startup until all three members serve", &self.startup_ms),
-            ("leader kill to next acknowledged write", &self.failover_ms),
+            (
+                "startup (until all three members are serving)",
+                &self.startup_ms,
+            ),
+            (
+                "failover (from killing the leader to the next acknowledged write)",
+                &self.failover_ms,
+            ),
         ] {
             let spread = Spread::of(values.iter().copied());
             times.add_row(vec![
@@ -158,7 +165,7 @@ impl Results {
             "rate/s",
             "p50 us",
             "p99 us",
-            "CPU us/op of all members",
+            "CPU us/op, total for all members",
         ]);
         for (Setup { topology, durable }, samples) in &self.creates {
             let cell = |pick: &dyn Fn(&Sample) -> Option<f64>| {

@@ -3,13 +3,13 @@
 use std::fmt;
 use std::io;
 
-/// An error that invalidates a run. No results are printed for a failed run.
+/// An error that causes a benchmark run to fail. No results are printed for a failed run.
 #[derive(Debug)]
 pub(crate) enum BenchError {
     /// An I/O operation failed. The string names the operation.
     Io(String, io::Error),
-    /// A correctness check failed, typically because the server's replies or their order differ
-    /// from ZooKeeper's.
+    /// A correctness check failed. Typically, the server sent an incorrect reply or sent replies
+    /// out of order.
     Validation(String),
     /// The run could not be set up, for example because a required program or file is missing.
     Setup(String),

@@ -1,30 +1,32 @@
 //! The project's performance goals.
 //!
-//! Each goal sets up to two bounds on a metric. The `must` bound has to be met before the project
-//! can claim to outperform Apache ZooKeeper. The stricter `aim` bound is the project's target.
+//! Each goal sets one or two thresholds for a metric. The `must` threshold has to be met before the
+//! project can claim to outperform Apache ZooKeeper. The `aim` threshold is a stricter stretch
+//! goal.
 
 use crate::server::Fsync;
 
-/// The quantity that a goal constrains.
+/// The metric that a goal applies to.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Metric {
-    /// The `zk-server` throughput divided by Apache ZooKeeper's.
+    /// The ratio of `zk-server` throughput to Apache ZooKeeper throughput.
     RateToApache,
-    /// The latency speedup over Apache ZooKeeper: Apache's median latency divided by `zk-server`'s.
+    /// The ratio of Apache ZooKeeper's median latency to `zk-server`'s median latency. Higher is
+    /// better.
     ApacheLatencyToOurs,
-    /// The `zk-server` throughput divided by the null server's.
+    /// The ratio of `zk-server` throughput to null server throughput.
     RateToNull,
-    /// The `zk-server` median latency divided by the null server's.
+    /// The ratio of `zk-server`'s median latency to the null server's median latency.
     LatencyToNull,
-    /// The latency that `zk-server` adds beyond the unavoidable network and disk time, in
+    /// The latency that `zk-server` adds on top of the unavoidable network and disk time, in
     /// microseconds.
     ///
-    /// Computed as its median latency minus the null server's, minus the time to write and fsync a
-    /// block in a preallocated file.
+    /// The network time is the null server's median latency. The disk time is the time to write and
+    /// fsync a block in a preallocated file. Both are subtracted from `zk-server`'s median latency.
     AboveFloorUs,
-    /// The `zk-server` CPU time per operation, in microseconds.
+    /// The CPU time that `zk-server` uses per operation, in microseconds.
     CpuUs,
-    /// The tail latency of `zk-server` relative to its median: p99.9 divided by p50.
+    /// The ratio of `zk-server`'s p99.9 latency to its median latency.
     TailRatio,
 }
 
@@ -49,7 +51,7 @@ impl Metric {
     }
 }
 
-/// Bounds on one metric for one workload.
+/// A performance goal, which sets thresholds for one metric of a workload.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Goal {
     /// The workload's name, as printed by `zk-bench list`.
@@ -190,7 +192,7 @@ pub(crate) const GOALS: [Goal; 20] = [
     ),
 ];
 
-/// How a measured value compares with its goal.
+/// The result of checking a measured value against its goal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     MeetsAim,
@@ -199,8 +201,8 @@ pub(crate) enum Verdict {
 }
 
 impl Verdict {
-    /// Compares `value` with the `must` and `aim` bounds. If there is no `must` bound, a value that
-    /// misses `aim` still passes.
+    /// Checks `value` against the `must` and `aim` thresholds. If `must` is `None`, the verdict is
+    /// never [`Self::MissesMust`].
     pub(crate) fn evaluate(
         value: f64,
         higher_is_better: bool,

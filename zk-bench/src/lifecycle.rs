@@ -1,8 +1,8 @@
-//! The `start`, `memory` and `recovery` subcommands: startup time, memory use and crash recovery
-//! time.
+//! The `start`, `memory` and `recovery` subcommands, which measure startup time, memory use and
+//! crash recovery time.
 //!
-//! Like `compare`, they alternate between the servers, report medians with their ranges, and show
-//! which goals are met.
+//! Like `compare`, these subcommands measure the servers in turn, report the median and range of
+//! each result, and show which goals are met.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,8 +21,8 @@ use crate::table::{self, Table};
 use crate::wire;
 use crate::workload;
 
-/// The values of one metric on one server, one per round, and the goal that `zk-server` should
-/// meet.
+/// The measurements of one metric on one server, with one value per round. Also holds the goal for
+/// that metric.
 pub(crate) struct Series {
     label: &'static str,
     kind: ServerKind,
@@ -30,14 +30,14 @@ pub(crate) struct Series {
     bounds: Bounds,
 }
 
-/// The goal that `zk-server` should meet for a metric. The first value is the required bound
-/// (`must`), and the second is the stricter target (`aim`).
+/// The goal that `zk-server` should meet for a metric. The first field is the required threshold
+/// (`must`), and the second is the stretch goal (`aim`).
 #[derive(Clone, Copy)]
 enum Bounds {
-    /// Both values are upper bounds on the metric.
+    /// The metric should not exceed the `must` and `aim` thresholds.
     AtMost(f64, f64),
-    /// `must` is the minimum speedup over Apache ZooKeeper, and `aim` is an upper bound on the
-    /// metric itself.
+    /// `zk-server` must be at least `must` times faster than Apache ZooKeeper. The `aim` threshold
+    /// is an absolute upper limit, not a ratio.
     SpeedupOverApache(f64, f64),
     None,
 }
@@ -148,7 +148,7 @@ impl Results {
     }
 }
 
-/// The settings shared by the three subcommands.
+/// The settings shared by the `start`, `memory` and `recovery` subcommands.
 pub(crate) struct Harness<'a> {
     pub(crate) programs: &'a Programs,
     pub(crate) dir: &'a Path,
@@ -158,8 +158,8 @@ pub(crate) struct Harness<'a> {
 }
 
 impl Harness<'_> {
-    /// Calls `measure` once per server in each round, with a new directory every time. The order of
-    /// the servers alternates between rounds.
+    /// Calls `measure` once per server in each round, passing it a new temporary directory. The
+    /// order of the servers is reversed after each round.
     fn run_rounds(
         &self,
         mut measure: impl FnMut(ServerKind, &Path, &mut Results) -> BenchResult<()>,
@@ -210,7 +210,7 @@ pub(crate) fn start(harness: &Harness<'_>) -> BenchResult<Results> {
     })
 }
 
-/// Measures an idle server's resident memory, and the memory added by each idle session and each
+/// Measures the resident memory of an idle server, and the memory cost per idle session and per
 /// 100-byte node.
 pub(crate) fn memory(harness: &Harness<'_>, nodes: usize, sessions: usize) -> BenchResult<Results> {
     harness.run_rounds(|kind, dir, results| {
@@ -288,8 +288,8 @@ fn live_heap(pid: u32) -> Option<u64> {
 
 /// Measures crash recovery time for a large data tree.
 ///
-/// Kills the server with SIGKILL, restarts it, and times how long it takes to serve a read of the
-/// most recently created node.
+/// Kills the server with SIGKILL and restarts it. Recovery is complete when the most recently
+/// created node can be read.
 pub(crate) fn recovery(harness: &Harness<'_>, nodes: usize, kills: usize) -> BenchResult<Results> {
     harness.run_rounds(|kind, dir, results| {
         let (mut server, _) = Server::start(kind, harness.programs, dir, Fsync::On)?;

@@ -1,7 +1,7 @@
 //! Measures the machine's raw loopback, disk and memory performance, without a server.
 //!
-//! These hardware limits vary with other load on the machine, so every comparison reports them
-//! along with its results.
+//! Hardware performance depends on what else is running on the machine, so every comparison reports
+//! these measurements along with its results.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -23,7 +23,7 @@ const MEMCPY_BLOCK_BYTES: usize = 64 << 20;
 const PING_BYTES: usize = 100;
 /// The size of the transaction log entry for a small write.
 const LOG_ENTRY_BYTES: usize = 200;
-/// The size of the region that is zero-filled before fsync is timed.
+/// Number of bytes to preallocate, by writing zeros, in the files used to measure fsync latency.
 const PREALLOC_BYTES: u64 = 16 << 20;
 
 /// One measurement of the machine's loopback, disk and memory performance.
@@ -114,10 +114,10 @@ fn create_file(path: &Path, zeroed: bool) -> BenchResult<File> {
     Ok(file)
 }
 
-/// Returns the median time, in microseconds, to write and fsync a small log entry in several files
-/// in parallel. `files` is the number of files.
+/// Measures parallel fsync latency and returns the median, in microseconds.
 ///
-/// This is a lower bound on the write latency of an ensemble whose members share one disk.
+/// Each iteration writes and fsyncs a small log entry in `files` files at the same time. The result
+/// is a lower bound on the write latency of an ensemble whose members share one disk.
 pub(crate) fn parallel_fsync_us(dir: &Path, files: usize, duration: Duration) -> BenchResult<f64> {
     let paths: Vec<_> = (0..files)
         .map(|index| dir.join(format!("log-{index}")))
@@ -184,7 +184,7 @@ fn fsync_us(path: &Path, zeroed: bool, duration: Duration) -> BenchResult<f64> {
         record(&mut histogram, op_start);
         offset += SYNC_WRITE_BYTES as u64;
         if zeroed && offset >= PREALLOC_BYTES {
-            // Wrap around; the blocks at the start are still allocated.
+            // Wrap around to stay within the preallocated region.
             offset = 0;
         }
     }

@@ -1,29 +1,31 @@
 //! A load generator for ZooKeeper servers, and benchmarks that compare `zk-server` with Apache
 //! ZooKeeper.
 //!
-//! The load generator is single-threaded and uses no ZooKeeper client library. It validates every
-//! reply and watch event, and prints no results if any of them is wrong. Because absolute numbers
-//! depend on the machine, goals that compare two implementations are ratios of measurements from
-//! the same run.
+//! The load generator is single-threaded and does not use a ZooKeeper client library. It validates
+//! every reply and watch event, and prints no results if validation fails.
+//!
+//! Absolute numbers depend on the machine. Goals that compare two implementations are therefore
+//! expressed as ratios between measurements from the same run.
 //!
 //! # Modules
 //!
-//! * `cli`, `goals`: the command line and the performance goals.
+//! * `cli`, `goals`: the command-line interface and the performance goals.
 //! * `workload`, `conn`, `wire`: the load generator's requests, connections and wire format.
-//! * `server`, `null`: the server processes under test, and the null server, which sends canned
+//! * `server`, `null`: the server processes under test, and a "null server" that sends canned
 //!   replies.
-//! * `compare`, `lifecycle`: throughput, latency, startup time, memory use and recovery time of a
-//!   standalone server.
-//! * `ensemble`, `members`, `member_join`: in-process and multi-process ensembles, and the time a
-//!   new member takes to join.
-//! * `client`: client libraries, measured against the null server.
+//! * `compare`, `lifecycle`: benchmarks for the throughput, latency, startup time, memory use and
+//!   recovery time of a standalone server.
+//! * `ensemble`, `members`, `member_join`: benchmarks for in-process and multi-process ensembles,
+//!   including how long a new member takes to join.
+//! * `client`: benchmarks client libraries against the null server.
 //! * `recipes`, `elections`, `curator`: workloads for `zk-recipes`, and the comparison with Apache
 //!   Curator.
-//! * `mutex`, `raw_election`: `InterProcessMutex` and `LeaderLatch` compared with the same
-//!   algorithms written as raw ZooKeeper operations.
-//! * `shells`: `zk` compared with `zkCli.sh`.
-//! * `limits`: the machine's loopback, disk and memory performance.
-//! * `awake`, `warm_up`: keeping cores out of idle states, and waiting for stable throughput.
+//! * `mutex`, `raw_election`: compare `InterProcessMutex` and `LeaderLatch` with the same
+//!   algorithms implemented with raw ZooKeeper operations.
+//! * `shells`: compares `zk` with `zkCli.sh`.
+//! * `limits`: measures the machine's loopback, disk and memory performance.
+//! * `awake`, `warm_up`: helpers that keep CPU cores out of idle states and wait for throughput to
+//!   stabilize.
 
 mod awake;
 mod caches;

@@ -1,8 +1,8 @@
-//! Measures how long a member with no data takes to join an ensemble that holds a large data tree,
-//! and the ensemble's memory use afterward.
+//! Measures how long a new, empty member takes to join an ensemble that holds a large data tree.
+//! Also measures the ensemble's memory use after the join.
 //!
-//! The tree is created once, on a standalone `zk-server`. Both the `zk-server` and the Apache
-//! ZooKeeper ensembles then start from copies of that server's data files.
+//! The tree is created once, on a standalone `zk-server`. That server's data files are then copied
+//! to initialize both the `zk-server` ensemble and the Apache ZooKeeper ensemble.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -22,18 +22,18 @@ pub(crate) struct Dataset {
     last_path: String,
 }
 
-/// The measurements from one join.
+/// The measurements taken when a new member joins an ensemble.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct JoinResult {
-    /// Milliseconds from starting the new member's process until it serves a read of the last node
-    /// created.
+    /// How long the new member took to catch up, in milliseconds. Measured from process start until
+    /// the most recently created node can be read from that member.
     pub(crate) elapsed_ms: f64,
     /// The total resident memory of all members when idle, in MiB.
     pub(crate) resident_mib: f64,
 }
 
 impl Dataset {
-    /// Creates `nodes` nodes with 100 bytes of data each.
+    /// Creates a dataset of `nodes` nodes, each with 100 bytes of data.
     pub(crate) fn create(programs: &Programs, dir: &Path, nodes: usize) -> BenchResult<Self> {
         programs.require(&[ServerKind::Ours])?;
         let (server, _) = Server::start(ServerKind::Ours, programs, dir, Fsync::On)?;

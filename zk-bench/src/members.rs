@@ -1,8 +1,8 @@
-//! The `compare --members N` benchmark: multi-process ensembles of `zk-server` and Apache
-//! ZooKeeper.
+//! The `compare --members N` benchmark, which compares multi-process ensembles of `zk-server` and
+//! Apache ZooKeeper.
 //!
-//! Measures startup time, create throughput, single-write latency, failover time after the leader
-//! is killed, and the cost of a new member [joining](crate::member_join).
+//! It measures startup time, create throughput, single-write latency and failover time after the
+//! leader is killed. It also measures how long a new member takes to [join](crate::member_join).
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -37,7 +37,7 @@ pub(crate) struct Plan {
     pub(crate) nodes: usize,
 }
 
-/// The measurements from one ensemble.
+/// The measurements from one benchmark round on one ensemble.
 #[derive(Debug)]
 struct Round {
     /// Time from spawning the processes until every member has served a read.
@@ -48,15 +48,15 @@ struct Round {
     cpu_us: f64,
     /// Median create latency with no concurrent writes.
     write_us: f64,
-    /// Time to fsync one log file per member in parallel, which is a [lower
-    /// bound](parallel_fsync_us) on `write_us`. Measured immediately before `write_us`.
+    /// Time to fsync one log file per member, all in parallel. This is a [lower
+    /// bound](parallel_fsync_us) on `write_us`, and is measured immediately before it.
     parallel_fsync_us: f64,
     /// Time from killing the leader until the next write is acknowledged.
     failover_ms: f64,
     joined: Option<JoinResult>,
 }
 
-/// A row of the report.
+/// A metric and its goal, shown as one row of the report.
 struct Metric {
     label: &'static str,
     value: fn(&Round) -> Option<f64>,
@@ -67,7 +67,7 @@ struct Metric {
 #[derive(Clone, Copy)]
 enum Goal {
     AtMost(f64),
-    /// A bound on the ratio of our value to Apache ZooKeeper's.
+    /// An upper limit on the ratio of the `zk-server` result to the Apache ZooKeeper result.
     RatioAtMost(f64),
     RatioAtLeast(f64),
     None,
@@ -75,7 +75,7 @@ enum Goal {
 
 const METRICS: [Metric; 8] = [
     Metric {
-        label: "startup until all members serve reads, ms",
+        label: "startup (until all members serve reads), ms",
         value: |round| Some(round.start_ms),
         goal: Goal::AtMost(300.0),
     },
@@ -95,17 +95,17 @@ const METRICS: [Metric; 8] = [
         goal: Goal::None,
     },
     Metric {
-        label: "single create / parallel fsync of all logs",
+        label: "single create latency / parallel fsync latency",
         value: |round| Some(round.write_us / round.parallel_fsync_us),
         goal: Goal::None,
     },
     Metric {
-        label: "failover (leader kill to next write), ms",
+        label: "failover (from killing the leader to the next write), ms",
         value: |round| Some(round.failover_ms),
         goal: Goal::AtMost(100.0),
     },
     Metric {
-        label: "empty member joins and syncs, ms",
+        label: "time for a new member to join and sync, ms",
         value: |round| Some(round.joined?.elapsed_ms),
         goal: Goal::RatioAtMost(0.4),
     },
@@ -116,11 +116,11 @@ const METRICS: [Metric; 8] = [
     },
 ];
 
-/// The measured rounds, grouped by server kind.
+/// The results of all rounds, grouped by server kind.
 #[derive(Debug, Default)]
 pub(crate) struct Results(Vec<(ServerKind, Vec<Round>)>);
 
-/// Runs every round against each server kind in the plan.
+/// Runs the benchmark for each server kind in the plan.
 pub(crate) fn run(
     plan: &Plan,
     programs: &Programs,
@@ -287,7 +287,7 @@ impl Results {
         Spread::of(rounds.iter().filter_map(metric.value))
     }
 
-    /// Returns the median of `metric` for `zk-server` divided by the median for Apache ZooKeeper.
+    /// Returns the ratio of the `zk-server` median to the Apache ZooKeeper median for `metric`.
     fn ratio(&self, metric: &Metric) -> Option<f64> {
         let ours = self.spread(ServerKind::Ours, metric)?;
         Some(ours.median / self.spread(ServerKind::Apache, metric)?.median)

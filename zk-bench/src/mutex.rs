@@ -1,10 +1,10 @@
-//! The `mutex` benchmark: `InterProcessMutex` versus the same algorithm written as raw ZooKeeper
-//! operations.
+//! The `mutex` benchmark, which compares `InterProcessMutex` with an equivalent lock that uses raw
+//! ZooKeeper operations.
 //!
-//! The two implementations take turns on the same server. Each contender has its own session, and
-//! all contenders share one thread. A contender that acquires the lock releases it immediately and
-//! tries to acquire it again. Handoff latency is the time from a call to `release` until the next
-//! contender returns from `acquire`.
+//! The two implementations are measured in turn against the same server. Each contender has its own
+//! session, and all contenders share one thread. A contender that acquires the lock releases it
+//! immediately and tries to acquire it again. Handoff latency is the time from a call to `release`
+//! until the next contender returns from `acquire`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -42,7 +42,8 @@ fn run_recipe(addr: SocketAddr, contenders: usize, span: Span) -> BenchResult<Sa
     })
 }
 
-/// The samples, one per round, for a combination of implementation, server and fsync mode.
+/// The results for one combination of lock implementation, server and fsync mode. Holds one sample
+/// per round.
 pub(crate) struct Row {
     implementation: &'static str,
     kind: ServerKind,

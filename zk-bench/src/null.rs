@@ -1,9 +1,10 @@
-//! The null server: a single-threaded server that sends canned replies. Its speed is an upper bound
-//! for any real server.
+//! The null server, a single-threaded stub that sends canned replies. Its throughput is an upper
+//! bound on the throughput of any real server.
 //!
-//! It selects the reply by opcode and writes once per readiness event. There is no data tree:
-//! getData returns 1 KiB of filler, setData returns a fixed `Stat`, and create echoes its path. It
-//! implements just enough of the protocol for the load generator and for client libraries.
+//! The server chooses each reply based on the request's opcode, and writes to the socket once per
+//! readiness event. There is no data tree: getData returns 1 KiB of filler, setData returns a fixed
+//! `Stat`, and create returns the requested path. The server implements just enough of the protocol
+//! for the load generator and for client libraries.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read as _, Write as _};

@@ -1,15 +1,15 @@
-//! CPU time, resident memory and system load, read from Linux's `/proc`.
+//! Reads CPU time, resident memory and system load from the Linux `/proc` file system.
 
 use std::fs;
 use std::time::Duration;
 
 use crate::error::{BenchError, BenchResult, Context};
 
-/// `USER_HZ`, the time unit of `/proc/PID/stat`. The kernel ABI fixes it at 100 on all common
-/// architectures.
+/// Number of clock ticks per second (`USER_HZ`). CPU times in `/proc/PID/stat` are given in ticks.
+/// The value is 100 on all common architectures and is part of the kernel ABI.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// Returns the user plus system CPU time of a process, with 10 ms resolution.
+/// Returns the total CPU time (user and system) of a process, with 10 ms resolution.
 pub(crate) fn process_cpu_time(pid: u32) -> BenchResult<Duration> {
     let path = format!("/proc/{pid}/stat");
     let text = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
@@ -17,10 +17,11 @@ pub(crate) fn process_cpu_time(pid: u32) -> BenchResult<Duration> {
         .ok_or_else(|| BenchError::Setup(format!("failed to parse the CPU time in {path}")))
 }
 
-/// Parses the CPU time from the contents of `/proc/PID/stat`: the sum of `utime` and `stime`
-/// (fields 14 and 15).
+/// Parses the contents of `/proc/PID/stat` and returns the sum of `utime` and `stime` (fields 14
+/// and 15).
 ///
-/// Fields are counted from the end of the command name, which may contain spaces and parentheses.
+/// The command name may contain spaces and parentheses, so the parser skips past it before
+/// splitting the fields.
 fn parse_cpu_time(stat: &str) -> Option<Duration> {
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let user: u64 = fields.get(11)?.parse().ok()?;

@@ -1,10 +1,12 @@
-//! The `DistributedQueue` workloads: either producers put items one at a time, or consumers drain a
+//! The `DistributedQueue` workloads.
+//!
+//! In the put workload, producers add items one at a time. In the take workload, consumers drain a
 //! prefilled queue.
 //!
 //! Each producer and consumer has its own session. Consumers pipeline their acknowledgments and
-//! wait for all of them at the end. They lock the items that they take (Curator's "lock safety"),
-//! so an item is redelivered if its consumer dies. `zk-bench/java/CuratorLoad.java` runs the same
-//! workloads with Apache Curator.
+//! wait for all of them at the end. Consumers also lock each item that they take (Curator's "lock
+//! safety"), so an item is redelivered if its consumer dies. `zk-bench/java/CuratorLoad.java` runs
+//! the same workloads with Apache Curator.
 
 use std::error::Error;
 use std::sync::Arc;

@@ -1,10 +1,10 @@
-//! The [`elections`](crate::elections) workload written as raw ZooKeeper operations, to show how
-//! much of the handoff time is spent in the server.
+//! An implementation of the [`elections`](crate::elections) workload that uses raw ZooKeeper
+//! operations. It shows how much of the handoff time is spent in the server.
 //!
 //! Each participant has its own session and creates an ephemeral node. The next participant in line
 //! watches the leader's node. The handoff is timed from when the leader steps down until its
-//! successor receives the watch notification; no latch implementation can be faster. Everything
-//! runs on one thread with blocking sockets to minimize client overhead.
+//! successor receives the watch notification. No latch implementation can be faster than this.
+//! Everything runs on one thread with blocking sockets to minimize client overhead.
 
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
@@ -26,7 +26,7 @@ struct Participant {
 /// The election queue, with the leader at the front.
 struct Queue {
     server: SocketAddr,
-    /// The parent of the participants' nodes.
+    /// The path under which the participants create their nodes.
     path: String,
     nodes_created: u64,
     participants: VecDeque<Participant>,
@@ -87,7 +87,7 @@ impl Queue {
     }
 
     /// Passes leadership to the next participant and moves the old leader to the back of the queue.
-    /// Returns how long there was no leader.
+    /// Returns how long the handoff took.
     fn hand_off(&mut self, step_down: StepDown) -> BenchResult<Duration> {
         let leader = self.participants.pop_front();
         let (Some(leader), Some(next)) = (leader, self.participants.front_mut()) else {
@@ -134,10 +134,10 @@ impl Queue {
     }
 }
 
-/// Sleeps for as long as a leader in the `LeaderLatch` workload does.
+/// Sleeps for [`TERM_DURATION`], as the leader does in the `LeaderLatch` workload.
 ///
-/// Handoff latency depends on how long the server has been idle, so both workloads must pause
-/// equally to be comparable.
+/// Handoff latency depends on how long the server has been idle. The two workloads are comparable
+/// only if they sleep for the same amount of time.
 #[expect(
     clippy::disallowed_methods,
     reason = "the sleep is part of the workload, not a wait for a condition"

@@ -38,7 +38,7 @@ pub(crate) enum Recipe {
     Mutex,
     /// `InterProcessSemaphoreV2` with the given number of leases.
     Semaphore(u32),
-    /// `LeaderLatch`, where each leader steps down in the given way.
+    /// `LeaderLatch`. The field specifies how each leader steps down.
     Latch(StepDown),
     /// `DistributedQueue`, where each producer puts the given number of items.
     Put(u32),
@@ -50,7 +50,7 @@ pub(crate) enum Recipe {
 }
 
 impl Recipe {
-    /// Returns the maximum number of concurrent holders.
+    /// Returns how many contenders may hold the lock, a lease or leadership at the same time.
     fn max_holders(self) -> u32 {
         match self {
             Self::Mutex | Self::Latch(_) => 1,
@@ -60,10 +60,10 @@ impl Recipe {
     }
 }
 
-/// The parameters of one run.
+/// The parameters of one benchmark run.
 ///
-/// The `Display` output is the line sent to the process that runs the workload. Queue workloads
-/// ignore `span` and run until all items have been put or taken.
+/// A `Load` is sent to the process that runs the workload as one line of text, in its `Display`
+/// format. Queue workloads ignore `span` and run until all items have been produced or consumed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Load {
     /// The server address, as `host:port`.
@@ -138,10 +138,10 @@ pub(crate) struct LoadResult {
     pub(crate) rate: f64,
     /// Time from a call to `release` until the next contender returns from `acquire`.
     ///
-    /// With a single contender, this is the time of one release plus one acquire. `None` if the
+    /// With a single contender, this is the time to release and reacquire the lock. `None` if the
     /// recipe allows concurrent holders.
     pub(crate) handoff: Option<Latency>,
-    /// CPU usage of the contenders' process, in cores.
+    /// CPU usage of the client process, where 1.0 means one fully used core.
     pub(crate) cores: f64,
 }
 
@@ -173,8 +173,8 @@ pub(crate) fn run_from_stdin() -> BenchResult<()> {
     Ok(())
 }
 
-/// A tracker, shared by all contenders, that records each acquisition and checks that the recipe
-/// never has too many holders.
+/// Records each acquisition and checks that the number of concurrent holders stays within the
+/// recipe's limit. Shared by all contenders.
 pub(crate) struct GrantTracker {
     start: Instant,
     end: Instant,
@@ -229,8 +229,8 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
             histogram: latency_histogram(),
         }),
     });
-    // Use `tokio::spawn`, as a service would. A `LocalSet` costs an extra poll of the runtime's
-    // driver on every iteration.
+    // Use `tokio::spawn`, as a real application would. A `LocalSet` would add overhead, because it
+    // polls the runtime's driver one extra time per iteration.
     let mut tasks = Vec::new();
     for client in clients {
         let tracker = Arc::clone(&tracker);
@@ -312,7 +312,7 @@ impl GrantTracker {
         stats.holders += 1;
         if stats.holders > self.max_holders {
             return Err(format!(
-                "{} concurrent holders exceed the limit of {}",
+                "too many concurrent holders: found {}, but the limit is {}",
                 stats.holders, self.max_holders
             ));
         }

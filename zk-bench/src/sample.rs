@@ -12,11 +12,10 @@ pub(crate) struct Sample {
     pub(crate) latency: Option<Latency>,
     /// Server CPU time per operation, in microseconds.
     ///
-    /// `None` if the server's PID is unknown, or if the server used too little CPU time for the
-    /// kernel to report.
+    /// `None` if the server's PID is unknown, or if its CPU time was too small to measure.
     pub(crate) cpu_us: Option<f64>,
-    /// CPU usage of the load generator, in cores. Above 0.5, the generator's own overhead affects
-    /// the result.
+    /// CPU usage of the load generator, where 1.0 means one fully used core. If this exceeds 0.5,
+    /// the generator's own overhead affects the result.
     pub(crate) generator_cores: f64,
 }
 
@@ -29,7 +28,8 @@ pub(crate) struct Latency {
 }
 
 impl Latency {
-    /// Computes the quantiles of a histogram of nanoseconds. Returns `None` if it is empty.
+    /// Computes the quantiles from a histogram of latencies in nanoseconds. Returns `None` if the
+    /// histogram is empty.
     pub(crate) fn from_histogram(histogram: &Histogram<u64>) -> Option<Self> {
         let quantile_us = |quantile| nanos_to_micros(histogram.value_at_quantile(quantile));
         (!histogram.is_empty()).then(|| Self {

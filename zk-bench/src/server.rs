@@ -1,8 +1,8 @@
 //! The server processes under test: `zk-server`, Apache ZooKeeper (from Debian's jars) and the
 //! built-in null server.
 //!
-//! Each runs as a [`testkit::process::Server`] with default settings and `maxClientCnxns=0`. A
-//! server counts as started once it has opened a session and replied to a read.
+//! Each one runs as a [`testkit::process::Server`] with default settings and `maxClientCnxns=0`. A
+//! server is considered ready once a client can open a session and complete a read.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -17,21 +17,23 @@ use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::wire;
 use crate::workload::Target;
 
-/// How long to wait for a server to start. Long enough to recover a million nodes on a busy
-/// machine.
+/// How long to wait for a server to start. This allows enough time to recover a million nodes on a
+/// busy machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Timeout for one attempt to open a session. Short, because a starting server may never reply.
+/// Timeout for one attempt to open a session. It is kept short because a server that is still
+/// starting may never reply.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Delay between attempts to connect to a starting server. This limits the resolution of the
+/// Delay between connection attempts while a server is starting. This limits the resolution of the
 /// measured startup and recovery times.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Debian's directory for Java libraries.
 const JAR_DIR: &str = "/usr/share/java";
 
-/// The subdirectory of the data directory that holds transaction logs and snapshots.
+/// The name of the directory, inside the data directory, where transaction logs and snapshots are
+/// stored.
 pub(crate) const VERSION_DIR: &str = "version-2";
 
 /// The jars on Apache ZooKeeper's class path. The manifest of `zookeeper.jar` pulls in its
@@ -109,8 +111,8 @@ impl Programs {
         self.baseline.as_deref().ok_or_else(missing)
     }
 
-    /// Checks that every server in `kinds` is available. If a server is missing, the error explains
-    /// how to build or install it.
+    /// Checks that every server in `kinds` is available. If one is missing, the error explains how
+    /// to build or install it.
     pub(crate) fn require(&self, kinds: &[ServerKind]) -> BenchResult<()> {
         for kind in kinds {
             match kind {
@@ -198,7 +200,8 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Spawns a standalone server in `dir`, which may already hold data, without waiting for it.
+    /// Spawns a standalone server without waiting for it to become ready. The server stores its
+    /// data in `dir`, which may contain data from an earlier run.
     pub(crate) fn spawn(
         kind: ServerKind,
         programs: &Programs,
@@ -218,8 +221,8 @@ impl Server {
             ServerKind::Ours => command_for(Program::Ours(programs.ours.clone()))?,
             ServerKind::Baseline => command_for(Program::Ours(programs.baseline()?.to_owned()))?,
             ServerKind::Apache => {
-                // Use the JVM's default JIT compiler and garbage collector settings, which the
-                // tests override.
+                // Unlike the tests, the benchmarks use the JVM's default JIT compiler and garbage
+                // collector settings.
                 let class_path = APACHE_JARS.map(|jar| format!("{JAR_DIR}/{jar}")).join(":");
                 command_for(Program::Apache {
                     java: "java".into(),
@@ -256,12 +259,14 @@ impl Server {
         Ok((server, start.elapsed()))
     }
 
-    /// Waits until the server, which may still be recovering, replies to a read of `path`.
+    /// Waits until the server has started and `path` can be read. This includes any time spent on
+    /// recovery.
     pub(crate) fn wait_until_serving(&mut self, path: &str) -> BenchResult<()> {
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         loop {
             let served = match BlockingConn::try_open(self.process.addr(), CONNECT_TIMEOUT) {
-                // A starting server may drop a session that it has just opened.
+                // The read can fail, because a server that is still starting may drop a new
+                // session.
                 Ok(mut conn) => conn.call(wire::get_data(path, false)).map(|(err, _)| err),
                 Err(error) => Err(BenchError::Io("failed to open a session".into(), error)),
             };

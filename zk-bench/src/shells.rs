@@ -1,7 +1,8 @@
-//! The `shell` benchmark: `zk` versus ZooKeeper's `zkCli.sh`, for one command and for a long
-//! script.
+//! The `shell` benchmark, which compares how long `zk` and ZooKeeper's `zkCli.sh` take to run a
+//! single command and a long script.
 //!
-//! The two shells alternate on the same server. Times are wall-clock, from process start to exit.
+//! The two shells are run in turn against the same server. Each measurement is the wall-clock time
+//! from process start to exit.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -36,7 +37,7 @@ pub(crate) struct Plan {
     pub(crate) kinds: Vec<ServerKind>,
 }
 
-/// The per-round times of both shells for one server and input.
+/// The run times of both shells for one combination of server and input, with one entry per round.
 pub(crate) struct Row {
     kind: ServerKind,
     label: String,
@@ -44,7 +45,7 @@ pub(crate) struct Row {
     times_ms: [Vec<f64>; 2],
 }
 
-/// Runs both shells alternately against each server kind.
+/// Runs the benchmark against each server kind, alternating between the two shells.
 pub(crate) fn run(
     plan: &Plan,
     programs: &Programs,
@@ -95,8 +96,8 @@ pub(crate) fn run(
             for round in 0..plan.rounds {
                 bar.set_message(format!("{kind}: {}", row.label));
                 let mut turns: Vec<_> = shells.iter().zip(&mut row.times_ms).enumerate().collect();
-                // Alternate which shell runs first, because only the first one starts against an
-                // idle server.
+                // Alternate which shell runs first, for fairness. The shell that runs first finds
+                // the server idle, and the second one does not.
                 turns.rotate_left(round % 2);
                 for (shell_index, (shell, times_ms)) in turns {
                     let mut command = Command::new(shell);

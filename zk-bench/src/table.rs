@@ -60,8 +60,7 @@ impl Table {
     }
 }
 
-/// Formats a number with about three significant digits. Digits before the decimal point are never
-/// dropped.
+/// Formats a number with about three significant digits. The integer part is always shown in full.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
         magnitude if magnitude >= 1_000.0 => with_thousands_separators(value),
@@ -83,7 +82,7 @@ fn with_thousands_separators(value: f64) -> String {
     out
 }
 
-/// Formats a [`Spread`] as `median [min-max]`, or `None` as a dash.
+/// Formats a [`Spread`] as `median [min-max]`. Returns a dash for `None`.
 pub(crate) fn spread(spread: Option<Spread>) -> String {
     spread.map_or_else(
         || "-".to_owned(),
@@ -98,7 +97,7 @@ pub(crate) fn spread(spread: Option<Spread>) -> String {
     )
 }
 
-/// Formats a value with [`number`], or `None` as a dash.
+/// Formats a value with [`number`]. Returns a dash for `None`.
 pub(crate) fn optional(value: Option<f64>) -> String {
     value.map_or_else(|| "-".to_owned(), number)
 }

@@ -1,7 +1,7 @@
 //! Warms up a server or client until its throughput is stable.
 //!
-//! A JVM that shares two cores with the load generator spends a minute or more on JIT compilation,
-//! and is several times slower until compilation finishes.
+//! When a JVM shares two cores with the load generator, JIT compilation takes a minute or more. The
+//! JVM is several times slower during that time.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
@@ -18,13 +18,13 @@ pub(crate) const STEP: Span = Span {
 };
 /// The minimum warm-up time for a JVM.
 ///
-/// A JVM's throughput levels off between JIT tiers, and a shorter warm-up could mistake such a
-/// plateau for the steady state.
+/// A JVM's throughput levels off temporarily between JIT compilation tiers. With a shorter warm-up,
+/// such a plateau could be mistaken for the steady state.
 pub(crate) const JVM_MIN_DURATION: Duration = Duration::from_secs(30);
 const MAX_DURATION: Duration = Duration::from_secs(300);
 const MIN_STEPS: usize = 6;
-/// Throughput counts as stable if the last third of the warm-up is faster than the middle third by
-/// at most this factor.
+/// The largest increase in throughput that is still considered stable. It is the ratio of the
+/// median rate in the last third of the warm-up to the median rate in the middle third.
 const TOLERANCE: f64 = 1.05;
 
 /// Returns the minimum warm-up duration for a server kind.
@@ -35,10 +35,10 @@ pub(crate) fn min_duration(kind: ServerKind) -> Duration {
     }
 }
 
-/// Calls `step` repeatedly until the rate that it returns stops rising and at least `min_duration`
-/// has passed.
+/// Calls `step` repeatedly until throughput stops rising and at least `min_duration` has passed.
+/// `step` runs the workload once and returns the measured rate.
 ///
-/// Prints the rates to stderr. Fails if the rate is still rising after [`MAX_DURATION`].
+/// Prints the rates to stderr. Fails if throughput is still rising after [`MAX_DURATION`].
 pub(crate) fn until_stable(
     label: impl Display,
     min_duration: Duration,
@@ -61,10 +61,10 @@ pub(crate) fn until_stable(
     Ok(())
 }
 
-/// Returns `true` if `rates` has stopped rising.
+/// Returns `true` if the measured rates have stopped rising.
 ///
-/// Compares the median of the last third with the median of the middle third. This detects an
-/// increase that is too gradual to show between consecutive steps.
+/// Compares the median of the last third of `rates` with the median of the middle third. This
+/// detects gradual increases that a comparison of consecutive values would miss.
 fn is_stable(rates: &[f64]) -> bool {
     if rates.len() < MIN_STEPS {
         return false;

@@ -1,13 +1,14 @@
 //! Handwritten encoding and decoding of the ZooKeeper frames that the load generator uses.
 //!
-//! This module deliberately uses no ZooKeeper library, not even `zk-proto`, so that a bug shared by
-//! the server and the generator cannot go unnoticed. Each request is built once as a complete
-//! frame, including the length prefix, and then patched in place. Replies are parsed without
-//! copying.
+//! This module deliberately avoids all ZooKeeper libraries, including `zk-proto`. If the generator
+//! shared code with the server, a bug in that code could go unnoticed.
+//!
+//! Each request is built once as a complete frame, including the length prefix, and then patched in
+//! place. Replies are parsed without copying.
 
 use crate::error::{BenchError, BenchResult, ensure};
 
-/// Opcodes, named as in the protocol.
+/// ZooKeeper protocol opcodes.
 pub(crate) mod op {
     pub(crate) const CREATE: i32 = 1;
     pub(crate) const DELETE: i32 = 2;
@@ -187,8 +188,8 @@ pub(crate) fn close_session() -> Vec<u8> {
     request(op::CLOSE_SESSION, |_| {})
 }
 
-/// Builds a connect request followed by a closeSession request. Sending them on a new connection
-/// takes over another client's session and closes it.
+/// Builds a connect request followed by a closeSession request. When sent on a new connection,
+/// these requests take over another client's session and close it.
 pub(crate) fn kill_session(session_id: i64, password: &[u8]) -> Vec<u8> {
     let mut requests = resume_session(10_000, session_id, password);
     put_request(&mut requests, &close_session(), 1);
@@ -213,12 +214,13 @@ pub(crate) fn put_digits(dest: &mut [u8], mut value: u64) {
     }
 }
 
-/// A sequential reader over one frame, excluding its length prefix.
+/// A cursor for reading the fields of a frame in order. The input does not include the length
+/// prefix.
 pub(crate) struct Cursor<'a> {
     rest: &'a [u8],
 }
 
-/// The header of every server frame except the connect response.
+/// The header at the start of every frame that the server sends, except for the connect response.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReplyHeader {
     pub(crate) xid: i32,

@@ -1,5 +1,5 @@
-//! End-to-end tests of the `zk-bench` binary, against both a real server and a server that sends
-//! wrong replies.
+//! End-to-end tests for the `zk-bench` binary. They run it against a real server and against a
+//! server that sends incorrect replies.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 

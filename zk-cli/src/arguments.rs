@@ -20,7 +20,7 @@ pub(crate) mod help;
 mod suggestions;
 mod zkcli;
 
-/// A parsed command, together with the session it runs in and the output it prints to.
+/// A parsed command, along with its session and output settings.
 pub(crate) struct Invocation {
     pub(crate) session: Session,
     pub(crate) output: Output,
@@ -64,7 +64,7 @@ struct Arguments {
     /// Suppress status messages, such as "acquired" and "waiting for"
     #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     quiet: bool,
-    /// Time after a connection loss until the session and its locks expire
+    /// Session timeout; locks are lost when the session expires
     #[arg(
         long,
         global = true,
@@ -108,7 +108,7 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocati
     })
 }
 
-/// Parses the arguments of a `zk shell` line against `definition`.
+/// Parses the arguments of a line entered in `zk shell`, using the given clap `definition`.
 pub(crate) fn parse_shell_line<T: FromArgMatches>(
     definition: clap::Command,
     args: Vec<OsString>,
@@ -137,7 +137,7 @@ fn try_parse<T: FromArgMatches>(
     Ok((arguments, matches))
 }
 
-/// Removes the offending argument from an error, because it may be a misplaced password.
+/// Redacts the offending argument in a clap error, because the argument may be a password.
 fn hide_input(error: &mut clap::Error, definition: &clap::Command) {
     let kind = match error.kind() {
         ErrorKind::UnknownArgument => ContextKind::InvalidArg,
@@ -182,9 +182,10 @@ fn session_settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Setti
     })
 }
 
-/// Splits each `scheme:credentials` entry in `explicit` into its scheme and credentials.
+/// Parses `scheme:credentials` entries into `(scheme, credentials)` pairs.
 ///
-/// If `explicit` is empty, reads the entries from the variable `env_name`, one per line.
+/// The entries are taken from `explicit`. If `explicit` is empty, they are read from the
+/// environment variable `env_name`, one per line.
 pub(crate) fn parse_credentials(
     explicit: &[SecretString],
     env_name: &str,
@@ -275,9 +276,10 @@ fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Converts a clap error into a one-line failure with a hint.
+/// Converts a clap error into a [`Failure`] with a one-line message and a hint.
 ///
-/// clap also reports `--help` and `--version` as errors. For those, prints the requested text.
+/// clap also reports `--help` and `--version` as errors. In those cases, this function prints the
+/// help or version text.
 fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => match error.print() {
@@ -300,7 +302,8 @@ fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
             let reason = reason.join(" ");
             let reason = reason.strip_prefix("error: ").unwrap_or(&reason);
             let context = |kind| error.get(kind).map(ToString::to_string);
-            // The usage line names the subcommand, after the program name except in the shell.
+            // Find the subcommand in the usage line. Outside the shell, it follows the program
+            // name.
             let usage = context(ContextKind::Usage).unwrap_or_default();
             let mut words = usage.split_whitespace();
             let command = words.find_map(|word| definition.find_subcommand(word));
@@ -337,7 +340,8 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = is_plausible
         .then(|| humantime::parse_duration(text).ok())
         .flatten();
-    // Whole milliseconds are what servers take, and a `u64` of them can be added to an `Instant`.
+    // Servers only accept whole milliseconds. The value must also fit in a `u64`, so that adding it
+    // to an `Instant` cannot overflow.
     duration
         .filter(|duration| {
             u64::try_from(duration.as_millis())

@@ -1,8 +1,8 @@
 //! Tab completion for commands, options and node paths.
 //!
-//! `zk shell` calls [`candidates`] directly. Bash, zsh and fish use the scripts from
-//! `zk completion`, which run `zk` on each Tab press with an environment variable that
-//! [`try_complete`] detects.
+//! `zk shell` calls [`candidates`] directly. Bash, zsh and fish use the scripts that
+//! `zk completion` generates. On each Tab press, these scripts set an environment variable and run
+//! `zk`. [`try_complete`] detects that variable and prints the completions.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -22,7 +22,7 @@ const COMPLETE_ENV_VAR: &str = "COMPLETE";
 /// Timeout for listing a node's children. It is short because the prompt is blocked during the
 /// request.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Value names of the arguments that are completed as node paths.
+/// Arguments with one of these clap value names are completed as node paths.
 const PATH_VALUE_NAMES: [&str; 5] = ["PATH", "FROM", "TO", "FIRST", "SECOND"];
 
 /// Returns the completions for the last argument, using `children` to list the children of a node.
@@ -55,7 +55,8 @@ pub(crate) async fn fetch_children(client: &Client, path: &str) -> Vec<String> {
     }
 }
 
-/// Prints completions if a shell started `zk` to request them. Returns `false` for a normal run.
+/// Prints completions if a shell is requesting them. Returns `false` if this is not a completion
+/// request.
 pub(crate) fn try_complete() -> Result<bool, Failure> {
     if std::env::var_os(COMPLETE_ENV_VAR).is_none() {
         return Ok(false);
@@ -82,8 +83,8 @@ pub(crate) fn try_complete() -> Result<bool, Failure> {
     completed.map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// Lists a node's children in a temporary session, using the servers named on the command line
-/// typed so far.
+/// Lists a node's children using a temporary session. The connection options are taken from the
+/// partial command line in `typed`.
 fn fetch_children_blocking(typed: &[OsString], path: &str) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -134,8 +135,8 @@ fn with_path_completion(
 
 /// Returns the node paths that start with `typed`.
 ///
-/// If only one path matches, its children are returned too. Given a single candidate, the shell
-/// would append a space, and the user could not continue typing the path.
+/// If only one path matches, its children are returned too. This stops the shell from appending a
+/// space, so the user can continue typing the path.
 fn complete_path(typed: &str, children: impl Fn(&str) -> Vec<String>) -> Vec<String> {
     let (parent, name) = typed.rsplit_once('/').unwrap_or_default();
     if !typed.is_empty() && !typed.starts_with('/') {

@@ -11,8 +11,8 @@ use crate::session::Session;
 pub(crate) const EXIT_FAILURE: u8 = 1;
 /// The command line is invalid.
 pub(crate) const EXIT_USAGE: u8 = 2;
-/// The exit status for errors in `grep` and `diff`, where 1 means "no match" or "differences
-/// found".
+/// The exit status that `grep` and `diff` use for errors. They reserve status 1 for "no match" and
+/// "differences found".
 const EXIT_TROUBLE: u8 = 2;
 /// No server was reachable or responded in time (`EX_UNAVAILABLE` in `sysexits.h`).
 pub(crate) const EXIT_UNREACHABLE: u8 = 69;
@@ -24,10 +24,11 @@ pub(crate) const EXIT_LOST: u8 = 76;
 pub(crate) const EXIT_CANNOT_EXECUTE: u8 = 126;
 /// The child command was not found (shell convention).
 pub(crate) const EXIT_NOT_FOUND: u8 = 127;
-/// Added to the signal number when a signal terminates a command (shell convention).
+/// The base exit status for a command killed by a signal. By shell convention, the signal number is
+/// added to it.
 pub(crate) const EXIT_SIGNAL_BASE: u8 = 128;
 
-/// The phrase that error messages use to refer to the connect string setting.
+/// The text that error messages use to tell the user where the connect string is set.
 const SERVERS_SOURCE: &str = "-s or ZK_SERVERS";
 const NO_NODE_MESSAGE: &str =
     "the node does not exist (NoNode); use `ls` to list the existing nodes";
@@ -110,8 +111,8 @@ impl Failure {
         Self::with_status(EXIT_UNREACHABLE, message)
     }
 
-    /// Creates a failure without a message, for errors that were already reported or need no
-    /// report.
+    /// Creates a failure that prints no message. Use this if the error was already reported or does
+    /// not need to be.
     pub(crate) fn silent(status: u8) -> Self {
         Self {
             message: None,
@@ -136,8 +137,9 @@ impl Failure {
         self
     }
 
-    /// If the failure is a missing chroot, appends the `zk` command that would create the chroot on
-    /// the servers of `session`.
+    /// Appends a hint to the message if the chroot node does not exist.
+    ///
+    /// The hint shows the `zk` command that creates the chroot node of `session`.
     pub(crate) fn with_chroot_hint(mut self, session: &Session) -> Self {
         let command = session
             .create_chroot_command()
@@ -190,7 +192,7 @@ impl Failure {
     }
 }
 
-/// Treats the I/O error as a failure to write the command's output.
+/// Converts an I/O error, assuming that it occurred while writing the command's output.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {

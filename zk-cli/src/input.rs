@@ -11,9 +11,10 @@ use crate::failure::Failure;
 
 /// Soft limit on the number of lines in a batch.
 const MAX_BATCH_LINES: usize = 256;
-/// Soft limit on the size of a batch. The last chunk added may exceed it.
+/// Soft limit on the size of a batch, in bytes. A batch may exceed it by up to one chunk.
 const MAX_BATCH_BYTES: usize = 4 << 20;
-/// Number of chunks to read ahead. A chunk is about one buffer of lines, or a single longer line.
+/// The number of chunks to read ahead. A chunk holds roughly one read buffer's worth of lines, or a
+/// single line that is longer than the buffer.
 const READ_AHEAD_CHUNKS: usize = 4;
 const BUFFER_BYTES: usize = 64 << 10;
 

@@ -30,7 +30,7 @@ use std::time::Duration;
 use arguments::Invocation;
 use failure::Failure;
 
-/// Maximum time that pending DNS lookups on blocking threads may delay process exit.
+/// How long to wait at exit for DNS lookups that are still running on blocking threads.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 fn main() -> ExitCode {

@@ -1,13 +1,13 @@
-//! Detection of arguments that may contain a password, to keep them out of errors and shell
-//! history.
+//! Detection of arguments that may contain a password.
 //!
-//! The check works on raw text because it must also cover command lines that fail to parse, which
-//! are the ones that error messages quote.
+//! Such arguments are kept out of error messages and the shell history. The check works on raw
+//! text, because error messages quote command lines that could not be parsed.
 
 /// The placeholder for redacted text.
 pub(crate) const HIDDEN: &str = "<hidden>";
 
-/// Returns whether `argument` contains credentials or suggests that another argument does.
+/// Returns whether `argument` looks like credentials, or is a keyword such as `--auth` that is
+/// usually followed by credentials.
 pub(crate) fn suggests_credentials(argument: &str) -> bool {
     let argument = argument.to_ascii_lowercase();
     let keywords = ["addauth", "digest", "--auth", "--to-auth"];

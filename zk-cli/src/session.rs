@@ -30,12 +30,12 @@ pub(crate) struct Settings {
     pub(crate) auth: Vec<(String, SecretString)>,
     /// Whether the client may connect to a read-only server.
     pub(crate) read_only: bool,
-    /// The Java client properties file with the TLS settings. Connections are plaintext without
-    /// one.
+    /// The path of the Java client properties file that configures TLS. If `None`, connections use
+    /// plaintext.
     pub(crate) tls_config_file: Option<PathBuf>,
 }
 
-/// Connection settings and the lazily started client that uses them.
+/// A ZooKeeper client that is started on first use, along with its connection settings.
 #[derive(Debug)]
 pub(crate) struct Session {
     settings: Settings,
@@ -45,8 +45,7 @@ pub(crate) struct Session {
     tls: OnceCell<Option<Arc<ClientConfig>>>,
     /// A second session with the same servers but no chroot.
     root_session: OnceCell<Box<Self>>,
-    /// The active watches of `zk shell`, whose session outlives each command. `None` outside the
-    /// shell.
+    /// The watches that stay active between commands in `zk shell`. `None` outside the shell.
     watches: Option<Watches>,
 }
 
@@ -71,7 +70,7 @@ impl Session {
         }
     }
 
-    /// Creates a separate session with `servers`, using the same credentials.
+    /// Creates a separate session that connects to `servers` with the same credentials.
     pub(crate) fn with_servers(&self, servers: &str) -> Self {
         Self::new(Settings {
             servers: Some(servers.to_owned()),
@@ -79,7 +78,7 @@ impl Session {
         })
     }
 
-    /// Creates a separate session with `servers`, using `auth` as the only credentials.
+    /// Creates a separate session that connects to `servers` and authenticates only with `auth`.
     pub(crate) fn with_servers_and_auth(
         &self,
         servers: &str,
@@ -172,9 +171,9 @@ impl Session {
         Ok(self.client.get_or_init(|| client))
     }
 
-    /// Returns a client for the same servers that ignores the chroot.
+    /// Returns a client that connects to the same servers without the chroot.
     ///
-    /// If there is no chroot, this is the regular client.
+    /// If there is no chroot, returns the regular client.
     pub(crate) fn root_client(&self) -> Result<&Client, Failure> {
         if self.chroot()?.is_none() {
             return self.client();
@@ -235,7 +234,7 @@ impl Session {
         Ok(self.tls.get_or_init(|| config).clone())
     }
 
-    /// Closes the session, which deletes its ephemeral nodes and so releases its locks.
+    /// Closes the session. This deletes its ephemeral nodes and releases its locks.
     pub(crate) async fn close(&self) {
         let root_client = self
             .root_session

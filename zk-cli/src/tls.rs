@@ -32,7 +32,7 @@ use zk_proto::properties::{Property, parse};
 
 use crate::failure::Failure;
 
-/// The location of a key store or trust store, and its type if set explicitly.
+/// The location and optional type of a key store or trust store.
 #[derive(Debug, Default)]
 struct Store {
     location: Option<PathBuf>,
@@ -112,8 +112,8 @@ impl TlsSettings {
             "zookeeper.clientCnxnSocket" => {}
             "zookeeper.sasl.client" if !parse_bool()? => {}
             "zookeeper.sasl.client" => return Err("SASL is not supported".to_owned()),
-            // Passwords are ignored: only unencrypted PEM files are supported, and any other store
-            // is rejected when it is loaded.
+            // Ignore passwords, because only unencrypted PEM files are supported. Other store types
+            // are rejected at load time.
             "zookeeper.ssl.keyStore.password"
             | "zookeeper.ssl.keyStore.passwordPath"
             | "zookeeper.ssl.trustStore.password"
@@ -242,7 +242,7 @@ fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
     }
 }
 
-/// Returns a copy of an EC private key with the public point from `certificate` added.
+/// Adds the public point from `certificate` to an EC private key and returns the new key.
 ///
 /// Returns `None` if `key` is not an EC key or already includes the point.
 ///
@@ -314,8 +314,8 @@ impl TrustStoreVerifier {
     ) -> Result<Self, String> {
         let trusted = load_certificates(file)?;
         let mut roots = RootCertStore::empty();
-        // Add only CA certificates as roots. webpki treats every root as a CA, so the key of a
-        // trusted leaf certificate could otherwise be used to impersonate any server.
+        // Add only CA certificates as roots, because webpki treats every root as a CA. Otherwise,
+        // the owner of a trusted leaf certificate could impersonate any server.
         for (number, certificate) in (1..).zip(&trusted) {
             let invalid = |error: &dyn std::fmt::Display| {
                 format!(

@@ -32,12 +32,13 @@ pub(crate) enum WatchKind {
 pub(crate) struct Notifier {
     output: Output,
     lines: mpsc::Sender<Vec<u8>>,
-    /// Whether notifications are printed or discarded.
+    /// Whether notifications are printed. If `false`, they are discarded.
     pub(crate) is_enabled: Rc<Cell<bool>>,
 }
 
 impl Notifier {
-    /// Creates a notifier that sends rendered lines to `lines`, for the receiver to print.
+    /// Creates a notifier that renders each notification and sends it to the `lines` channel for
+    /// printing.
     pub(crate) fn new(output: Output, lines: mpsc::Sender<Vec<u8>>) -> Self {
         let is_enabled = Rc::new(Cell::new(true));
         Self {
@@ -75,7 +76,7 @@ impl Drop for ActiveWatch {
     }
 }
 
-/// The active watches of a shell session. Dropping this value removes them.
+/// The active watches of a shell session. The watches are removed on drop.
 #[derive(Debug)]
 pub(crate) struct Watches {
     pub(crate) notifier: Notifier,
@@ -96,7 +97,8 @@ impl Watches {
         active.push(ActiveWatch { path, kind, task });
     }
 
-    /// Reports every event of a persistent watch, and re-adds the watch after session expiry.
+    /// Prints the events of a persistent watch in the background. If the session expires, the watch
+    /// is registered again.
     pub(crate) fn add_persistent(
         &self,
         session: &Session,
@@ -111,8 +113,8 @@ impl Watches {
                 while let Some(event) = watch.next().await {
                     notifier.notify(&event_view(&event)).await;
                 }
-                // The session ended, so add the watch again in the next one. Changes missed in
-                // between are reported as a gap.
+                // The session ended, so register the watch again in the new session. A `gap` event
+                // tells the user that changes may have been missed.
                 let mut states = client.state_changes();
                 states.wait_for(|state| state.is_connected()).await;
                 next = watch::add_persistent_watch(&client, &watched_path, is_recursive)
@@ -141,7 +143,7 @@ impl Watches {
     }
 }
 
-/// Reports the event of a one-shot watch, if one was set. See [`report_event`].
+/// Prints the event of a one-shot watch using [`report_event`]. Does nothing if `watch` is `None`.
 pub(crate) async fn report_watch(
     watch: Option<OneshotWatch>,
     kind: WatchKind,

@@ -1,4 +1,4 @@
-//! Reporting of errors from background tasks, which have no caller to return them to.
+//! Error reporting for background tasks, which cannot return errors to a caller.
 
 use std::error::Error as StdError;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ impl Client {
     /// Returns a stream of errors from background tasks.
     ///
     /// For example, an error is reported when the server rejects a background delete, or when a
-    /// recipe fails to keep its node in place. These errors are always logged; subscribe if you
-    /// also want to count them or alert on them.
+    /// recipe fails to maintain its node. These errors are always logged; subscribe if you also
+    /// want to count them or alert on them.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -1,6 +1,6 @@
-//! Client configuration and startup of the session task.
+//! The client builder, which configures a client and starts its session task.
 //!
-//! This module only passes options to the session core; it does not interpret them.
+//! This module passes the options on to the session core, which implements them.
 
 use std::fmt;
 use std::io;
@@ -38,28 +38,34 @@ use crate::servers::ServerList;
 use crate::session::{SessionState, StateHistory};
 use crate::view::View;
 
-/// The default session and connection timeouts match Curator's.
+/// The default session timeout. This and the default connection timeout are the same as in Curator.
 const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const DEFAULT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The default maximum reply size.
 ///
-/// Servers do not limit the size of replies. This value is large enough for a node of the default
-/// maximum size or a long list of children.
+/// Servers do not limit the size of replies. This limit is large enough for a long list of
+/// children, or for any node that a server accepts by default.
 const DEFAULT_MAX_REPLY_BYTES: usize = 64 << 20;
-/// The extra space that a reply needs for its header and `Stat`. Because of these, reading a node's
-/// data can take more bytes than writing it.
+/// The extra space reserved for a reply's header and `Stat`.
+///
+/// Because of this overhead, the reply to a read can be larger than the request that wrote the
+/// data.
 const REPLY_OVERHEAD_BYTES: usize = 1024;
 /// The largest frame length that the protocol can encode.
 const MAX_FRAME_BYTES: usize = i32::MAX as usize;
-/// The default limit on in-flight requests, which is enough to saturate any connection. At the
-/// limit, the request queue fills up and applies backpressure to callers.
+/// The default maximum number of in-flight requests.
+///
+/// This is enough to saturate any connection. Once the limit is reached, the request queue fills up
+/// and applies backpressure to callers.
 const DEFAULT_MAX_IN_FLIGHT: usize = 4096;
 const REQUEST_QUEUE_CAPACITY: usize = 1024;
-/// The default maximum delay before the first reconnect attempt. It staggers reconnects after a
-/// server failure but is too short to be noticeable.
+/// The default maximum delay before the first reconnect attempt.
+///
+/// The delay keeps clients from all reconnecting at once after a server fails, and is too short for
+/// users to notice.
 const DEFAULT_RECONNECT_JITTER: Duration = Duration::from_millis(100);
 
-/// The client's behavior after its session expires.
+/// Determines what the client does when its session expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ExpiryPolicy {
@@ -130,9 +136,9 @@ impl Client {
     /// Connects to ZooKeeper with the default [`ClientBuilder`] options.
     ///
     /// `hosts` is a connect string of the form `host[:port][,host[:port]...][/chroot]`. The port
-    /// defaults to 2181. Put an IPv6 address in brackets when giving a port: `[::1]:2181`. The
-    /// chroot applies to all hosts; write it once after the last host, or repeat the same chroot
-    /// after each one.
+    /// defaults to 2181. To specify a port for an IPv6 address, put the address in brackets:
+    /// `[::1]:2181`. The chroot applies to all hosts; write it once after the last host, or repeat
+    /// the same chroot after each one.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -206,8 +212,9 @@ impl ClientBuilder {
     /// Sets the session timeout to request. Defaults to 60 seconds.
     ///
     /// The ensemble expires the session if it receives nothing from the client for this long. The
-    /// value must be between 1 ms and 24 days. The server may negotiate a different timeout, which
-    /// then applies; Apache ZooKeeper allows 2 to 20 times its `tickTime`.
+    /// value must be between 1 ms and 24 days. The server may negotiate a different timeout, in
+    /// which case the negotiated value is used. Apache ZooKeeper allows timeouts between 2 and 20
+    /// times its `tickTime`.
     #[doc(alias = "sessionTimeoutMs")]
     pub fn session_timeout(mut self, timeout: Duration) -> Self {
         self.session_timeout = timeout;
@@ -223,9 +230,9 @@ impl ClientBuilder {
     /// policy](Client::with_retry), each attempt gets the full timeout. If the session expires,
     /// queued requests wait for the next session.
     ///
-    /// `Duration::MAX` waits forever. `Duration::ZERO` makes requests fail immediately while
-    /// disconnected; with a zero timeout, create the client with [`start`](Self::start), because
-    /// [`connect`](Self::connect) would also fail immediately.
+    /// `Duration::MAX` waits forever. `Duration::ZERO` makes requests fail immediately while the
+    /// client is disconnected. If you use a zero timeout, create the client with
+    /// [`start`](Self::start), because [`connect`](Self::connect) would also fail immediately.
     #[doc(alias = "connectionTimeoutMs")]
     pub fn connection_timeout(mut self, timeout: Duration) -> Self {
         self.connection_timeout = timeout;
@@ -261,14 +268,15 @@ impl ClientBuilder {
     /// Sets whether the client sends [quorum heartbeats](Client::quorum_heartbeat) to confirm that
     /// its session is alive. Enabled by default.
     ///
-    /// This affects the safety deadline reported by [`safe_for`](Client::safe_for), which every
-    /// lock relies on. If the option is disabled, no heartbeats are sent and any reply extends the
-    /// deadline.
+    /// Locks rely on the safety deadline that [`safe_for`](Client::safe_for) reports. If this
+    /// option is disabled, the client sends no heartbeats, and every reply from the server extends
+    /// that deadline.
     ///
-    /// Disabling it is safe with a standalone server. In an ensemble, however, a lock holder and
-    /// its server can be partitioned from the quorum together. The holder then keeps working after
-    /// another client has acquired the lock, and the overlap can exceed `syncLimit` ticks. The
-    /// protected resource must therefore check fencing tokens.
+    /// It is safe to disable this option with a standalone server. In an ensemble, however, a
+    /// network partition can cut off both a lock holder and its server from the quorum. The holder
+    /// then keeps working after another client has acquired the lock, possibly for more than
+    /// `syncLimit` ticks. If you disable heartbeats in an ensemble, the resource that the lock
+    /// protects must check fencing tokens.
     pub fn quorum_heartbeat(mut self, enabled: bool) -> Self {
         self.quorum_heartbeat = enabled;
         self
@@ -304,9 +312,9 @@ impl ClientBuilder {
 
     /// Sets the maximum reply size in bytes. Defaults to 64 MiB.
     ///
-    /// Servers do not limit the size of replies, such as a list of children. The client discards an
-    /// oversized reply without buffering it and fails the request with
-    /// [`ReplyTooLarge`](ErrorKind::ReplyTooLarge).
+    /// Servers do not limit the size of replies, so a list of children, for example, can be very
+    /// large. The client discards an oversized reply without buffering it and fails the request
+    /// with [`ReplyTooLarge`](ErrorKind::ReplyTooLarge).
     ///
     /// The effective limit is always at least 1 KiB above
     /// [`max_request_bytes`](Self::max_request_bytes), so that the client can read back anything it
@@ -328,8 +336,8 @@ impl ClientBuilder {
     /// Sets the maximum random delay before the first reconnect attempt. Defaults to 100 ms.
     ///
     /// The jitter keeps the clients of a failed server from all reconnecting at once. Increase it
-    /// if you run tens of thousands of clients. Later attempts back off further: after trying every
-    /// host, the client waits for up to five seconds.
+    /// if you run tens of thousands of clients. Later attempts use a longer backoff. After it has
+    /// tried every host, the client waits for up to five seconds before trying again.
     pub fn reconnect_jitter(mut self, max_jitter: Duration) -> Self {
         self.reconnect_jitter = max_jitter;
         self
@@ -357,14 +365,15 @@ impl ClientBuilder {
     /// ```
     ///
     /// Unlike in Curator, this option is disabled by default. The configuration contains the
-    /// addresses that the servers use among themselves, which may be unreachable for clients that
-    /// use port forwarding or run in another network.
+    /// addresses that the servers use to reach each other. A client may be unable to reach those
+    /// addresses if it uses port forwarding or runs in another network.
     ///
     /// The option has no effect with a standalone server, or if the configuration has no usable
-    /// client addresses. The addresses are unusable when `clientPort` is a separate setting in
-    /// `zoo.cfg`, or when a server is listed as `0.0.0.0`. If the servers report different lists
-    /// because they use different host names for each other, the client applies each distinct list
-    /// only once.
+    /// client addresses. That is the case when `clientPort` is a separate setting in `zoo.cfg`, or
+    /// when a server is listed as `0.0.0.0`.
+    ///
+    /// Servers that use different host names for each other report different lists. The client
+    /// applies each distinct list only once.
     #[doc(alias("ensembleTracker", "EnsembleProvider", "EnsembleTracker"))]
     pub fn follow_ensemble(mut self, follow: bool) -> Self {
         self.follow_ensemble = follow;
@@ -452,9 +461,9 @@ impl ClientBuilder {
     /// Sets a custom function for opening connections, replacing the built-in TCP and TLS
     /// transports.
     ///
-    /// Use this to connect through a proxy or to an in-process server. The function is called for
-    /// every connection attempt with a host from the connect string. An attempt is canceled if it
-    /// takes longer than the session timeout divided by the number of hosts.
+    /// Use this to connect through a proxy or to an in-process server. On every connection attempt,
+    /// the client calls the function with one of the hosts from the connect string. An attempt is
+    /// canceled if it takes longer than the session timeout divided by the number of hosts.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -484,10 +493,10 @@ impl ClientBuilder {
         self
     }
 
-    /// Opens a raw connection to `host`, without a session, for sending four-letter words.
+    /// Opens a raw connection to `host` that can be used to send a four-letter-word command.
     ///
-    /// The connection uses the transport configured on this builder: TCP, TLS or a custom
-    /// connector.
+    /// No session is created. The connection uses the transport configured on this builder: TCP,
+    /// TLS or a custom connector.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -626,9 +635,9 @@ impl ClientBuilder {
         let hosts: Arc<[Host]> = self.connect_string.hosts.into();
         let origin = Instant::now();
         let (request_queue, requests) = request_channel(REQUEST_QUEUE_CAPACITY);
-        // The channel is unbounded because `Drop` cannot wait for capacity. It stays small: one
-        // message is sent each time a watch is dropped, `close` is called or `connect` times out,
-        // and the session task always drains the channel promptly.
+        // The channel is unbounded because `Drop` cannot wait for capacity. It does not grow large,
+        // because the session task drains it promptly. Dropping a watch, calling `close` or timing
+        // out in `connect` sends just one message.
         let (control, control_receiver) = mpsc::unbounded_channel();
         let (states_sender, states) = watch::channel(StateHistory::new());
         let liveness = Arc::new(Liveness::new(origin));

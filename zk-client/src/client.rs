@@ -1,6 +1,7 @@
-//! The `Client` handle, which combines a channel to the session task with a view of the data tree.
+//! The `Client` handle.
 //!
-//! The operations are implemented in `ops`. This module has no socket or protocol logic.
+//! A `Client` consists of a channel to the session task and a view of the data tree. Its operations
+//! are implemented in `ops`. This module contains no socket or protocol logic.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
@@ -46,16 +47,16 @@ use crate::view::View;
 /// ```
 ///
 /// Dropping the last clone closes the session in the background, with a one-second timeout.
-/// [`close`](Self::close) allows more time and reports whether it succeeded.
+/// [`close`](Self::close) waits longer and reports whether the session was closed.
 ///
 /// # Exiting without `close`
 ///
-/// When the runtime shuts down, for example because `main` returns or panics, the client closes the
-/// session after all previously submitted requests. Other processes therefore don't have to wait
-/// for the session to time out before they can acquire its locks. If replies are outstanding,
-/// closing delays shutdown by up to 100 ms in total across all clients in the process. The state
-/// then becomes [`Closed`](SessionState::Closed). If another thread is still doing work that a lock
-/// protects, the session stays open until that thread's [session guard](Self::session_guard) is
+/// When the runtime shuts down, for example because `main` returns or panics, the client sends any
+/// requests that were already submitted and then closes the session. Other processes therefore
+/// don't have to wait for the session to time out before they can acquire its locks. If replies are
+/// outstanding, closing delays shutdown by up to 100 ms in total across all clients in the process.
+/// The state then becomes [`Closed`](SessionState::Closed). If another thread is still working
+/// under a lock, the session stays open until that thread's [session guard](Self::session_guard) is
 /// dropped.
 ///
 /// In the following cases, the session and its ephemeral nodes remain until the session times out.
@@ -83,8 +84,9 @@ use crate::view::View;
 ///   another, await the first before sending the second.
 /// * Other in-flight writes fail with [`ConnectionLost`](ErrorKind::ConnectionLost) and an unknown
 ///   outcome, because only the caller knows whether applying them twice is safe. Writes queued
-///   after them fail with the same error and do not take effect. As a result, if a write that is
-///   not retried was applied, all earlier writes on the same connection were applied too.
+///   after them fail with the same error and do not take effect. This gives the following guarantee
+///   for a write that is not retried: if it was applied, then so were all earlier writes on the
+///   same connection.
 /// * Other unsent requests wait for the next connection, which may belong to a new session. After
 ///   the [`connection_timeout`](crate::ClientBuilder::connection_timeout) (15 seconds by default),
 ///   they fail with [`Unreachable`](ErrorKind::Unreachable) and do not take effect. Use
@@ -113,8 +115,8 @@ use crate::view::View;
 ///
 /// # Memory use
 ///
-/// Returned data shares its allocation with the connection's read buffer (32 KiB or more). Copy any
-/// data that you keep for a long time.
+/// The data that a read returns shares its allocation with the connection's read buffer (32 KiB or
+/// more). Copy any data that you keep for a long time.
 #[derive(Clone, Debug)]
 #[doc(alias("ZooKeeper", "CuratorFramework", "KazooClient", "ZooKeeperAdmin"))]
 pub struct Client {
@@ -205,13 +207,14 @@ impl Client {
     /// from the server.
     ///
     /// The result is zero while the client is disconnected or connected to a read-only server.
-    /// Otherwise, it is the time until the earlier of these deadlines:
+    /// Otherwise, the connection is healthy until either of the following happens:
     ///
-    /// * Two thirds of the session timeout after the last byte was received.
-    /// * One session timeout after the most recently completed request was sent.
+    /// * No data has been received for two thirds of the session timeout.
+    /// * A full session timeout has passed since the client sent the last request that got a reply.
     ///
-    /// A server that is partitioned from its quorum keeps replying for a while, so use
-    /// [`safe_for`](Self::safe_for) to decide whether a lock is still held.
+    /// Use [`safe_for`](Self::safe_for) instead to decide whether a lock is still held. A server
+    /// that is partitioned from its quorum keeps replying for a while, so the connection can still
+    /// appear healthy.
     pub fn healthy_for(&self) -> Duration {
         match self.with_state(Liveness::healthy_for) {
             (
@@ -238,11 +241,11 @@ impl Client {
     ///
     /// After the client replaces an expired session, the result describes the new session. If you
     /// rely on an ephemeral node, use [`with_session`](Self::with_session) to pin a view to the
-    /// session that owns the node, and call this method on that view. It then always returns zero
-    /// once that session has ended.
+    /// session that owns the node, and call this method on that view. Once that session has ended,
+    /// the method always returns zero for that view.
     ///
-    /// Stop any work that a lock protects when the remaining time reaches zero. Do not wait for the
-    /// [`Lost`](SessionState::Lost) state, which is reported later.
+    /// When the remaining time reaches zero, stop any work that depends on a lock. Do not wait for
+    /// the [`Lost`](SessionState::Lost) state, which is reported later.
     ///
     /// # Assumptions
     ///
@@ -253,8 +256,8 @@ impl Client {
     ///   suspended.
     /// * No operator or other client closes the session.
     ///
-    /// An action that must never happen twice also needs a fencing token, checked by the resource
-    /// it affects.
+    /// If an action must never happen twice, also use a fencing token and have the target resource
+    /// check it.
     pub fn safe_for(&self) -> Duration {
         let (state, safe) = self.with_state(Liveness::safe_for);
         match (state.session_id(), self.view.pinned_session()) {
@@ -263,7 +266,8 @@ impl Client {
         }
     }
 
-    /// Returns a human-readable explanation of why `session` was lost or is getting no replies.
+    /// Returns a human-readable explanation of why `session` was lost, or why the client is not
+    /// receiving replies for it.
     ///
     /// Returns `None` if the cause is unknown. Only the reason for the most recently lost session
     /// is retained.
@@ -285,8 +289,10 @@ impl Client {
         &self.shared
     }
 
-    /// Returns the session state and a value that `read` takes from `Liveness`, as a consistent
-    /// pair.
+    /// Calls `read` on the client's `Liveness` and returns the result together with the session
+    /// state.
+    ///
+    /// The two values are guaranteed to be consistent with each other.
     fn with_state<T>(&self, read: impl Fn(&Liveness) -> T) -> (SessionState, T) {
         read_consistent(
             || self.shared.states.borrow().latest(),
@@ -383,7 +389,7 @@ impl Client {
     /// The close request is sent after all previously submitted requests. The state changes to
     /// [`Closed`](SessionState::Closed) before the server is notified. If the client is
     /// disconnected, it first tries to reconnect. The call takes at most a third of the session
-    /// timeout, and calling it again returns the same result.
+    /// timeout. Calling `close` again returns the same result.
     ///
     /// # Errors
     ///
@@ -418,25 +424,24 @@ impl Client {
         Err(lost.with_reason(Some(reason.into())))
     }
 
-    /// Returns a guard that keeps the session open through a runtime shutdown.
+    /// Returns a guard that prevents the session from being closed when the runtime shuts down.
     ///
     /// When the runtime shuts down, the client normally closes the session immediately so that
     /// other processes don't have to wait for it to time out. However, a task on another thread
-    /// keeps running until its next await point. If that task relies on a lock, the lock must not
-    /// pass to another client in the meantime. The client therefore defers the close until the last
-    /// guard is dropped. An explicit [`close`](Self::close) does not wait for guards.
+    /// keeps running until its next await point. If that task relies on a lock, the lock must stay
+    /// held until then. The client therefore defers the close until the last guard is dropped. An
+    /// explicit [`close`](Self::close) does not wait for guards.
     ///
-    /// The lock guards in `zk-recipes` hold a session guard while they run the work that the lock
-    /// protects.
+    /// The lock guards in `zk-recipes` hold a session guard while they run a critical section.
     pub fn session_guard(&self) -> SessionGuard {
         SessionGuard::new(&self.shared.guards)
     }
 
-    /// Builds the error for a caller whose wait for a connection timed out.
+    /// Builds the error to return after timing out while waiting for a connection.
     pub(crate) async fn unreachable_error(&self, waited: Duration) -> ErrorKind {
         let (sender, receiver) = oneshot::channel();
         let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
-        // If the session task has exited, the send fails and the receive below reports it.
+        // Ignore a send error. If the session task has exited, the receive below fails too.
         drop(
             self.shared
                 .control
@@ -474,7 +479,7 @@ impl Client {
         &self.shared.request_queue
     }
 
-    /// Returns the number of failures that have caused pending requests to be lost. See
+    /// Returns how many times a failure has caused pending requests to be lost. See
     /// [`Liveness::loss_count`].
     pub(crate) fn loss_count(&self) -> u64 {
         self.shared.liveness.loss_count()
@@ -499,13 +504,14 @@ impl Client {
         }
     }
 
-    /// Returns the retry budget for a call that starts now.
+    /// Creates a retry budget for an operation that is starting now.
     pub(crate) fn retry_budget(&self) -> RetryBudget {
         self.retry_budget_since(self.view.retries().start_time())
     }
 
-    /// Returns the retry budget for a call with a previously recorded [start
-    /// time](crate::retry::RetryMode::start_time).
+    /// Creates a retry budget for an operation that started at `started_at`.
+    ///
+    /// See [`RetryMode::start_time`](crate::retry::RetryMode::start_time).
     pub(crate) fn retry_budget_since(&self, started_at: Option<Instant>) -> RetryBudget {
         let Shared {
             runtime, liveness, ..

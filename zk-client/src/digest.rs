@@ -1,6 +1,6 @@
 //! ACL identities for the `digest` authentication scheme.
 //!
-//! Gated behind the `digest` feature because the hash pulls in nine more crates.
+//! This module requires the `digest` feature, because computing the hash adds nine dependencies.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,8 +9,8 @@ use zk_proto::Id;
 
 /// Returns the ACL identity of `user` under the `digest` scheme.
 ///
-/// The id is `user:base64(sha1("user:password"))`, the same as Java's
-/// `DigestAuthenticationProvider.generateDigest` produces.
+/// The id is `user:base64(sha1("user:password"))`. This matches the output of Java's
+/// `DigestAuthenticationProvider.generateDigest`.
 ///
 /// A client authenticates as this user by calling
 /// [`add_auth("digest", "user:password")`](crate::Client::add_auth). The hash is unsalted, and

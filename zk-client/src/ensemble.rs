@@ -1,4 +1,4 @@
-//! Updates to the server list, made either manually or by watching `/zookeeper/config`.
+//! Support for updating the server list, either manually or by watching `/zookeeper/config`.
 //!
 //! `core::rebalance` decides whether the client moves to another server after an update.
 
@@ -19,10 +19,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 impl Client {
     /// Returns the current server list.
     ///
-    /// The list initially comes from the connect string. It is replaced by
-    /// [`update_hosts`](Self::update_hosts) and, if
-    /// [`follow_ensemble`](crate::ClientBuilder::follow_ensemble) is enabled, by the ensemble
-    /// configuration.
+    /// The list initially comes from the connect string. Calling
+    /// [`update_hosts`](Self::update_hosts) replaces it. If
+    /// [`follow_ensemble`](crate::ClientBuilder::follow_ensemble) is enabled, the client also
+    /// updates the list from the ensemble configuration.
     #[doc(alias("getCurrentConnectionString", "getConnectionString"))]
     pub fn hosts(&self) -> Vec<Host> {
         self.servers().current().to_vec()
@@ -31,13 +31,13 @@ impl Client {
     /// Replaces the server list without ending the session.
     ///
     /// Call this when servers join or leave the ensemble. The client uses the same rebalancing
-    /// algorithm as Apache ZooKeeper's clients: if all clients receive the same list, they end up
-    /// evenly spread across it with as few moves as possible.
+    /// algorithm as Apache ZooKeeper's clients. If all clients receive the same list, they end up
+    /// evenly distributed across the servers, and as few clients as possible switch servers.
     ///
-    /// A client that has to move waits for its in-flight requests to complete and then connects to
-    /// another server in the list. The session is briefly
-    /// [`Suspended`](crate::SessionState::Suspended). New requests wait, and no request fails
-    /// unless the old server takes more than a second to reply.
+    /// If the client has to switch servers, it first waits for its in-flight requests to complete.
+    /// The session is briefly [`Suspended`](crate::SessionState::Suspended). New requests wait for
+    /// the new connection. No request fails unless the old server takes more than a second to
+    /// reply.
     ///
     /// `hosts` is a connect string. The chroot may be omitted; if present, it must match the
     /// client's chroot, which cannot change.
@@ -89,13 +89,13 @@ impl Client {
 impl Host {
     /// Extracts the client addresses from an ensemble configuration.
     ///
-    /// `config` is the text returned by [`get_config`](Client::get_config), with one line per
-    /// server of the form `server.1=host:2888:3888:participant;clientHost:2181`. Servers without a
+    /// `config` is the text returned by [`get_config`](Client::get_config). It contains one line
+    /// per server, such as `server.1=host:2888:3888:participant;clientHost:2181`. Servers without a
     /// client address are skipped.
     ///
-    /// Returns an empty list if any server has no address other than `0.0.0.0`. Servers often list
-    /// themselves this way in their own configuration files. Using such a list would make clients
-    /// replace a working address with one that points at their own host.
+    /// Returns an empty list if `0.0.0.0` is the only address given for one of the servers. Servers
+    /// often list themselves this way in their own configuration files. A client that used this
+    /// address would connect to its own host instead of the server.
     ///
     /// ```
     /// let config = "server.1=zk1:2888:3888:participant;0.0.0.0:2181\nversion=0";
@@ -148,11 +148,11 @@ fn version(config: &str) -> u64 {
     version.and_then(Result::ok).unwrap_or_default()
 }
 
-/// The server lists already applied in the current session.
+/// Tracks which server lists the client has already applied in the current session.
 ///
-/// Without dynamic reconfiguration, each server has its own configuration, and they may use
-/// different names for the same servers. A client that applied every list it read could bounce
-/// between servers forever.
+/// Without dynamic reconfiguration, each server has its own configuration, and these configurations
+/// may use different names for the same server. If the client applied every list that it read, it
+/// could keep switching servers forever.
 #[derive(Default)]
 struct SeenConfigs {
     session: SessionId,
@@ -217,8 +217,8 @@ pub(crate) async fn follow(client: WeakClient) {
             // A `Client` upgraded from a `WeakClient` has no chroot, so `CONFIG_PATH` can be used
             // as is.
             read = strong.get_data(CONFIG_PATH).watch().send() => read,
-            // Release the strong handle on disconnect, so that dropping the client does not have to
-            // wait for a reconnect.
+            // Drop the `Client` when the connection is lost. Otherwise, this task would keep the
+            // client alive until it reconnects.
             _ = states.wait_for(|state| !state.is_connected()) => continue,
         };
         let changed = match read {
@@ -270,7 +270,7 @@ mod tests {
                 "server.1=a:2888:3888:participant;10.0.0.1:2181\nserver.2=b:2888:3888:observer;zk2:2182\nversion=0",
                 "10.0.0.1:2181 zk2:2182",
             ),
-            // A wildcard client address falls back to the host of the quorum address.
+            // If the client address is a wildcard, the host of the quorum address is used instead.
             ("server.1=a:2888:3888:participant;0.0.0.0:2181", "a:2181"),
             ("server.1=a:2888:3888|b:2888:3888;2181", "a:2181"),
             (

@@ -1,7 +1,8 @@
-//! The client's error type: the operation, path, cause and outcome of a failure.
+//! The client's error type.
 //!
-//! This module is independent of requests and connections; the code that creates an error
-//! determines its outcome. Message formatting is in `display`.
+//! An error records the operation that failed, its path, the cause of the failure, and whether the
+//! operation took effect. This module does not depend on requests or connections. The code that
+//! creates an error chooses its `Outcome`. Messages are formatted in `display`.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -20,7 +21,7 @@ pub(crate) use display::MethodName;
 pub enum Outcome {
     /// The operation did not take effect and never will.
     NotDone,
-    /// The operation may have taken effect, or still may.
+    /// The operation may have taken effect, or may take effect later.
     ///
     /// This typically means that the connection was lost while the request was in flight.
     Unknown,
@@ -38,7 +39,7 @@ pub enum ErrorKind {
     /// The connection was lost before the reply arrived. The session may still be alive.
     #[doc(alias("ConnectionLossException", "ConnectionLoss", "ConnectionDropped"))]
     ConnectionLost,
-    /// No server accepted the session within the [connection
+    /// The client could not connect to any server within the [connection
     /// timeout](crate::ClientBuilder::connection_timeout).
     ///
     /// Contains a human-readable summary of the last attempt for each host.
@@ -64,8 +65,8 @@ pub enum ErrorKind {
     RequestTooLarge {
         /// The request size in bytes.
         ///
-        /// If the request sets a watch, the client must also be able to restore that watch after a
-        /// reconnect. The size is then the larger of the original request and the restore request.
+        /// If the request sets a watch, the client needs a second request to restore that watch
+        /// after a reconnect. In that case, this is the size of the larger of the two requests.
         bytes: usize,
         /// The maximum request size in bytes.
         limit: usize,
@@ -93,7 +94,9 @@ pub enum ErrorKind {
     Decode(DecodeError),
 }
 
-/// The error from a failed operation, including its cause and whether it took effect.
+/// An error returned by a client operation.
+///
+/// It describes why the operation failed and whether the operation took effect.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -123,20 +126,21 @@ struct ErrorInner {
     path: Option<String>,
     kind: ErrorKind,
     outcome: Outcome,
-    /// A human-readable reason for the loss of the connection, session or client.
+    /// A human-readable explanation of why the connection or session was lost, or why the client
+    /// was closed.
     reason: Option<Arc<str>>,
-    /// Whether retrying is pointless, because the client is closed or the session that the request
-    /// was pinned to has ended.
+    /// Whether the error is permanent and must not be retried. This is the case if the client is
+    /// closed, or if the request was pinned to a session that has ended.
     permanent: bool,
     /// The zero-based index of the failed operation in a multi, and the total operation count.
     multi_position: Option<(usize, usize)>,
     hints: Hints,
 }
 
-/// Client-side context that makes the message for a server error code more specific.
+/// Extra client-side details to include in the message for a server error.
 #[derive(Clone, Debug, Default)]
 struct Hints {
-    /// The method name, if the opcode does not identify it.
+    /// The name of the client method that failed, if it cannot be inferred from the opcode.
     method: Option<&'static str>,
     expected_version: Option<i64>,
     /// The client's authenticated identities; empty if it has no credentials.
@@ -163,7 +167,9 @@ impl Error {
         self.0.op
     }
 
-    /// Returns the operation's path relative to the view, or `None` if it has no path.
+    /// Returns the path that the operation was called with, or `None` if the operation has no path.
+    ///
+    /// The path is relative to the client's chroot and namespace.
     pub fn path(&self) -> Option<&str> {
         self.0.path.as_deref()
     }
@@ -205,7 +211,7 @@ impl Error {
         self.code() == Some(ErrorCode::NO_NODE)
     }
 
-    /// Returns true if the server replied with `NodeExists`: the node to create already exists.
+    /// Returns true if the server replied with `NodeExists`, meaning that the node already exists.
     #[doc(alias("NodeExistsException", "NodeExistsError"))]
     pub fn is_node_exists(&self) -> bool {
         self.code() == Some(ErrorCode::NODE_EXISTS)
@@ -278,8 +284,8 @@ impl Error {
 
     /// Adds a message explaining that the client closed because its runtime shut down.
     pub(crate) fn with_runtime_shutdown_reason(self) -> Self {
-        let reason = "the runtime that started it has shut down (each #[tokio::test] has its own \
-            runtime); start the client on the runtime that uses it";
+        let reason = "the runtime that started the client has shut down (each #[tokio::test] has \
+            its own runtime); start the client on the runtime where it will be used";
         self.with_reason(Some(reason.into()))
     }
 
@@ -289,13 +295,15 @@ impl Error {
         self
     }
 
-    /// Attributes the error to operation `index` (zero-based) of a multi with `count` operations.
+    /// Records which operation of a multi failed. `index` is zero-based, and `count` is the total
+    /// number of operations.
     pub(crate) fn with_multi_position(mut self, index: usize, count: usize) -> Self {
         self.0.multi_position = Some((index, count));
         self
     }
 
-    /// Sets the method name to display, for methods without a dedicated opcode.
+    /// Sets the method name to show in the error message. This is used for methods that have no
+    /// opcode of their own.
     pub(crate) fn with_method(mut self, method: &'static str) -> Self {
         self.0.hints.method = Some(method);
         self
@@ -312,7 +320,7 @@ impl Error {
         self
     }
 
-    /// Records that the missing node is the chroot itself.
+    /// Records that the request failed because the chroot node does not exist.
     pub(crate) fn with_missing_chroot(mut self, chroot: String) -> Self {
         self.0.hints.missing_chroot = Some(chroot);
         self
@@ -339,8 +347,10 @@ impl Error {
         }
     }
 
-    /// Replaces the operation and path with those of the original call. `path` is relative to the
-    /// caller's view.
+    /// Replaces the error's operation and path, so that the error refers to the call that the user
+    /// made.
+    ///
+    /// `path` is relative to the caller's view.
     pub(crate) fn with_op_and_path(mut self, op: OpCode, path: Option<String>) -> Self {
         (self.0.op, self.0.path) = (op, path);
         self
@@ -366,8 +376,8 @@ impl Error {
     }
 
     pub(crate) fn server(op: OpCode, path: Option<String>, code: ErrorCode) -> Self {
-        // These codes mean that the server aborted the request partway, so it may have been applied
-        // despite the error.
+        // These codes mean that the server gave up partway through the request. The request may
+        // have been applied despite the error.
         let outcome = match code {
             ErrorCode::CONNECTION_LOSS
             | ErrorCode::OPERATION_TIMEOUT
@@ -401,8 +411,8 @@ impl Error {
     }
 }
 
-/// `source` returns `None` because the message already includes the cause, which error reporters
-/// would otherwise print twice. Use [`kind`](Error::kind) to inspect the cause.
+/// `source` returns `None` because the message already includes the cause. Otherwise, error
+/// reporters would print the cause twice. Use [`kind`](Error::kind) to inspect it.
 impl StdError for Error {}
 
 #[cfg(test)]

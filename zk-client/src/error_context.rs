@@ -1,7 +1,7 @@
-//! Client state used to explain server errors: the client's identities and whether its chroot
-//! exists.
+//! Client state that is used to add detail to error messages.
 //!
-//! Only identity names are stored, never passwords or other secrets.
+//! This module tracks the client's identities and whether its chroot exists. It stores only the
+//! names of the identities, never passwords or other secrets.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -28,7 +28,8 @@ impl ErrorContext {
         self.identities.lock().clone()
     }
 
-    /// Records that the chroot exists, so later `NoNode` errors are not attributed to it.
+    /// Records that the chroot exists, so that later `NoNode` errors are not reported as a missing
+    /// chroot.
     pub(crate) fn set_chroot_exists(&self) {
         self.chroot_exists.store(true, Ordering::Relaxed);
     }
@@ -38,7 +39,7 @@ impl ErrorContext {
     }
 }
 
-/// Returns a name for the credentials that is safe to print.
+/// Returns a name that identifies the credentials without revealing any secrets.
 ///
 /// For the `digest` scheme, the name is `digest:<user>`. For other schemes it is just the scheme
 /// name, because any part of their credentials may be secret.

@@ -49,7 +49,7 @@ pub(crate) fn decompress(data: Bytes, limit: usize) -> Result<Bytes, Arc<str>> {
 mod tests {
     use super::*;
 
-    /// `hellohellohello` as compressed by Curator 5.4.0.
+    /// The string `hellohellohello`, compressed by Curator 5.4.0.
     const CURATOR_SAMPLE: &[u8] =
         b"\x1f\x8b\x08\0\0\0\0\0\0\0\xcb\x48\xcd\xc9\xc9\xcf\x80\x13\0\x0b\xb4\x21\x3e\x0f\0\0\0";
     const LIMIT: usize = 1 << 20;

@@ -36,27 +36,31 @@ impl fmt::Display for Host {
 pub enum HostsError {
     /// The connect string contains no hosts.
     Empty,
-    /// The entry has no host name.
+    /// An entry in the connect string has no host name.
     MissingName(String),
-    /// The entry's port is not a number from 1 to 65535.
+    /// An entry in the connect string has a port that is not a number from 1 to 65535.
     BadPort(String),
-    /// The entry is not a valid address.
+    /// An entry in the connect string is not a valid address.
     ///
     /// This is returned if a bracket is not closed, if something other than a port follows the
     /// closing bracket, or if the entry has several colons but is not an IPv6 address.
     BadAddress(String),
-    /// The entry is an IPv6 address without brackets, and its last group could be either a port or
-    /// part of the address.
+    /// An entry in the connect string is an ambiguous IPv6 address.
+    ///
+    /// The address has no brackets, so its last group could be either a port or part of the
+    /// address.
     Ambiguous(String),
-    /// The entry separates hosts with a semicolon or whitespace instead of a comma.
+    /// Hosts are separated by a semicolon or whitespace instead of a comma.
     BadSeparator(String),
     /// A host starts with a URL scheme, such as `zk://`. Contains the scheme name.
     Scheme(String),
-    /// The two entries have different chroots, or only one of them has a chroot.
+    /// Two entries in the connect string have different chroots, or only one of them has a chroot.
     DifferentChroots(String, String),
     /// The chroot is malformed.
     BadChroot(PathError),
-    /// The chroot of a new server list (first field) differs from the client's (second field).
+    /// A new server list has a different chroot than the client.
+    ///
+    /// Contains the new chroot and the client's chroot, in that order.
     ChrootMismatch(String, String),
 }
 
@@ -257,8 +261,9 @@ fn parse_host(entry: &str) -> Result<Host, HostsError> {
     })
 }
 
-/// Parses an IPv6 address without brackets, treating the last group as a port only if it cannot be
-/// part of the address.
+/// Parses an IPv6 address that has no brackets.
+///
+/// The last group is treated as a port only if it cannot be part of the address.
 fn parse_unbracketed_ipv6(entry: &str) -> Result<(&str, Option<&str>), HostsError> {
     let is_address = |text: &str| text.parse::<Ipv6Addr>().is_ok();
     match entry.rsplit_once(':') {
@@ -304,8 +309,9 @@ mod tests {
                 vec!["[::1]:5", "[fe80::1]:2181", "[::2]:2181"],
                 "/",
             ),
-            // These addresses are unambiguous without brackets, because the entry has nine groups,
-            // ends in a five-digit port, or ends in a group that is not a plausible ZooKeeper port.
+            // These entries are unambiguous even without brackets. Each one either has nine groups,
+            // ends in a five-digit port, or ends in a number that is too small to be a likely
+            // ZooKeeper port.
             ("0:0:0:0:0:0:0:1:2181", vec!["[0:0:0:0:0:0:0:1]:2181"], "/"),
             ("::1:21810", vec!["[::1]:21810"], "/"),
             ("1:2:3:4:5:6:7:8", vec!["[1:2:3:4:5:6:7:8]:2181"], "/"),

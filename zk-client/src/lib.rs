@@ -32,7 +32,7 @@
 //!   [`watch`] module compares them.
 //! * Monitor the session: [`Client::state`] and [`Client::state_changes`].
 //! * Retry requests after connection loss: the [`retry`] module.
-//! * Observe errors from background tasks: [`Client::background_errors`].
+//! * Receive errors from background tasks: [`Client::background_errors`].
 //! * Check whether a failed request took effect: [`Error::outcome`].
 //! * Control access to nodes: [`Acl`], [`Client::add_auth`] and `digest_id`.
 //! * Choose ACLs by path: [`Client::with_acl_by_path`].

@@ -16,12 +16,12 @@ use crate::sync::Mutex;
 /// but not delivered.
 const CHANNEL_CAPACITY: usize = 256;
 
-/// An error from a background task, yielded by
+/// An error reported by a background task. See
 /// [`Client::background_errors`](crate::Client::background_errors).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct BackgroundError {
-    /// A human-readable description of the failure and its consequence.
+    /// A human-readable description of what failed and what effect the failure has.
     pub context: &'static str,
     /// The underlying error.
     pub error: Arc<dyn StdError + Send + Sync>,
@@ -36,7 +36,8 @@ impl fmt::Display for BackgroundError {
 /// `source` returns `None` because the message already includes the underlying error.
 impl StdError for BackgroundError {}
 
-/// The subscribers to background errors; `None` once the client is closed.
+/// The list of subscribers that receive background errors. The list is `None` once the client is
+/// closed.
 #[derive(Debug)]
 pub(crate) struct ErrorListeners(Mutex<Option<Vec<mpsc::Sender<BackgroundError>>>>);
 

@@ -1,7 +1,7 @@
-//! Lock-free session status that the session task publishes to client handles.
+//! Session status that the session task shares with client handles through atomics.
 //!
-//! Handles use it to check the session's deadlines and to detect a stalled task. The values are
-//! computed in `core`.
+//! Handles read this status without locking, to check the session's deadlines and to detect whether
+//! the task has stalled. The values are computed in `core`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -11,11 +11,13 @@ use tokio::time::Instant;
 
 use crate::session::SessionState;
 
-/// The scheduling delay to tolerate on a busy machine before reporting a stall.
+/// How late the session task may run before it is reported as stalled. This allows for scheduling
+/// delays on a busy machine.
 const SCHEDULING_TOLERANCE: Duration = Duration::from_millis(500);
 
-/// The `expiry_ms` value that marks a session as declared expired. As a timestamp, it is always in
-/// the past.
+/// A sentinel value for `expiry_ms` which means that the session has been marked as expired.
+///
+/// When read as a timestamp, this value is always in the past.
 const DECLARED_EXPIRED: u64 = 0;
 
 /// Session deadlines and counters that handles can read without involving the session task.
@@ -30,26 +32,29 @@ pub(crate) struct Liveness {
     expiry_ms: AtomicU64,
     /// The earliest time at which the ensemble could expire the session.
     safety_deadline_ms: AtomicU64,
-    /// The time at which the connection stops being healthy, either because the read timeout
-    /// elapses or because the session may have expired.
+    /// The time after which the connection is no longer considered healthy.
+    ///
+    /// This is when the read timeout elapses or when the session could expire, whichever comes
+    /// first.
     health_deadline_ms: AtomicU64,
     /// The number of `QuorumHeartbeat` guards that currently exist.
     holders: AtomicUsize,
     /// Notified when `safety_deadline_ms` changes while a `QuorumHeartbeat` guard exists.
     extended: Notify,
-    /// The number of failures, such as a lost connection or session, that have caused pending
-    /// requests to be lost.
+    /// How many times pending requests have been lost because of a failure, such as connection loss
+    /// or session expiry.
     loss_count: AtomicU64,
-    /// Whether the client has terminated and its last session is known to have ended on the server.
+    /// Whether the server is known to have ended the client's last session. This is set when the
+    /// client terminates.
     close_confirmed: AtomicBool,
     /// Whether the client terminated because its runtime shut down.
     runtime_shut_down: AtomicBool,
     /// The negotiated session timeout, or the requested one before the first handshake.
     timeout_ms: AtomicU64,
-    /// The deadline for the session task's next wakeup.
+    /// The time by which the session task is next expected to wake up.
     next_wake_ms: AtomicU64,
-    /// How long the session task was stalled, if the stall may have caused the session to expire.
-    /// Otherwise 0.
+    /// The duration of the session task's last stall, or 0 if no stall has put the session at risk
+    /// of expiring.
     stall_ms: AtomicU64,
     /// Notified when the watchdog detects that the session task is stalled, so that callers stop
     /// waiting for the task.
@@ -100,7 +105,7 @@ impl Liveness {
         self.next_wake_ms.store(next_wake_ms, Ordering::Relaxed);
     }
 
-    /// Returns true if the session task has missed its next wakeup.
+    /// Returns true if the session task should have woken up by now but has not.
     pub(crate) fn is_overdue(&self) -> bool {
         self.origin.elapsed() > Duration::from_millis(self.next_wake_ms.load(Ordering::Relaxed))
     }
@@ -111,8 +116,9 @@ impl Liveness {
         self.stall_ms.store(ms.unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Returns the duration of a current or recent stall of the session task, if there is one that
-    /// could explain missing replies.
+    /// Returns the duration of the session task's current or most recent stall.
+    ///
+    /// Returns `None` if there has been no stall that could explain why replies are missing.
     pub(crate) fn stall_ms(&self) -> Option<u64> {
         let next_wake = Duration::from_millis(self.next_wake_ms.load(Ordering::Relaxed));
         let late = self.origin.elapsed().saturating_sub(next_wake);
@@ -158,8 +164,8 @@ impl Liveness {
 
     /// Publishes new deadlines.
     ///
-    /// Returns true if the session was [declared expired](Self::declare_expired) since the previous
-    /// call.
+    /// Returns true if [`declare_expired`](Self::declare_expired) has marked the session as expired
+    /// since the previous call.
     #[must_use]
     pub(crate) fn set_deadlines(
         &self,
@@ -180,8 +186,8 @@ impl Liveness {
         self.expiry_ms.swap(expiry_ms, Ordering::AcqRel) == DECLARED_EXPIRED
     }
 
-    /// Marks the session as expired if its deadline has passed. Returns true if the session was
-    /// newly marked.
+    /// Marks the session as expired if its deadline has passed. Returns false if the deadline has
+    /// not passed or the session was already marked.
     ///
     /// The next call to [`set_deadlines`](Self::set_deadlines) reports the expiry to the session
     /// task.
@@ -209,12 +215,14 @@ impl Liveness {
         }
     }
 
-    /// Returns the time until the health deadline, or zero if there is no session.
+    /// Returns how much longer the connection is considered healthy, or zero if there is no
+    /// session.
     pub(crate) fn healthy_for(&self) -> Duration {
         self.time_until(&self.health_deadline_ms)
     }
 
-    /// Returns the time until the safety deadline, or zero if there is no session.
+    /// Returns how much longer the session is guaranteed not to expire, or zero if there is no
+    /// session.
     pub(crate) fn safe_for(&self) -> Duration {
         self.time_until(&self.safety_deadline_ms)
     }
@@ -226,11 +234,11 @@ impl Liveness {
         }
     }
 
-    /// Returns the number of failures that have caused pending requests to be lost.
+    /// Returns how many times a failure has caused pending requests to be lost.
     ///
     /// Each request records this count when it is first polled. If the count changes while the
-    /// request is queued, earlier requests were lost, and sending this one could break request
-    /// ordering (fs C18).
+    /// request is queued, then earlier requests were lost. Sending the queued request could then
+    /// violate request ordering (fs C18).
     pub(crate) fn loss_count(&self) -> u64 {
         self.loss_count.load(Ordering::Acquire)
     }
@@ -249,7 +257,7 @@ impl Liveness {
     }
 }
 
-/// Returns the session state and the result of `read` as a consistent pair.
+/// Returns a consistent snapshot of the session state and the result of `read`.
 ///
 /// The state and the liveness values are not published atomically. If the state changes during
 /// `read`, the result could belong to either the old or the new state, so the read is retried.

@@ -1,4 +1,4 @@
-//! Lookup of this host's IP address, the default payload for recipe nodes.
+//! Looks up this host's IP address, which recipes store in their nodes by default.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::sync::OnceLock;
@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 /// Returns this host's outbound IP address as text, or the loopback address if there is no network.
 ///
-/// This is Curator's default payload, which shows operators which host owns a lock node. As in
-/// Curator, the result is cached, because every lock acquisition needs the address and a lookup
-/// takes five system calls.
+/// Curator uses this address as the default node data, so that operators can see which host owns a
+/// lock node. Every lock acquisition needs the address, and a lookup takes five system calls. The
+/// result is therefore cached, as it is in Curator.
 pub(crate) fn local_address() -> Bytes {
     static CACHED: OnceLock<Bytes> = OnceLock::new();
     if let Some(cached) = CACHED.get() {

@@ -1,8 +1,11 @@
-//! Client views: handles that share a session but differ in namespace, retry policy, defaults or
-//! session pinning.
+//! Methods for creating views of a client.
 //!
-//! Creating a view needs no round trip. Path translation is in `view`. `ensure_namespace` is the
-//! only method here that sends requests, and it uses the operations in `ops`.
+//! A view is a handle to the same session with a different namespace, retry policy or defaults. A
+//! view can also be pinned to a session.
+//!
+//! Creating a view does not contact the server. The only method here that sends requests is
+//! `ensure_namespace`, which uses the operations in `ops`. Path translation is implemented in
+//! `view`.
 
 use std::sync::Arc;
 
@@ -123,7 +126,7 @@ impl Client {
         })
     }
 
-    /// Returns a view that chooses the default ACL for new nodes by path.
+    /// Returns a view that chooses the default ACL for each new node based on the node's path.
     ///
     /// `rule` is called for every node created, including parents, unless the create request
     /// specifies an ACL. The path passed to `rule` includes the [namespace](Self::with_namespace),
@@ -217,10 +220,10 @@ impl Client {
         })
     }
 
-    /// Returns a view that is pinned to `session`.
+    /// Returns a view that sends requests only in the given session.
     ///
-    /// Once that session has ended, the view's requests fail with
-    /// [`SessionExpired`](crate::ErrorKind::SessionExpired) without taking effect, instead of
+    /// The view is *pinned* to `session`. Once that session has ended, the view's requests fail
+    /// with [`SessionExpired`](crate::ErrorKind::SessionExpired) without taking effect, instead of
     /// waiting for the next session. Use this when several steps must all run in the same session,
     /// such as acquiring a lock and then creating an ephemeral node while holding it.
     ///
@@ -268,8 +271,8 @@ impl Client {
     /// Creates this view's root node and any missing ancestors.
     ///
     /// They are created as container nodes, so the server deletes them some time after their last
-    /// child is removed. The chroot from the connect string is not created; ZooKeeper clients leave
-    /// that to the administrator.
+    /// child is removed. Like other ZooKeeper clients, this client does not create the chroot from
+    /// the connect string. An administrator must create it.
     ///
     /// # Errors
     ///
@@ -301,8 +304,8 @@ impl Client {
         Err(error.with_method("ensure_namespace"))
     }
 
-    /// Returns a view that has the same options but no namespace, so that it is rooted at the
-    /// chroot.
+    /// Returns a view with the same options but without the namespace. Its paths are relative to
+    /// the chroot.
     pub(crate) fn base_view(&self) -> Self {
         self.with_view(self.view().base())
     }

@@ -9,10 +9,13 @@ use crate::Client;
 use crate::driver::mailbox::Control;
 use crate::liveness::Liveness;
 
-/// A guard that keeps extending the session's [safety deadline](Client::safe_for) until dropped.
+/// A guard that keeps the quorum heartbeat running until it is dropped.
+///
+/// The heartbeat extends the session's [safety deadline](Client::safe_for), which is the earliest
+/// time at which the ensemble could expire the session.
 ///
 /// The locks, elections and queue deliveries in `zk-recipes` hold this guard for you. Use it
-/// directly to build your own recipe on ephemeral nodes:
+/// directly if you build your own recipe on top of ephemeral nodes:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -48,11 +51,13 @@ impl Drop for QuorumHeartbeat {
 }
 
 impl Client {
-    /// Starts the quorum heartbeat, which extends [`safe_for`](Self::safe_for) until the returned
-    /// guard is dropped.
+    /// Starts sending quorum heartbeats, and keeps sending them until the returned guard is
+    /// dropped.
     ///
-    /// A heartbeat is a multi that contains only a check operation. It changes nothing, but is
-    /// committed and logged like a write. All guards in a session share the same heartbeats.
+    /// Heartbeats confirm that the session is alive, which extends the time that
+    /// [`safe_for`](Self::safe_for) reports. Each heartbeat is a multi that contains only a check
+    /// operation. It changes nothing, but is committed and logged like a write. All guards in a
+    /// session share the same heartbeats.
     ///
     /// The client sends a heartbeat only when `safe_for` has dropped to half the session timeout.
     /// Expect at most about a dozen heartbeats per session timeout. No heartbeats are sent while
@@ -66,13 +71,14 @@ impl Client {
         QuorumHeartbeat(Arc::clone(&shared.liveness))
     }
 
-    /// Waits until a quorum has recently confirmed that `session` is alive. Returns false if the
-    /// session ends first.
+    /// Waits for confirmation from a quorum that `session` is alive. Returns false if the session
+    /// ends first.
     ///
-    /// If [`safe_for`](Self::safe_for) already exceeds a third of the session timeout, this returns
-    /// without sending anything. Otherwise, it sends [heartbeats](Self::quorum_heartbeat) until
-    /// `safe_for` exceeds that threshold, which normally takes one or two commits. If commits are
-    /// too slow to reach the threshold, the call returns once `safe_for` is above zero.
+    /// If [`safe_for`](Self::safe_for) already exceeds a third of the session timeout, the last
+    /// confirmation is recent enough, and this method returns without sending anything. Otherwise,
+    /// it sends [heartbeats](Self::quorum_heartbeat) until `safe_for` exceeds that threshold, which
+    /// normally takes one or two commits. If commits are too slow to reach the threshold, the call
+    /// returns once `safe_for` is above zero.
     ///
     /// The call keeps waiting while there is no quorum, or while commits take longer than about a
     /// quarter of the session timeout.
@@ -88,9 +94,9 @@ impl Client {
             let extended = liveness.extended().notified();
             let previous = std::mem::replace(&mut deadline, liveness.safety_deadline());
             extensions += u32::from(deadline != previous);
-            // The first extension of the deadline may be based on an old reply, so still require
-            // the full margin. After the second extension, waiting longer would not improve the
-            // margin, so accept any deadline in the future.
+            // The first time the deadline is extended, the extension may come from an old reply. So
+            // keep requiring a third of the session timeout. After the second extension, waiting
+            // longer would not help, so accept any deadline in the future.
             let required = match extensions {
                 0 | 1 => self.session_timeout() / 3,
                 _ => Duration::ZERO,

@@ -1,6 +1,7 @@
-//! Schemas: per-path rules that requests are validated against before they are sent.
+//! Schemas, which restrict the requests that are allowed on each path.
 //!
-//! Validation is purely client-side, so schemas only constrain the views that they are attached to.
+//! The client validates requests before sending them. The server is not involved, so a schema only
+//! applies to the views that it is attached to.
 
 use std::fmt;
 use std::sync::Arc;
@@ -36,7 +37,8 @@ pub struct Schema {
 }
 
 impl Schema {
-    /// Creates a schema for the pattern `path` that initially allows everything.
+    /// Creates a schema for the nodes that match the pattern `path`. The new schema has no
+    /// restrictions.
     ///
     /// In the pattern, `*` matches exactly one path segment and `**` matches zero or more. For
     /// example, `/workers/*` matches each child of `/workers`, and `/app/**` matches `/app` and all
@@ -58,7 +60,9 @@ impl Schema {
         })
     }
 
-    /// Sets a description of the nodes' purpose, which is included in violation errors.
+    /// Sets a description of what the matching nodes are for.
+    ///
+    /// The description is included in the error message when a request violates the schema.
     pub fn documentation(mut self, text: impl Into<String>) -> Self {
         self.documentation = text.into();
         self
@@ -90,10 +94,10 @@ impl Schema {
         self
     }
 
-    /// Sets a validator that is called with the path and data whenever a matching node is created
-    /// or set.
+    /// Sets a function that validates node data.
     ///
-    /// To reject the data, the validator returns an error message that describes the problem.
+    /// The function is called with the path and the data whenever a matching node is created or its
+    /// data is set. To reject the data, return an error message that describes the problem.
     #[doc(alias = "SchemaValidator")]
     pub fn data(
         mut self,
@@ -110,8 +114,9 @@ impl Schema {
     fn matches(&self, path: &str) -> bool {
         let (pattern, path) = (segments(&self.path), segments(path));
         let (mut pattern_index, mut path_index) = (0, 0);
-        // Where to resume after a mismatch: the index of the most recent `**` in the pattern, and
-        // the index of the first path segment that this `**` has not consumed.
+        // The position to backtrack to after a mismatch. The first value is the index of the most
+        // recent `**` in the pattern. The second is the index of the first path segment that this
+        // `**` has not matched yet.
         let mut backtrack = None;
         while let Some(name) = path.get(path_index) {
             match (pattern.get(pattern_index), backtrack) {
@@ -267,8 +272,9 @@ fn segments(path: &str) -> Vec<&str> {
     }
 }
 
-/// An operation to validate against a schema. Any data is the caller's original data, before
-/// compression.
+/// An operation to validate against a schema.
+///
+/// For a write, the data is what the caller passed in, before any compression.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SchemaAction<'d> {
     Create(CreateMode, &'d Bytes),
@@ -277,9 +283,9 @@ pub(crate) enum SchemaAction<'d> {
     Watch,
 }
 
-/// The error for a request that a [`SchemaSet`] does not allow.
+/// The error returned when a request violates a [`SchemaSet`].
 ///
-/// It is returned inside [`InvalidRequest`](crate::ErrorKind::InvalidRequest).
+/// It is wrapped in [`InvalidRequest`](crate::ErrorKind::InvalidRequest).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SchemaViolation {

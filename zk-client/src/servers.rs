@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::hosts::Host;
 use crate::sync::Mutex;
 
-/// The copy of the server list that client handles share. The session task keeps its own copy.
+/// The server list, shared by all client handles. The session task keeps its own copy.
 #[derive(Debug)]
 pub(crate) struct ServerList(Mutex<Arc<[Host]>>);
 

@@ -1,6 +1,6 @@
-//! The public session state and the stream of its changes.
+//! The `SessionState` type and the stream that reports state changes.
 //!
-//! State transitions are decided in `core`.
+//! The state transitions are implemented in `core`.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -93,8 +93,10 @@ pub(crate) struct StateHistory {
     last_loss: Option<(SessionId, Arc<str>)>,
 }
 
-/// The number of state changes retained for slow readers. A small limit is enough because the state
-/// only changes with the connection, not with each request.
+/// The number of state changes retained for slow readers.
+///
+/// A small limit is enough, because state changes are caused by connection events rather than by
+/// individual requests.
 const MAX_RETAINED_STATES: usize = 256;
 
 impl StateHistory {
@@ -140,7 +142,8 @@ impl StateHistory {
         self.first_seq + self.states.len() as u64
     }
 
-    /// Returns the oldest retained state at or after `seq`, with its sequence number.
+    /// Returns the oldest retained state whose sequence number is at least `seq`, along with that
+    /// sequence number.
     fn first_since(&self, seq: u64) -> Option<(u64, SessionState)> {
         let seq = seq.max(self.first_seq);
         let index = usize::try_from(seq - self.first_seq).ok()?;
@@ -176,17 +179,16 @@ impl StateHistory {
 /// # Ok(()) }
 /// ```
 ///
-/// A reader that falls more than 256 changes behind misses the oldest changes. However, if a
-/// session that the reader has seen expires, the reader always receives
-/// [`Lost`](SessionState::Lost) for it. A cloned stream starts at the same position as the
-/// original.
+/// A reader that falls more than 256 changes behind misses the oldest changes. However, once the
+/// stream has reported a session, it always yields [`Lost`](SessionState::Lost) if that session
+/// expires. A cloned stream starts at the same position as the original.
 pub struct StateChanges {
     history: watch::Receiver<StateHistory>,
     /// The sequence number of the next state to yield.
     next: u64,
     /// The most recently yielded state.
     last: Option<SessionState>,
-    /// The initial state, until it has been yielded.
+    /// The first state to yield, or `None` if it has already been yielded.
     current: Option<SessionState>,
     /// The future that [`poll_next`](Self::poll_next) uses to wait for the next change.
     changed: Option<Pin<Box<dyn Future<Output = bool> + Send + Sync>>>,
@@ -379,7 +381,8 @@ mod tests {
         states.send_if_modified(|states| states.push(state));
     }
 
-    /// Drains all ready states, checking that `next` and `poll_next` yield the same ones.
+    /// Returns all states that are available without waiting, and asserts that `next` and
+    /// `poll_next` yield the same states.
     fn read(changes: &mut StateChanges) -> Vec<SessionState> {
         let mut cx = Context::from_waker(Waker::noop());
         let mut streamed = changes.clone();

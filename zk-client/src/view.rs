@@ -1,8 +1,8 @@
-//! Per-view options and path translation.
+//! Options and path translation for client views.
 //!
-//! A view prepends its root to outgoing paths and strips it from incoming ones. Roots match whole
-//! path segments only, so `/foo` is not a root of `/foobar`. This module does not depend on
-//! `Client`.
+//! A view prepends its root to the paths that it sends, and strips the root from the paths that it
+//! receives. The root is matched by whole path segments, so `/foobar` is not under the root `/foo`.
+//! This module does not depend on `Client`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -33,13 +33,13 @@ impl fmt::Debug for AclRule {
     }
 }
 
-/// The options that can differ between handles to the same session.
+/// Per-handle options. Handles that share a session can each have different options.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
     /// The prefix for every path: either empty or an absolute path other than `/`.
     pub(crate) root: String,
-    /// The length of the chroot at the start of `root`. The client never creates the chroot; that
-    /// is left to the administrator.
+    /// The length of the chroot prefix of `root`. The client never creates the chroot node; an
+    /// administrator must create it.
     pub(crate) chroot_len: usize,
     pub(crate) retries: RetryMode,
     pub(crate) default_data: Option<Bytes>,
@@ -48,7 +48,8 @@ pub(crate) struct View {
     /// The maximum decompressed size in bytes, if compression is enabled.
     #[cfg(feature = "gzip")]
     pub(crate) gzip: Option<usize>,
-    /// If set, requests may only be sent in this session.
+    /// The session that this view is pinned to, if any. Requests are never sent in any other
+    /// session.
     pub(crate) pinned_session: Option<SessionId>,
 }
 
@@ -145,8 +146,9 @@ impl View {
         Ok(data)
     }
 
-    /// Returns a copy of this view for background deletes. The copy keeps only the root, the
-    /// schemas and the pinned session.
+    /// Returns a copy of this view to use for deleting nodes in the background.
+    ///
+    /// The copy keeps only the root, the schemas and the pinned session.
     pub(crate) fn for_deletes(&self) -> Self {
         Self {
             root: self.root.clone(),
@@ -172,9 +174,9 @@ impl View {
         view
     }
 
-    /// Converts a validated view path to a server path.
+    /// Converts a path relative to this view into the full path on the server.
     ///
-    /// For a sequential create, the result may end in `/`.
+    /// `path` must already be validated. For a sequential create, the result may end in `/`.
     pub(crate) fn server_path<'p>(&self, path: Cow<'p, str>, sequential: bool) -> Cow<'p, str> {
         match (self.root.is_empty(), path == "/" && !sequential) {
             (true, _) => path,
@@ -183,12 +185,14 @@ impl View {
         }
     }
 
-    /// Converts a server path to a view path. Paths outside the view are returned unchanged.
+    /// Strips this view's root from `server_path`. A path that is not under the root is returned
+    /// unchanged.
     pub(crate) fn strip_root<'p>(&self, server_path: &'p str) -> &'p str {
         self.try_strip_root(server_path).unwrap_or(server_path)
     }
 
-    /// Converts a server path to a view path, or returns `None` if it is outside the view.
+    /// Strips this view's root from `server_path`, or returns `None` if the path is not under the
+    /// root.
     pub(crate) fn try_strip_root<'p>(&self, server_path: &'p str) -> Option<&'p str> {
         match server_path.strip_prefix(self.root.as_str())? {
             "" if !self.root.is_empty() => Some("/"),
@@ -198,8 +202,10 @@ impl View {
     }
 }
 
-/// Validates an operation's path. For a sequential create, a digit is appended first to stand in
-/// for the sequence number.
+/// Validates an operation's path.
+///
+/// For a sequential create, the path is validated with a digit appended, because the server will
+/// append a sequence number.
 pub(crate) fn validate_path(path: &str, sequential: bool) -> Result<(), PathError> {
     let checked = if sequential {
         check_path(&format!("{path}1"))

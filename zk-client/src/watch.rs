@@ -6,9 +6,9 @@
 //!
 //! # Connection loss
 //!
-//! * **One-shot watches** do not miss changes. After reconnecting, the client restores them with
-//!   the last zxid it saw, and they fire immediately if the node has changed since. A node that was
-//!   deleted and recreated in the meantime appears as a single change.
+//! * **One-shot watches** do not miss changes. After reconnecting, the client restores them and
+//!   sends the last zxid that it saw. A watch fires immediately if its node has changed since that
+//!   zxid. A node that was deleted and recreated in the meantime appears as a single change.
 //! * **Persistent watches** are also restored, but servers do not replay missed events. The stream
 //!   yields a [`Gap`](EventKind::Gap) instead; reread the watched nodes when you receive one.
 //! * **All watches** end when the session ends. Each watch yields a final
@@ -18,8 +18,8 @@
 //!
 //! Watches on the same path are independent, and dropping one does not remove the others. Servers
 //! before 3.9 keep only one watch per path and client, so the client registers a single watch that
-//! covers all of its local watches on that path. If one of the local watches is recursive, you may
-//! notice two effects on those older servers:
+//! covers all of its local watches on that path. With those older servers, a recursive watch
+//! affects the other watches on its path in two ways:
 //!
 //! * [`ChildrenChanged`](EventKind::ChildrenChanged) is not reported for a child that the client
 //!   has no permission to read.
@@ -27,8 +27,8 @@
 //!
 //! # Ordering
 //!
-//! A watch event is always delivered to its watch before any reply that reflects the same change.
-//! There is no ordering guarantee between different watches.
+//! A watch always receives the event for a change before the client returns any reply that reflects
+//! that change. There is no ordering guarantee between different watches.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -42,7 +42,9 @@ use crate::core::SessionEvent;
 use crate::driver::mailbox::Registration;
 use crate::view::View;
 
-/// The type of a [`WatchedEvent`]: a change to a node, or to the watch itself.
+/// The kind of change that a [`WatchedEvent`] reports.
+///
+/// An event describes a change either to a node or to the state of the watch itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[doc(alias = "EventType")]
 pub enum EventKind {
@@ -77,13 +79,13 @@ pub struct WatchedEvent {
     pub kind: EventKind,
     /// The path of the affected node.
     ///
-    /// This is the watched path or, for a recursive watch, possibly a descendant. For a child
-    /// watch, it is the parent's path.
+    /// This is normally the watched path. For a recursive watch, it can also be a descendant of
+    /// that path. For a child watch, it is the path of the parent, not the child.
     pub path: ZPathBuf,
     /// The zxid of the transaction that changed the node.
     ///
-    /// `None` with servers before 3.9, and for events that fire when a watch is restored after a
-    /// reconnect.
+    /// This is `None` if the server is older than 3.9. It is also `None` if the event was triggered
+    /// by restoring the watch after a reconnect.
     pub zxid: Option<Zxid>,
 }
 
@@ -100,10 +102,11 @@ impl WatchedEvent {
     }
 }
 
-/// A future that resolves when a one-shot watch fires. Created by calling `.watch()` on a read.
+/// A future that resolves when a one-shot watch fires. It is created by calling `.watch()` on a
+/// read request.
 ///
-/// Dropping the future removes the watch. The client also removes the server-side watch once none
-/// of its other watches depend on it.
+/// Dropping the future removes the watch. The client also removes the server-side watch when no
+/// other local watch needs it.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

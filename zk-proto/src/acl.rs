@@ -12,9 +12,9 @@ use crate::jute::{
     Decode, Encode, Field, Reader, Ustring, put_int, put_ustring, put_vector, record_is_field,
 };
 
-/// A set of permissions.
+/// A set of ACL permissions.
 ///
-/// Like ZooKeeper servers, this type preserves bits that do not correspond to any known permission.
+/// Unknown permission bits are preserved, as they are by ZooKeeper servers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Perms(pub i32);
 
@@ -123,7 +123,8 @@ impl Id {
         }
     }
 
-    /// Returns `auth:`, which stands for every authenticated identity of the node's creator.
+    /// Returns the special id `auth:`, which the server replaces with the authenticated identities
+    /// of the client that creates the node.
     #[must_use]
     #[doc(alias = "AUTH_IDS")]
     pub const fn creator() -> Self {
@@ -186,7 +187,7 @@ impl Acl {
     }
 }
 
-/// Lets a single entry be passed as an `impl Into<Vec<Acl>>`.
+/// Allows a single ACL entry to be passed to functions that take `impl Into<Vec<Acl>>`.
 impl From<Acl> for Vec<Acl> {
     fn from(acl: Acl) -> Self {
         vec![acl]

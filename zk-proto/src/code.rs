@@ -75,7 +75,7 @@ codes! {
         CLOSE_SESSION = -11, "closeSession";
         /// Creates a session. Appears only in transactions; clients never send it.
         CREATE_SESSION = -10, "createSession";
-        /// Marks a failed transaction or a failed operation in a multi.
+        /// Indicates a failed transaction, or a failed operation within a multi.
         ERROR = -1, "error";
         /// Reserved; never sent on the wire.
         NOTIFICATION = 0, "notification";
@@ -119,7 +119,7 @@ codes! {
         DELETE_CONTAINER = 20, "deleteContainer";
         /// Creates a TTL node.
         CREATE_TTL = 21, "createTTL";
-        /// Performs several reads in one request, without atomicity.
+        /// Performs several reads in one request. The reads are not atomic.
         MULTI_READ = 22, "multiRead";
         /// Adds authentication credentials to the connection.
         AUTH = 100, "auth";
@@ -135,7 +135,7 @@ codes! {
         SET_WATCHES2 = 105, "setWatches2";
         /// Registers a persistent watch.
         ADD_WATCH = 106, "addWatch";
-        /// Lists the connection's identities.
+        /// Lists the identities that the connection is authenticated as.
         WHO_AM_I = 107, "whoAmI";
     }
 }
@@ -170,8 +170,8 @@ codes! {
         /// The server does not recognize the session.
         #[doc(alias = "UnknownSessionException")]
         UNKNOWN_SESSION = -12, "UNKNOWNSESSION";
-        /// The reconfiguration failed because too few members of the new configuration are in sync
-        /// with the leader to form a quorum.
+        /// The reconfiguration failed because the new configuration does not have a quorum of
+        /// members in sync with the leader.
         #[doc(alias("NewConfigNoQuorumException", "NewConfigNoQuorumError"))]
         NEW_CONFIG_NO_QUORUM = -13, "NEWCONFIGNOQUORUM";
         /// Another reconfiguration is in progress.

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::ids::SessionId;
 
-/// The kind of node to create, which determines its lifetime and naming.
+/// The kind of node to create. The mode determines the node's lifetime and whether a sequence
+/// number is appended to its name.
 ///
 /// ```
 /// use zk_proto::CreateMode;
@@ -19,16 +20,16 @@ pub enum CreateMode {
     Persistent,
     /// A node that is deleted when the session that created it expires or is closed.
     Ephemeral,
-    /// A persistent node whose name gets a sequence number appended.
+    /// A persistent node with a sequence number appended to its name.
     PersistentSequential,
-    /// An ephemeral node whose name gets a sequence number appended.
+    /// An ephemeral node with a sequence number appended to its name.
     EphemeralSequential,
     /// A node that the server deletes some time after its last child is deleted.
     Container,
-    /// A node that the server deletes once it has no children and has not been modified within its
-    /// TTL.
+    /// A persistent node with a time to live (TTL). The server deletes the node if it has no
+    /// children and has not been modified within the TTL.
     PersistentWithTtl,
-    /// A TTL node whose name gets a sequence number appended.
+    /// A TTL node with a sequence number appended to its name.
     PersistentSequentialWithTtl,
 }
 
@@ -89,7 +90,7 @@ impl CreateMode {
     }
 }
 
-/// The maximum TTL in milliseconds, limited by its 40-bit encoding.
+/// The maximum TTL in milliseconds. TTLs are stored in 40 bits.
 pub const MAX_TTL_MS: i64 = (1 << 40) - 1;
 
 /// The kind of a node, as encoded in its stored `ephemeralOwner` field.
@@ -111,8 +112,8 @@ impl EphemeralOwner {
 
     /// Decodes a stored `ephemeralOwner` value.
     ///
-    /// If `extended_types` is `false`, a value that encodes a TTL is interpreted as a session id
-    /// instead. This matches a server that has extended types disabled.
+    /// If `extended_types` is `false`, TTL values are not recognized and are treated as session
+    /// ids. This matches the behavior of a server with extended types disabled.
     #[must_use]
     pub const fn from_stored(owner: i64, extended_types: bool) -> Self {
         match owner {

@@ -13,7 +13,8 @@ pub enum DecodeErrorKind {
         /// The number of bytes remaining in the frame.
         available: usize,
     },
-    /// A buffer or string has a negative length other than -1, which encodes null.
+    /// A buffer or string has a length less than -1. The only valid negative length is -1, which
+    /// means null.
     NegativeLength(i32),
     /// The field has an invalid value, such as an unknown transaction type.
     BadValue(i64),

@@ -1,8 +1,8 @@
 //! Length-prefixed framing: a four-byte length followed by an opaque payload.
 //!
 //! The decoder extracts complete frames from a buffer that grows as bytes arrive. It never
-//! allocates based on the length prefix, so a peer cannot consume memory by declaring a large frame
-//! and then sending nothing.
+//! allocates based on the length prefix, so a peer cannot exhaust memory by declaring a large frame
+//! without sending it.
 
 use std::fmt;
 
@@ -86,7 +86,8 @@ impl FrameDecoder {
         Ok(Some(buffer.split_to(length).freeze()))
     }
 
-    /// Returns the number of bytes needed to complete the next frame, as a size hint for reads.
+    /// Returns the number of additional bytes needed to complete the next frame. Callers can use
+    /// this to decide how much to read.
     ///
     /// Returns `None` if the length prefix is still incomplete.
     ///
@@ -107,7 +108,9 @@ impl FrameDecoder {
     }
 }
 
-/// The position of an unfinished frame's length prefix, returned by [`begin_frame`].
+/// The position of a frame's length prefix in the output buffer.
+///
+/// [`begin_frame`] returns this value, and [`end_frame`] uses it to fill in the length.
 #[derive(Debug)]
 #[must_use = "pass the mark to `end_frame` to write the frame's length"]
 pub struct FrameMark(usize);

@@ -12,13 +12,13 @@ use crate::jute::{Field, Reader};
 pub struct Xid(pub i32);
 
 impl Xid {
-    /// The reserved xid of watch events. Sent only by servers.
+    /// The xid reserved for watch events. Only servers send it.
     pub const NOTIFICATION: Self = Self(-1);
-    /// The reserved xid of pings and their replies.
+    /// The xid reserved for pings and their replies.
     pub const PING: Self = Self(-2);
-    /// The reserved xid of auth packets and their replies.
+    /// The xid reserved for auth packets and their replies.
     pub const AUTH: Self = Self(-4);
-    /// The reserved xid of requests that re-register watches.
+    /// The xid reserved for `setWatches` requests, which re-register watches after a reconnect.
     pub const SET_WATCHES: Self = Self(-8);
 }
 

@@ -30,8 +30,8 @@ pub trait Decode<'a>: Sized {
 
 /// A nullable string that borrows from the frame when possible.
 ///
-/// Invalid UTF-8 is replaced with U+FFFD, as in the Java implementation. This is the only case in
-/// which a string does not re-encode to its original bytes. Null and empty strings compare unequal.
+/// Invalid UTF-8 is replaced with U+FFFD, as in the Java implementation. Valid strings always
+/// re-encode to their original bytes. A null string is not equal to an empty string.
 #[derive(Debug, Clone, PartialEq, Eq, Default, PartialOrd, Ord, Hash)]
 pub struct Ustring<'a>(pub Option<Cow<'a, str>>);
 
@@ -90,8 +90,8 @@ impl From<String> for Ustring<'_> {
 pub struct Reader<'a> {
     frame: &'a Bytes,
     position: usize,
-    /// The offset at which reading must stop: the end of the frame or of a nested record. Never
-    /// exceeds `frame.len()`.
+    /// The offset at which reading stops. This is the end of the frame or of the current nested
+    /// record, and never exceeds `frame.len()`.
     end: usize,
     record: &'static str,
 }
@@ -133,8 +133,8 @@ impl<'a> Reader<'a> {
         self.frame.slice(self.position..self.end)
     }
 
-    /// Skips `expected` if the unread input starts with those bytes. Returns `true` if they were
-    /// skipped.
+    /// Consumes `expected` and returns `true` if the remaining input starts with it. Otherwise,
+    /// returns `false`.
     pub(crate) fn skip_if(&mut self, expected: &[u8]) -> bool {
         let matches = self.frame[self.position..self.end].starts_with(expected);
         if matches {
@@ -154,14 +154,15 @@ impl<'a> Reader<'a> {
         std::mem::replace(&mut self.end, end)
     }
 
-    /// Undoes [`push_limit`](Self::push_limit) and moves to `position`, skipping any unread bytes
-    /// of the nested record.
+    /// Restores the limit that [`push_limit`](Self::push_limit) replaced, and moves the cursor to
+    /// `position`. This skips any unread bytes of the nested record.
     pub(crate) fn pop_limit(&mut self, previous_end: usize, position: usize) {
         self.end = previous_end;
         self.position = position;
     }
 
-    /// Creates an error at the current position for a field that decoded to an invalid value.
+    /// Creates an error reporting that `field` has an invalid value. The error's offset is the
+    /// reader's current position.
     #[must_use]
     pub fn bad_value(&self, field: &'static str, value: i64) -> DecodeError {
         self.error(field, DecodeErrorKind::BadValue(value))
@@ -293,8 +294,8 @@ impl<'a> Reader<'a> {
     /// As in Java, any negative count is treated as null.
     ///
     /// # Errors
-    /// Returns the first error from `item`. If the count is too large for the frame, decoding fails
-    /// at the element where the input runs out.
+    /// Returns the first error from `item`. If the declared count is too large, decoding fails when
+    /// the input runs out.
     pub fn vector<T>(
         &mut self,
         field: &'static str,
@@ -363,8 +364,8 @@ pub fn put_vector<T>(
 
 /// Appends a length or count, saturating at `i32::MAX`.
 ///
-/// If the value saturates, the frame being built necessarily exceeds the maximum frame size. The
-/// caller must reject such a frame instead of sending it.
+/// A value that large implies that the frame exceeds the maximum frame size. The caller must reject
+/// such a frame instead of sending it.
 pub fn put_count(out: &mut BytesMut, count: usize) {
     out.put_i32(i32::try_from(count).unwrap_or(i32::MAX));
 }
@@ -374,7 +375,8 @@ pub(crate) trait Field<'a>: Sized {
     fn read(reader: &mut Reader<'a>, field: &'static str) -> Result<Self, DecodeError>;
     fn write(&self, out: &mut BytesMut);
 
-    /// Reads a vector of this type. Implementations may add a fast path for a common value.
+    /// Reads a vector of this type. Implementations can override this to decode common values
+    /// faster.
     fn read_vector(
         reader: &mut Reader<'a>,
         field: &'static str,
@@ -417,8 +419,9 @@ impl<'a> Field<'a> for bool {
     }
 }
 
-/// An optional trailing boolean that older peers omit. It decodes as `None` if no input remains,
-/// and nothing is written for `None`.
+/// An optional boolean at the end of a record, which older peers omit.
+///
+/// Decoding yields `None` if no input remains. Encoding `None` writes nothing.
 impl<'a> Field<'a> for Option<bool> {
     fn read(reader: &mut Reader<'a>, field: &'static str) -> Result<Self, DecodeError> {
         if reader.remaining() == 0 {
@@ -478,7 +481,8 @@ macro_rules! record_is_field {
     };
 }
 
-/// Generates a record's struct, decoder and encoder from one field list, keeping them in sync.
+/// Generates a record's struct, decoder and encoder from a single field list, so that they always
+/// agree.
 macro_rules! record {
     ($(#[$meta:meta])* pub struct $name:ident<'a> { $($(#[$fmeta:meta])* pub $field:ident: $type:ty,)* }) => {
         $(#[$meta])*

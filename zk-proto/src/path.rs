@@ -4,8 +4,8 @@
 //! it again. [`ZPath`] is borrowed and `Copy`, [`ZPathBuf`] is owned, and [`zpath!`](crate::zpath)
 //! validates a literal at compile time.
 //!
-//! The rules match ZooKeeper's `PathUtils.validatePath`, so a server never considers one of these
-//! paths malformed.
+//! The rules match ZooKeeper's `PathUtils.validatePath`, so a server never rejects a validated path
+//! as malformed.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -24,10 +24,10 @@ pub enum PathErrorKind {
     EmptyComponent,
     /// A component is `.` or `..`.
     DotComponent,
-    /// The path contains a character that ZooKeeper forbids.
+    /// The path contains a character that ZooKeeper does not allow.
     ///
-    /// These are control characters, UTF-16 surrogates (any character above U+FFFF), private use
-    /// characters and the Specials block.
+    /// ZooKeeper rejects control characters, private use characters, the Unicode Specials block and
+    /// all characters above U+FFFF (UTF-16 surrogate pairs).
     BadCharacter,
 }
 
@@ -36,7 +36,7 @@ pub enum PathErrorKind {
 pub struct PathError {
     /// The rejected string.
     pub path: String,
-    /// The byte offset of the first violation.
+    /// The byte offset of the first error in the path.
     pub offset: usize,
     /// The reason the path is invalid.
     pub kind: PathErrorKind,
@@ -61,7 +61,7 @@ impl std::error::Error for PathError {}
 /// Validates a path against ZooKeeper's rules.
 ///
 /// # Errors
-/// Returns the byte offset and kind of the leftmost violation.
+/// If the path is invalid, returns the byte offset and kind of the first error.
 pub const fn check_path(path: &str) -> Result<(), (usize, PathErrorKind)> {
     let bytes = path.as_bytes();
     if bytes.is_empty() {
@@ -109,7 +109,8 @@ pub const fn check_path(path: &str) -> Result<(), (usize, PathErrorKind)> {
     Ok(())
 }
 
-/// Counts the leading bytes of `chunk` that are printable ASCII other than `/`.
+/// Returns the number of leading bytes in `chunk` that are printable ASCII characters other than
+/// `/`.
 ///
 /// Validation is performance-critical and most paths are plain ASCII, so all eight bytes are tested
 /// at once.
@@ -118,9 +119,9 @@ const fn count_plain_ascii(chunk: [u8; 8]) -> usize {
         u64::from_le_bytes([byte; 8])
     }
     let chunk = u64::from_le_bytes(chunk);
-    // Each of these expressions sets the high bit of every byte that matches. An addition carries
-    // into the next byte only from a byte >= 0x80. Such a carry is harmless, because counting stops
-    // at the first non-ASCII byte.
+    // Each expression sets the high bit of every matching byte. Only a byte >= 0x80 can cause a
+    // carry into the next byte. Such a carry is harmless, because counting stops at the first
+    // non-ASCII byte.
     let control = !chunk.wrapping_add(splat(0x80 - b' '));
     let delete = chunk.wrapping_add(splat(0x80 - 0x7f));
     let slash = !(chunk ^ splat(b'/')).wrapping_add(splat(0x7f));
@@ -170,7 +171,7 @@ const fn is_illegal_char(bytes: &[u8], pos: usize) -> bool {
 #[doc(alias("ZKPaths", "PathUtils"))]
 pub struct ZPath<'a>(&'a str);
 
-/// Creates a [`ZPath`] from a string literal, failing to compile if the path is invalid.
+/// Creates a [`ZPath`] from a string literal. An invalid path is a compile error.
 #[macro_export]
 macro_rules! zpath {
     ($path:literal) => {{
@@ -261,7 +262,7 @@ impl<'a> ZPath<'a> {
         ZPathBuf::new([prefix, "/", relative].concat())
     }
 
-    /// Returns `true` if this path is `ancestor` or one of its descendants.
+    /// Returns `true` if this path is equal to `ancestor` or is a descendant of it.
     #[must_use]
     pub fn starts_with(self, ancestor: ZPath<'_>) -> bool {
         ancestor.is_root()
@@ -461,8 +462,8 @@ mod tests {
         }
     }
 
-    /// Places each character at every position within the eight-byte chunks that
-    /// `count_plain_ascii` scans.
+    /// `count_plain_ascii` scans eight bytes at a time, so each character is tested at every offset
+    /// within a chunk.
     #[test]
     fn check_path_agrees_with_reference_impl_at_every_offset() {
         for character in ('\0'..='\u{a0}').chain(['\u{d7ff}', '\u{e000}', '\u{ffff}', '\u{10000}'])

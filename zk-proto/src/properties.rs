@@ -18,7 +18,7 @@ use std::fmt;
 /// A key-value pair and its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Property {
-    /// The 1-based number of the line on which the property starts.
+    /// The line on which the property starts, counting from 1.
     pub line: usize,
     /// The unescaped key.
     pub key: String,
@@ -29,7 +29,7 @@ pub struct Property {
 /// An error returned when `\u` is not followed by four hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MalformedEscape {
-    /// The 1-based number of the line on which the affected property starts.
+    /// The line on which the malformed property starts, counting from 1.
     pub line: usize,
 }
 
@@ -47,7 +47,7 @@ impl std::error::Error for MalformedEscape {}
 
 /// Parses a properties file and returns its entries in order.
 ///
-/// Duplicate keys are all returned. Java uses the last occurrence.
+/// If a key appears more than once, every occurrence is returned. Java uses only the last one.
 ///
 /// # Errors
 /// Fails only if a `\u` escape is malformed.

@@ -30,7 +30,8 @@ pub fn quota_node_path(target: &str, name: &str) -> String {
     format!("{QUOTA_ROOT}{target}/{name}")
 }
 
-/// Splits the path of a limits or stats node into the quota's target path and the node name.
+/// Parses the path of a limits or stats node. Returns the path that the quota applies to and the
+/// name of the node.
 ///
 /// Returns `None` for any other path.
 #[must_use]
@@ -39,19 +40,22 @@ pub fn parse_quota_node_path(path: &str) -> Option<(&str, &str)> {
     (!target.is_empty() && matches!(name, LIMITS_NODE | STATS_NODE)).then_some((target, name))
 }
 
-/// The maximum size of quota data that will be parsed. Valid data is at most about a quarter of
-/// this size.
+/// The maximum size of quota data to parse, in bytes. This is about four times the size of the
+/// longest valid data.
 ///
-/// The limit bounds the cost of parsing: clients control the data, and the server parses it on
-/// every write to the subtree that the quota covers.
+/// Clients control this data, and the server parses it on every write to a subtree with a quota.
+/// The limit keeps that parsing cheap.
 const MAX_TEXT_BYTES: usize = 512;
 
-/// The values stored in a limits or stats node, where -1 means unset.
+/// The values stored in a quota's limits node or stats node. A value of -1 means that the field is
+/// not set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StatsTrack {
-    /// The node count: a soft limit in a limits node, or the current usage in a stats node.
+    /// The number of nodes. This is the soft limit in a limits node, and the current usage in a
+    /// stats node.
     pub count: i64,
-    /// The data size in bytes: a soft limit in a limits node, or the current usage in a stats node.
+    /// The data size in bytes. This is the soft limit in a limits node, and the current usage in a
+    /// stats node.
     pub bytes: i64,
     /// The hard limit on the node count.
     pub count_hard: i64,
@@ -105,8 +109,8 @@ impl StatsTrack {
 
 /// Formats the data of a limits node.
 ///
-/// For compatibility with servers before 3.7, the hard limits follow an extra `=`. Those servers
-/// ignore everything after that character.
+/// An extra `=` is written before the hard limits for backward compatibility. Servers older than
+/// 3.7 ignore everything after that character.
 impl fmt::Display for StatsTrack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {

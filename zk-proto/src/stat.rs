@@ -12,10 +12,11 @@ record! {
         pub czxid: Zxid,
         /// The zxid of the transaction that last modified the node's data.
         pub mzxid: Zxid,
-        /// The creation time in milliseconds since the Unix epoch, from the leader's clock.
+        /// The time the node was created, in milliseconds since the Unix epoch. It is taken from
+        /// the leader's clock.
         pub ctime: i64,
-        /// The time of the last data change in milliseconds since the Unix epoch, from the leader's
-        /// clock.
+        /// The time the node's data was last modified, in milliseconds since the Unix epoch. It is
+        /// taken from the leader's clock.
         pub mtime: i64,
         /// The number of changes to the node's data. Wraps on overflow.
         pub version: i32,
@@ -48,8 +49,10 @@ record! {
         pub mtime: i64,
         /// The data version.
         pub version: i32,
-        /// The number of children ever created. The `cversion` reported to clients also counts
-        /// deletions, and is computed as `2 * cversion - num_children`.
+        /// The total number of children created under this node.
+        ///
+        /// This differs from the `cversion` reported to clients, which also counts deletions and is
+        /// computed as `2 * cversion - num_children`.
         pub cversion: i32,
         /// The ACL version.
         pub aversion: i32,

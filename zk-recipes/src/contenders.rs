@@ -17,9 +17,9 @@ use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
 use crate::participant::Participant;
 
-/// The recipe that a contender node belongs to.
+/// The kind of recipe that created a contender node.
 ///
-/// Contenders of different kinds do not exclude each other, even on the same path.
+/// Different kinds of recipe do not block each other, even if they use the same path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum RecipeKind {
@@ -32,13 +32,13 @@ pub enum RecipeKind {
     LeaderLatch,
     /// A kazoo `Lock`, `ReadLock` or `WriteLock`, or a recipe built on them, such as `Election`.
     ///
-    /// Kazoo's `WriteLock` and `Lock` use the same node names, so they cannot be distinguished,
-    /// even though only a `WriteLock` waits for a `ReadLock`.
+    /// A kazoo `WriteLock` waits for readers, while a plain `Lock` does not. However, both use the
+    /// same node names, so this crate cannot tell them apart.
     KazooLock,
     /// An [`InterProcessSemaphoreV2`](crate::InterProcessSemaphoreV2) or
     /// `InterProcessSemaphoreMutex`, from this crate or Curator.
     ///
-    /// Its nodes live under two children of the path, `locks` and `leases`.
+    /// A semaphore stores its nodes under `<path>/locks` and `<path>/leases`.
     Semaphore,
 }
 
@@ -53,8 +53,8 @@ impl RecipeKind {
 
     /// Returns the kinds of recipe that currently have participants at `path`.
     ///
-    /// Call this before acquiring a lock to check that no other kind of recipe uses the path.
-    /// Contenders of another kind would not wait for your lock.
+    /// Call this before acquiring a lock to check that no other kind of recipe uses the path. A
+    /// different kind of recipe would ignore your lock.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -106,7 +106,7 @@ impl RecipeKind {
         Ok(kinds)
     }
 
-    /// Returns the recipe that a child called `name` belongs to, or `None` if the child is not a
+    /// Infers the recipe kind from a child node's name. Returns `None` if the child is not a
     /// contender node.
     fn from_child_name(name: &str) -> Option<Self> {
         let mut kinds = Self::WITH_DIRECT_CHILDREN.into_iter();
@@ -176,13 +176,13 @@ async fn list_children(client: &Client, path: &str) -> Result<(ZPathBuf, Vec<Str
 
 /// Returns a semaphore's lease holders, followed by its waiters.
 ///
-/// The lease limit is not stored in ZooKeeper, so it cannot be used to distinguish granted leases
-/// from pending ones. Instead, this relies on a client staying at the head of the semaphore's
-/// internal lock queue until its lease is granted.
+/// The lease limit is not stored in ZooKeeper, so counting the lease nodes does not show which
+/// leases have been granted. Instead, this function checks the semaphore's internal lock. A client
+/// holds that lock until its lease is granted.
 async fn semaphore_participants(client: &Client, path: &str) -> Result<Vec<Participant>, Error> {
     let [locks, leases] = SEMAPHORE_CHILDREN.map(|child| child_path(path, child));
-    // Read the waiters first, so that a client granted a lease between the two reads appears in
-    // both lists.
+    // Read the waiters first. If a client is granted a lease between the two reads, it then appears
+    // in both lists instead of being missed.
     let waiting = queue(client, &locks, RecipeKind::Mutex)?.explain().await?;
     let leases = queue(client, &leases, RecipeKind::Semaphore)?
         .explain()
@@ -229,8 +229,8 @@ fn merge_waiters_and_leases(
 
 /// A listing of the contenders at a path, grouped by recipe.
 ///
-/// The listing also includes children that belong to no recipe. The `Display` output has one line
-/// per node.
+/// The listing also includes child nodes that do not belong to any recipe. The `Display` output has
+/// one line per node.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -251,17 +251,17 @@ fn merge_waiters_and_leases(
 pub struct Contenders {
     /// The path that was read.
     pub path: ZPathBuf,
-    /// Each recipe in use at the path, with its participants in arrival order.
+    /// The recipes that are using the path, each paired with its participants in arrival order.
     pub by_recipe: Vec<(RecipeKind, Vec<Participant>)>,
-    /// The names of children that belong to no known recipe.
+    /// The names of child nodes that do not belong to any known recipe.
     pub foreign_children: Vec<String>,
 }
 
 impl Contenders {
     /// Reads the contenders at `path`.
     ///
-    /// Each participant is read atomically, but the listing as a whole is not. If `path` does not
-    /// exist, the listing is empty.
+    /// Each participant is read atomically, but the listing as a whole is not an atomic snapshot.
+    /// If `path` does not exist, the listing is empty.
     ///
     /// # Errors
     ///

@@ -1,7 +1,7 @@
 //! The error type shared by all recipes.
 //!
-//! A lost lock and a failed request are different error kinds, because a lost lock may now be held
-//! by another client. A wait that times out is not an error.
+//! Losing a lock is reported separately from a failed request, because another client may now hold
+//! the lock. Timing out while waiting is not treated as an error.
 
 use std::fmt;
 use std::sync::Arc;
@@ -39,14 +39,14 @@ use crate::kit::stop::StopReason;
 pub struct Error {
     path: String,
     kind: ErrorKind,
-    /// The client's explanation of why the session expired or could not be confirmed.
+    /// The reason that the session expired or could not be confirmed, as reported by the client.
     loss_detail: Option<Arc<str>>,
-    /// Recovery advice that replaces the default suggestion to acquire again.
+    /// A recovery hint to display instead of the default hint, "acquire it again".
     hint: Option<&'static str>,
 }
 
-/// Formats like `Display`, so that `unwrap` and an error returned from `main` print a readable
-/// message. Use `{:#?}` to see the fields.
+/// Uses the `Display` format, so that the message is readable when the error is unwrapped or
+/// returned from `main`. Use `{:#?}` to see the fields.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if f.alternate() {
@@ -64,15 +64,17 @@ impl fmt::Debug for Error {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The lock, lease or other ownership was lost, and another client may have acquired it since.
+    /// Ownership of a lock, lease or similar resource was lost, and another client may have
+    /// acquired it since.
     ///
     /// A waiter that loses its place in the queue also gets this error, if its recipe is configured
     /// to fail instead of rejoining the queue.
     Lost(LossReason),
-    /// The safety deadline has passed, so another client may now hold the lock.
+    /// The session may have expired, so another client may now hold the lock.
     ///
-    /// It is not yet known whether the session survived. Use
-    /// [`wait_resolved`](crate::Guard::wait_resolved) to wait for the outcome.
+    /// The session's [safety deadline](zk_client::Client::safe_for) has passed, but it is not yet
+    /// known whether the session survived. Use [`wait_resolved`](crate::Guard::wait_resolved) to
+    /// wait for the outcome.
     MayHaveExpired,
     /// The connection was lost, so the client cannot confirm that it still holds the lock.
     ///
@@ -103,12 +105,12 @@ pub enum ErrorKind {
     /// client's update. The write was not sent. An unconditional write advances the version and
     /// clears this error.
     VersionWrapped,
-    /// The data of a node, or of a subtree, could not be deserialized into the requested type.
+    /// The data in a node or subtree could not be deserialized into the requested type.
     ///
-    /// The string gives the reason and a suggested fix. For a `Configuration`, [`Error::path`] is
-    /// the offending node.
+    /// The string gives the reason and a suggested fix. For a `Configuration`, [`Error::path`]
+    /// returns the path of the invalid node.
     Deserialize(Arc<str>),
-    /// The value could not be serialized, for the given reason. No request was sent.
+    /// The value could not be serialized. The string gives the reason. No request was sent.
     Serialize(Arc<str>),
     /// The number of leases requested is zero or exceeds the semaphore's limit. No request was
     /// sent.
@@ -118,10 +120,10 @@ pub enum ErrorKind {
         /// The semaphore's lease limit.
         max_leases: u32,
     },
-    /// An argument is invalid, for the given reason. No request was sent.
+    /// An argument is invalid. The string gives the reason. No request was sent.
     ///
-    /// Examples are incompatible locks in a multi-lock, conflicting queue paths, and a barrier with
-    /// zero members.
+    /// Examples include incompatible locks in a multi-lock, conflicting queue paths, and a barrier
+    /// with zero members.
     InvalidArgument(&'static str),
     /// A [`CyclicBarrier`](crate::CyclicBarrier) lost a member before all members had arrived.
     ///
@@ -131,8 +133,8 @@ pub enum ErrorKind {
         /// The generation that was broken.
         generation: u64,
     },
-    /// The join failed because the [`CyclicBarrier`](crate::CyclicBarrier) exists with a different
-    /// size or `break_on_loss` setting.
+    /// The client could not join the [`CyclicBarrier`](crate::CyclicBarrier), because the barrier
+    /// already exists with a different size or `break_on_loss` setting.
     BarrierConfigMismatch {
         /// The size of the existing barrier.
         members: usize,
@@ -144,8 +146,8 @@ pub enum ErrorKind {
     /// The transaction no longer exists, because its coordinator finished it or its node was
     /// deleted.
     TransactionNotFound,
-    /// The participant voted no, but another process had already voted yes under the same name. The
-    /// yes vote stands.
+    /// The participant voted no, but another process had already voted yes under the same
+    /// participant name. The earlier vote remains in effect.
     ConflictingVote,
     /// Another process has taken over as the coordinator for this path. No transaction was started.
     NotCoordinator,
@@ -158,7 +160,7 @@ pub enum ErrorKind {
     /// No request was sent. Release the read lock first.
     #[doc(alias = "upgrade")]
     UpgradeWouldDeadlock,
-    /// The path is occupied by a different kind of node than the recipe expects.
+    /// A node already exists at the path, but it is not the kind of node that the recipe expects.
     ///
     /// The existing node is left untouched, because it may contain data that another client needs.
     /// Delete it or choose another path.
@@ -166,29 +168,30 @@ pub enum ErrorKind {
         /// Whether the existing node is ephemeral.
         ephemeral: bool,
     },
-    /// A different recipe, from this crate, Curator or kazoo, is already using the path.
+    /// A different kind of recipe is already using the path.
     ///
-    /// The two recipes do not exclude each other, so both could hold the lock at once. The caller
-    /// arrived second, so it has left the queue. See
+    /// The other recipe may come from this crate, Curator or kazoo. The two recipes do not block
+    /// each other, so both could hold the lock at once. To prevent this, the caller's node has been
+    /// removed from the queue, because it was created later. See
     /// [`InterProcessMutex`](crate::InterProcessMutex#other-recipes-on-the-same-path).
     RecipeConflict {
-        /// The other recipe's node, relative to the path: a child name, or `leases/<name>` for a
-        /// semaphore.
+        /// The path of the other recipe's node, relative to the lock path. This is a child name, or
+        /// `leases/<name>` for a semaphore.
         node: String,
     },
     /// The handover failed because this participant is not the current leader. The election queue
     /// is unchanged.
     NotLeader,
-    /// No waiting election candidate has the given id. The election queue is unchanged.
+    /// None of the waiting election candidates has the given id. The election queue is unchanged.
     ParticipantNotFound {
         /// The requested id.
         id: String,
     },
-    /// A participant that is queued between the leader and the chosen successor cannot be moved to
-    /// the back of the election queue.
+    /// The chosen successor cannot become the next leader, because a participant ahead of it cannot
+    /// be moved to the back of the election queue.
     ///
-    /// The participant is a Java program, a mutex or an older version of this crate, and might not
-    /// rejoin the queue after being moved. The election queue is unchanged.
+    /// Participants cannot be moved if they belong to a Java program, a mutex or an older version
+    /// of this crate, because they might not rejoin the queue. The election queue is unchanged.
     NotMovable {
         /// The node name of the participant that cannot be moved.
         node: String,
@@ -198,15 +201,15 @@ pub enum ErrorKind {
     Interrupted,
     /// The node belongs to a leader latch and cannot be revoked. No request was sent.
     ///
-    /// Writing to the node would consume the watches of waiting latches, which would then miss its
-    /// deletion.
+    /// Revoking writes to the node, which would trigger the one-shot watches of the waiting
+    /// latches. Those latches would then not be notified when the node is deleted.
     NotRevocable,
     /// The given guard was not acquired from the write lock of this read-write lock. No request was
     /// sent.
     WriteLockNotHeld,
     /// The recipe's path, or a node path derived from it, is malformed. No request was sent.
     BadPath(PathError),
-    /// The name cannot be used for a node. No request was sent.
+    /// The name is not a valid node name. No request was sent.
     ///
     /// A name must not be empty or contain a slash. A lock name also must not consist only of
     /// dashes, which would make its sequence number ambiguous.
@@ -230,8 +233,8 @@ pub enum ErrorKind {
     /// The session ended while an item was being taken from a queue, so it is unknown whether the
     /// item was removed.
     ///
-    /// If it was removed, this error carries the only copy. If you cannot afford to lose the item,
-    /// process it and accept that it may be processed twice.
+    /// If the item was removed, this error contains the only remaining copy of its data. If you
+    /// cannot afford to lose the item, process this copy, at the risk of processing the item twice.
     TakeOutcomeUnknown {
         /// The item's data.
         data: Bytes,
@@ -261,13 +264,14 @@ impl Error {
 
     /// Replaces the default "acquire it again" advice with `hint`.
     ///
-    /// Use this when the caller did not acquire a lock itself, as with a claimed queue item.
+    /// Use this when that advice does not apply, for example when the caller has lost a claimed
+    /// queue item rather than a lock.
     pub(crate) fn with_hint(mut self, hint: &'static str) -> Self {
         self.hint = Some(hint);
         self
     }
 
-    /// Adds the client's explanation of why `session` expired or may have expired.
+    /// Attaches the reason that `session` expired or may have expired, as reported by the client.
     ///
     /// Errors that are unrelated to session expiry are returned unchanged.
     pub(crate) fn with_loss_detail(mut self, client: &Client, session: SessionId) -> Self {
@@ -280,7 +284,7 @@ impl Error {
         self
     }
 
-    /// Returns the recipe's path. For a multi-lock, this lists the paths of all its locks.
+    /// Returns the recipe's path. For a multi-lock, the string contains the paths of all its locks.
     pub fn path(&self) -> &str {
         &self.path
     }
@@ -305,7 +309,7 @@ impl Error {
         self.client_error()?.code()
     }
 
-    /// Returns `true` if the lock, or the caller's position in its queue, is known to be lost.
+    /// Returns `true` if the caller has definitely lost the lock or its place in the lock's queue.
     ///
     /// Another client may now hold the lock.
     pub fn is_lost(&self) -> bool {
@@ -349,10 +353,10 @@ impl Error {
         Self::new(path.as_ref(), kind)
     }
 
-    /// Converts the client error from a failed write.
+    /// Creates an error from a failed write request.
     ///
     /// If the write's outcome is unknown, the result is always a `Request` error, even if the
-    /// client was closed, so that the caller can see that the write may have been applied.
+    /// client was closed. This lets the caller see that the write may have been applied.
     pub(crate) fn from_write(path: impl AsRef<str>, error: zk_client::Error) -> Self {
         match error.outcome() {
             Outcome::Unknown => Self::new(path.as_ref(), ErrorKind::Request(error)),
@@ -360,8 +364,9 @@ impl Error {
         }
     }
 
-    /// Converts a client error, for requests where it does not matter whether the server applied
-    /// them.
+    /// Creates an error from a failed client request.
+    ///
+    /// Use this when the caller does not need to know whether the server applied the request.
     pub(crate) fn from_client(path: impl AsRef<str>, error: zk_client::Error) -> Self {
         let kind = match error.kind() {
             zk_client::ErrorKind::Closed => ErrorKind::Closed,
@@ -461,12 +466,12 @@ impl fmt::Display for Error {
             ErrorKind::ConflictingVote => write!(
                 f,
                 "{path}: conflicting vote: another process already voted yes for this participant, \
-                 and that vote stands; run only one process per participant at a time"
+                 and the vote cannot be changed; run only one process per participant at a time"
             ),
             ErrorKind::NotCoordinator => write!(
                 f,
                 "{path}: transaction not started: another process has taken over as coordinator; \
-                 run only one coordinator at a time (to take the role back, create a new \
+                 run only one coordinator at a time (to become the coordinator again, create a new \
                  TransactionCoordinator)"
             ),
             ErrorKind::InvalidTransaction => write!(
@@ -497,9 +502,9 @@ impl fmt::Display for Error {
                     kind.map_or_else(|| "another recipe".to_owned(), |kind| format!("a {kind}"));
                 write!(
                     f,
-                    "{path}: failed to acquire: the path is in use by {other} (node {node}), and \
-                     the two recipes would not exclude each other; use a separate path for each \
-                     recipe"
+                    "{path}: failed to acquire the lock: the path is in use by {other} (node \
+                     {node}), and the two recipes would not exclude each other; use a separate \
+                     path for each recipe"
                 )?;
                 if kind == Some(RecipeKind::KazooLock) {
                     f.write_str(
@@ -521,18 +526,18 @@ impl fmt::Display for Error {
             ErrorKind::NotMovable { node } => write!(
                 f,
                 "{path}: cannot move {node} behind the chosen successor: the node belongs to Java \
-                 Curator, a mutex or an older version of zk-recipes, which might not rejoin the \
-                 queue; stop that participant first, or make it the successor"
+                 Curator, a mutex or an older version of zk-recipes, so its owner might not rejoin \
+                 the queue; stop that participant first, or make it the successor"
             ),
             ErrorKind::Interrupted => write!(
                 f,
-                "{path}: leadership was interrupted and the job was canceled; call run() to rejoin \
-                 the election"
+                "{path}: the job was canceled by interrupt_leadership(); call run() to rejoin the \
+                 election"
             ),
             ErrorKind::NotRevocable => write!(
                 f,
-                "{path}: a leader latch cannot be revoked; close the latch, or delete this node to \
-                 end its term"
+                "{path}: a leader latch cannot be revoked; to end its leadership, close the latch \
+                 or delete this node"
             ),
             ErrorKind::WriteLockNotHeld => write!(
                 f,
@@ -555,8 +560,9 @@ impl fmt::Display for Error {
             ),
             ErrorKind::TakeOutcomeUnknown { data } => write!(
                 f,
-                "{path}: the session ended while taking an item ({} bytes), so this error may hold \
-                 the only copy; process the item, or check whether it is still in the queue",
+                "{path}: the session ended while taking an item ({} bytes), so this error may \
+                 contain the only copy of the item; process the item, or check whether it is still \
+                 in the queue",
                 data.len()
             ),
             ErrorKind::TooLarge { bytes, limit } => write!(

@@ -1,9 +1,9 @@
 //! Guards for acquired locks, leases and leadership.
 //!
-//! An acquisition owns one node, or several in the case of semaphore leases or a multi-lock. All
-//! guards from the same acquisition share these nodes, and the last guard releases them. A
-//! [`GuardWatcher`] observes the same state without keeping the lock held. This module is
-//! independent of how the nodes were acquired.
+//! Acquiring a lock creates one node. Acquiring a multi-lock or several semaphore leases creates
+//! multiple nodes. All guards from the same acquisition share these nodes, which are deleted when
+//! the last guard is released or dropped. A [`GuardWatcher`] observes the same state without
+//! keeping the lock held. This module does not depend on which recipe created the nodes.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -25,12 +25,12 @@ use crate::revocation::Revocations;
 /// A number that increases each time a lock is granted, returned by [`Guard::fencing_token`].
 ///
 /// Send the token with every request to the protected resource, and have the resource reject any
-/// token lower than the highest it has seen. A holder that was paused past its session expiry then
-/// cannot do damage when it resumes.
+/// token lower than the highest it has seen. This prevents a paused process from corrupting the
+/// resource if it resumes after its session has expired.
 ///
-/// The token is the zxid that created the holder's node. Tokens therefore restart when an ensemble
-/// is wiped, and go backward when it is restored from a backup. When you restore a backup, stop all
-/// lock holders and reset the highest token that the resource has recorded.
+/// The token is the creation zxid (`czxid`) of the holder's node. Tokens therefore restart when an
+/// ensemble is wiped, and go backward when it is restored from a backup. When you restore a backup,
+/// stop all lock holders and reset the highest token that the resource has recorded.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -67,7 +67,7 @@ impl fmt::Display for FencingToken {
     }
 }
 
-/// An RAII guard for an acquired lock, set of leases or term of leadership.
+/// An RAII guard that represents ownership of a lock, semaphore leases or leadership.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -94,7 +94,8 @@ impl fmt::Display for FencingToken {
 ///   a connection loss. Dropping never blocks, but waiters may get the lock slightly later.
 /// * If the process crashes, the server deletes the node when the session expires.
 ///
-/// If [`reenter`](Self::reenter) has created additional guards, the last one releases the lock.
+/// If [`reenter`](Self::reenter) has created additional guards, the lock stays held until all of
+/// them are released or dropped.
 ///
 /// # Detecting a lost lock
 ///
@@ -105,13 +106,13 @@ impl fmt::Display for FencingToken {
 /// * [`state`](Self::state) returns `Held`, `Suspended` (disconnected, so ownership cannot be
 ///   confirmed) or `Lost` (permanent).
 /// * [`run`](Self::run) cancels your work before another client can acquire the lock.
-/// * [`safe_for`](Self::safe_for) returns how much longer the lock is safe from being taken over.
+/// * [`safe_for`](Self::safe_for) returns how much longer the lock is guaranteed to be held.
 ///   Blocking code should check it before each step.
-/// * [`lost`](Self::lost) completes once the loss is certain. By then, another client may already
-///   have acquired the lock.
-/// * [`fencing_token`](Self::fencing_token) lets the resource reject a former holder, which is the
-///   only protection against a paused process. For writes to ZooKeeper, use
-///   [`fenced_multi`](Self::fenced_multi).
+/// * [`lost`](Self::lost) completes once the lock is known to be lost. By then, another client may
+///   already have acquired the lock.
+/// * [`fencing_token`](Self::fencing_token) lets the protected resource reject requests from a
+///   former holder. This is the only protection against a paused process. For writes to ZooKeeper,
+///   use [`fenced_multi`](Self::fenced_multi).
 ///
 /// Tasks that do not own the guard can use a [`watcher`](Self::watcher).
 ///
@@ -178,10 +179,10 @@ impl Guard {
         &self.inner.holds
     }
 
-    /// Prepares for a leadership handover by canceling the work that is running under this
-    /// acquisition's guards.
+    /// Cancels any work started with [`run`](Self::run), in preparation for a leadership handover.
     ///
-    /// The nodes are still released by the last guard, as usual.
+    /// This affects all guards from the same acquisition. As usual, the nodes are deleted when the
+    /// last guard is released or dropped.
     pub(crate) fn hand_over(&self) {
         self.holds().iter().for_each(Hold::hand_over);
     }
@@ -196,8 +197,8 @@ impl Guard {
 
     /// Reenters the lock, returning another guard for the same acquisition.
     ///
-    /// This sends no request. The lock is released when the last guard is released or dropped. If
-    /// the lock has been lost, the new guard is lost too.
+    /// This does not contact the server. The lock is released when the last guard is released or
+    /// dropped. If the lock has been lost, the new guard also reports it as lost.
     pub fn reenter(&self) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
@@ -252,16 +253,16 @@ impl Guard {
         self.state() == HoldState::Held
     }
 
-    /// Returns how much longer the lock is safe from being taken over by another client, even if
-    /// every server stops responding.
+    /// Returns how much longer the lock is guaranteed to be held, even if every server stops
+    /// responding.
     ///
-    /// The result is zero once the lock is lost or another client may hold it. While a quorum keeps
-    /// confirming the session, the deadline keeps moving forward and the result stays above a third
-    /// of the session timeout. Call this again before each step of the work.
+    /// The result is zero if the lock is lost or might already be held by another client. While a
+    /// quorum keeps confirming the session, the deadline keeps moving forward and the result stays
+    /// above a third of the session timeout. Call this again before each step of the work.
     ///
-    /// This method sends no request, never blocks, and can be called from any thread. Use it to
-    /// stop blocking work, which [`run`](Self::run) cannot cancel. `is_held` is stricter: it
-    /// returns `false` after any connection loss.
+    /// This method does not contact the server, never blocks, and can be called from any thread.
+    /// Use it to stop blocking work, which [`run`](Self::run) cannot cancel. `is_held` is stricter:
+    /// it returns `false` after any connection loss.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -313,7 +314,7 @@ impl Guard {
         self.state_to_result(self.state())
     }
 
-    /// Waits until the lock is known to be either held or lost.
+    /// Waits until the client knows whether the lock is still held or has been lost.
     ///
     /// This waits forever if the node's ACL is changed so that this session can no longer read it.
     /// [`verify`](Self::verify) returns an error in that case.
@@ -334,8 +335,9 @@ impl Guard {
             tokio::select! {
                 biased;
                 state = resolved() => return self.state_to_result(state),
-                // If the lock is suspended because the server stopped responding, there will be no
-                // connection state event. Only a reply ends that suspension, so send a request.
+                // If the lock is suspended because the server stopped responding, no connection
+                // state event will arrive. The lock stays suspended until the server replies to
+                // something, so send a request.
                 verified = self.verify_all() => if let Err(error) = verified {
                     tracing::debug!(
                         path = self.recipe_path(),
@@ -396,8 +398,8 @@ impl Guard {
     /// Waits until the lock is known to be lost, and returns the reason.
     ///
     /// This never completes unless the lock is lost. By the time it completes, another client may
-    /// already hold the lock, so use [`run`](Self::run) for work that must not overlap with the
-    /// next holder's.
+    /// already hold the lock, so use [`run`](Self::run) if your work must stop before the next
+    /// holder starts.
     ///
     /// # Cancellation
     ///
@@ -412,12 +414,12 @@ impl Guard {
 
     /// Runs `work`, canceling it before another client can acquire the lock.
     ///
-    /// On cancellation, `work` is dropped at its current await point and the error gives the
-    /// reason. `work` can be any [`IntoFuture`], including a client request.
+    /// If `work` is canceled, it is dropped at its current await point, and the returned error
+    /// explains why. `work` can be any [`IntoFuture`], including a client request.
     ///
-    /// A connection loss alone does not interrupt the work. It is canceled at the session's [safety
-    /// deadline](Client::safe_for), the earliest time at which the ensemble could expire the
-    /// session. Use [`run_until`](Self::run_until) to cancel earlier or later.
+    /// A connection loss alone does not interrupt the work. The work is canceled at the session's
+    /// [safety deadline](Client::safe_for), the earliest time at which the ensemble could expire
+    /// the session. Use [`run_until`](Self::run_until) to cancel earlier or later.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -437,13 +439,14 @@ impl Guard {
     /// output is discarded and an error is returned, because another client may have held the lock
     /// in the meantime.
     ///
-    /// Tasks that the work spawns, including `spawn_blocking` tasks, are not canceled. Abort them
-    /// from a value that is dropped with the work, such as a `JoinSet`, or give them a
-    /// [`watcher`](Self::watcher) and check [`safe_for`](Self::safe_for) before each step.
+    /// Tasks that the work spawns, including `spawn_blocking` tasks, are not canceled. To abort
+    /// them together with the work, spawn them on a `JoinSet` or a similar type that the work owns.
+    /// Alternatively, give them a [`watcher`](Self::watcher) and check [`safe_for`](Self::safe_for)
+    /// before each step.
     ///
     /// The deadline is valid under any network partition, subject to the assumptions listed in
-    /// [`Client::safe_for`]. Operations that must never happen twice also need a
-    /// [fencing token](Self::fencing_token).
+    /// [`Client::safe_for`]. Operations that must never happen twice also need a [fencing
+    /// token](Self::fencing_token).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -461,7 +464,8 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// Any operation that the work had already started may still have taken effect.
+    /// Even if an error is returned, operations that the work had already started may have taken
+    /// effect.
     ///
     /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) if the safety deadline passed, so another
     ///   client may now hold the lock. Call [`wait_resolved`](Self::wait_resolved) and, if it
@@ -480,9 +484,10 @@ impl Guard {
         self.run_until(StopWhen::default(), work).await
     }
 
-    /// Runs `work` like [`run`](Self::run), but cancels it at the point selected by `when`.
+    /// Runs `work` like [`run`](Self::run), but lets you choose when it is canceled.
     ///
-    /// The work can be canceled as early as the first suspension, or as late as a confirmed loss.
+    /// Depending on `when`, the work is canceled as soon as the lock is suspended, at the safety
+    /// deadline, or only once the lock is known to be lost.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -524,16 +529,16 @@ impl Guard {
     /// with one check per held node, and `NoNode` from any of these checks means that the lock is
     /// lost.
     ///
-    /// The multi is sent only in the holder's session. Once that session has ended, it fails with
-    /// [`SessionExpired`](zk_client::ErrorKind::SessionExpired).
+    /// The multi is tied to the session that acquired the lock. If that session has ended, the
+    /// multi fails with [`SessionExpired`](zk_client::ErrorKind::SessionExpired).
     pub fn fenced_multi(&self) -> Multi<'_> {
         self.inner.watcher.fenced_multi()
     }
 
     /// Returns a stream of requests from other clients to release the lock.
     ///
-    /// Each call returns an independent stream, which starts with the pending request if there is
-    /// one. See [`Revoker`](crate::Revoker).
+    /// Each call returns an independent stream. If a request is already pending, the stream yields
+    /// it first. See [`Revoker`](crate::Revoker).
     #[doc(alias = "makeRevocable")]
     pub fn revocations(&self) -> Revocations {
         let hold = self.inner.watcher.last_hold();
@@ -548,16 +553,16 @@ impl Guard {
     /// Releases the lock and waits for the server to confirm the release.
     ///
     /// The delete is retried after a connection loss. If no server is reachable, the call returns
-    /// when the session ends. If the guard holds several nodes, they are released in the reverse
-    /// of the order in which they were acquired.
+    /// when the session ends. If the guard holds several nodes, they are released in reverse order
+    /// of acquisition.
     ///
     /// If other guards from the same acquisition remain, this returns immediately and the lock
     /// stays held.
     ///
     /// # Errors
     ///
-    /// If several nodes fail to release, the first error is returned. The remaining nodes are still
-    /// released.
+    /// If a node cannot be released, the remaining nodes are still released, and the first error is
+    /// returned.
     ///
     /// * [`Lost`](ErrorKind::Lost) if the lock was already lost, or the session ended before a
     ///   server confirmed the delete. Another client may have held the lock before this call. No
@@ -600,7 +605,8 @@ impl Guard {
 /// Watchers are created by [`Guard::watcher`] and are cheap to clone. The lock is released when its
 /// last guard is released or dropped, even if watchers remain.
 ///
-/// A watcher counts as a handle to the client, which stays open until its last handle is dropped.
+/// A watcher holds a clone of the client, so the client is not closed automatically while the
+/// watcher exists.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -623,13 +629,14 @@ impl Guard {
 /// ```
 #[derive(Clone, Debug)]
 pub struct GuardWatcher {
-    /// The recipe's path. For a multi-lock, this lists the paths of all its locks.
+    /// The recipe's path. For a multi-lock, this contains the paths of all its locks.
     path: Arc<str>,
     hold_set: HoldSet,
     fence: Arc<Fence>,
 }
 
-/// The preconditions of a fenced multi.
+/// The session and node checks that [`Guard::fenced_multi`] uses to verify that the lock is still
+/// held.
 #[derive(Debug)]
 struct Fence {
     /// A client bound to the holder's session.
@@ -646,8 +653,7 @@ impl Fence {
 }
 
 impl GuardWatcher {
-    /// Creates a watcher for ownership that is not represented by a [`Guard`], such as a claimed
-    /// queue item.
+    /// Creates a watcher for an owned resource that has no [`Guard`], such as a claimed queue item.
     ///
     /// `checks` lists the nodes and versions that [`fenced_multi`](Self::fenced_multi) verifies.
     pub(crate) fn from_hold(hold: HoldWatcher, checks: Vec<(ZPathBuf, i32)>) -> Self {
@@ -664,7 +670,7 @@ impl GuardWatcher {
         holds.last().expect("a guard holds at least one node")
     }
 
-    /// Adds the client's explanation to `error` if the session has expired or may have expired.
+    /// If the session has expired or may have expired, attaches the reason to `error`.
     fn add_loss_detail(&self, error: Error) -> Error {
         let hold = self.last_hold();
         error.with_loss_detail(&hold.client, hold.session)
@@ -672,7 +678,7 @@ impl GuardWatcher {
 
     /// Returns the current state of the lock, like [`Guard::state`].
     ///
-    /// The state becomes `Released` once the last guard is gone.
+    /// The state becomes `Released` after all guards have been released or dropped.
     pub fn state(&self) -> HoldState {
         self.hold_set.state()
     }
@@ -682,15 +688,14 @@ impl GuardWatcher {
         self.state() == HoldState::Held
     }
 
-    /// Returns how much longer the lock is safe from being taken over by another client, like
-    /// [`Guard::safe_for`].
+    /// Returns how much longer the lock is guaranteed to be held. See [`Guard::safe_for`].
     ///
-    /// The result is zero once the last guard is gone.
+    /// The result is zero after all guards have been released or dropped.
     pub fn safe_for(&self) -> Duration {
         self.hold_set.safe_for()
     }
 
-    /// Returns a stream of the lock's states. See [`Guard::state_changes`].
+    /// Returns a stream of changes to the lock's state. See [`Guard::state_changes`].
     pub fn state_changes(&self) -> HoldStateChanges {
         let source = (self.hold_set.clone(), None);
         HoldStateChanges {
@@ -700,7 +705,8 @@ impl GuardWatcher {
 
     /// Runs `work` like [`Guard::run`].
     ///
-    /// Not public, because nothing prevents the guard from being released while the work runs.
+    /// This method is not public, because the guard could be released while the work is still
+    /// running.
     pub(crate) async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
         self.run_until(StopWhen::default(), work).await
     }
@@ -756,7 +762,7 @@ impl GuardWatcher {
     }
 }
 
-/// A stream of a guard's states, returned by [`Guard::state_changes`].
+/// A stream of changes to a guard's state, returned by [`Guard::state_changes`].
 ///
 /// The stream yields the current state, then each change, and ends after `Lost` or `Released`.
 /// Intermediate states are skipped if the consumer falls behind.
@@ -767,7 +773,8 @@ pub struct HoldStateChanges {
 }
 
 stream! {
-    /// Waits for the next state. Returns `None` after the final state.
+    /// Waits for the next state change. Returns `None` after the stream has yielded `Lost` or
+    /// `Released`.
     HoldStateChanges, HoldState
 }
 
@@ -779,8 +786,8 @@ impl HoldStateChanges {
     ///
     /// # Cancellation
     ///
-    /// If the future is dropped, the non-matching states that it has consumed are not yielded
-    /// again.
+    /// If the future is dropped, any non-matching states that it has already read from the stream
+    /// are discarded.
     pub async fn wait_for(
         &mut self,
         mut predicate: impl FnMut(&HoldState) -> bool,

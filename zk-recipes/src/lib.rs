@@ -1,8 +1,8 @@
 //! Apache Curator's ZooKeeper recipes for async Rust.
 //!
 //! This crate provides distributed locks, leader election, barriers, counters, caches, queues and
-//! service discovery on top of [`zk_client`]. Recipes that Curator also has use its znode layout,
-//! so Java and Rust programs can share a lock.
+//! service discovery on top of [`zk_client`]. The recipes ported from Curator use the same znode
+//! layout as the originals, so Java and Rust programs can share a lock.
 //!
 //! ```
 //! use zk_client::Client;
@@ -36,19 +36,19 @@
 //!   [`enter`](InterProcessMutex::enter) reports your queue position before you wait.
 //! * Reentrancy is explicit rather than tied to a thread: call [`Guard::reenter`], or use
 //!   [`acquire_as`](InterProcessMutex::acquire_as) with an [`Owner`] when you cannot pass the guard
-//!   along. A second plain `acquire` queues like any other contender, so it deadlocks if the caller
-//!   still holds the lock.
+//!   along. Calling `acquire` again while you hold the lock deadlocks, because the call waits in
+//!   the queue like any other contender.
 //! * [`InterProcessReadWriteLock`] admits many readers or one writer. Its read and write locks have
 //!   the same methods as the mutex.
 //! * [`InterProcessSemaphoreV2`] limits the number of concurrent holders.
-//! * [`InterProcessMultiLock`] acquires several locks together, or none of them.
+//! * [`InterProcessMultiLock`] acquires a set of locks as a unit: either all of them or none.
 //! * [`Guard::fencing_token`] lets an external resource reject writes from a former holder.
 //!   [`Guard::fenced_multi`] gives the same protection for writes to ZooKeeper.
 //! * [`Revoker`] requests that a holder release its lock. The holder receives such requests from
 //!   [`Guard::revocations`].
 //! * [`participants`](InterProcessMutex::participants) lists the holder and the waiters, and
-//!   [`explain`](InterProcessMutex::explain) returns a printable report. [`Contenders`] inspects a
-//!   path whose recipe you do not know.
+//!   [`explain`](InterProcessMutex::explain) returns a printable report. [`Contenders`] lists them
+//!   when you do not know which recipe uses a path.
 //!
 //! ## Leader election
 //!
@@ -69,7 +69,7 @@
 //!
 //! ## Membership and discovery
 //!
-//! * [`PersistentNode`] keeps a node in place for as long as this process runs. Use
+//! * [`PersistentNode`] ensures that a node exists for as long as this process runs. Use
 //!   [`PersistentTtlNode`] if the node needs children.
 //! * [`GroupMember`] joins a group of live processes and reports who joins and leaves. [`Group`]
 //!   watches a group without joining it.
@@ -83,7 +83,7 @@
 //!
 //! ## Barriers and transactions
 //!
-//! * [`DistributedBarrier`] blocks all waiting clients until it is removed.
+//! * [`DistributedBarrier`] blocks clients until the barrier is removed.
 //! * [`DistributedDoubleBarrier`] makes clients start and finish a computation together.
 //! * [`CyclicBarrier`] makes clients wait for each other after each step of a computation.
 //! * [`TransactionCoordinator`] and [`TransactionParticipant`] commit changes atomically across
@@ -94,20 +94,20 @@
 //! * [`DistributedQueue`] distributes work to available consumers. [`DistributedPriorityQueue`],
 //!   [`DistributedDelayQueue`] and [`DistributedIdQueue`] add priorities, delays and item ids.
 //! * [`SimpleDistributedQueue`] is a queue for items that you can afford to lose.
-//! * [`QueueSharder`] spreads a queue over several paths when it outgrows a single path.
+//! * [`QueueSharder`] spreads a queue over several paths when it grows too large for one.
 //!
 //! # Cargo features
 //!
 //! No features are enabled by default.
 //!
-//! * `serde` adds `Node` and `Configuration`. Their value types derive `Serialize` and
-//!   `Deserialize`, so your crate also needs `serde` with its `derive` feature.
+//! * `serde` adds `Node` and `Configuration`. The types that you store in them must implement
+//!   `Serialize` and `Deserialize`, so your crate also needs `serde` with the `derive` feature.
 //! * `discovery` adds `ServiceDiscovery` and its related types. It implies `serde`.
 //!
 //! # Leader election in a service
 //!
-//! In this example, one replica leads and runs a job while the others stand by. When the leader
-//! shuts down, the next replica takes over immediately.
+//! In this example, one replica is the leader and runs a job while the others stand by. When the
+//! leader shuts down, the next replica takes over immediately.
 //!
 //! ```no_run
 //! # type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -148,14 +148,15 @@
 //!
 //! * **Suspended**: the client is disconnected, or its server is partitioned from the ensemble. The
 //!   session may still be alive, and no other client has the lock yet. If the client reconnects
-//!   with the same session, the guard verifies its node and is held again.
+//!   with the same session, the guard checks that its node still exists and returns to the held
+//!   state.
 //! * **May have expired**: the [safety deadline](zk_client::Client::safe_for) passed before a
 //!   quorum confirmed the session, so another client may now hold the lock. [`run`](Guard::run)
 //!   cancels its work at this stage. Use [`run_until`](Guard::run_until) to cancel at a different
 //!   stage.
-//! * **Lost**: the session expired, according to a server or the client's own clock, or the node
-//!   was deleted. The guard never recovers. After an expiry the client opens a new session, and a
-//!   new `acquire` starts at the back of the queue.
+//! * **Lost**: the node was deleted or the session expired. Expiry is either reported by a server
+//!   or inferred from the client's own clock. The guard never recovers. After an expiry the client
+//!   opens a new session, and a new `acquire` starts at the back of the queue.
 //!
 //! The client cannot stop work in a paused process or on a blocked thread, and it cannot detect
 //! that its clock runs slow. In those cases only the protected resource can distinguish the old
@@ -165,11 +166,11 @@
 //! # Cancellation
 //!
 //! Every acquire method is cancel safe. Its future can be dropped at any await point, for example
-//! by `select!`, a timeout or a task abort. This leaks no node, watch or task, even if connections
-//! or replies were lost.
+//! by `select!`, a timeout or a task abort. Doing so does not leak nodes, watches or tasks, even if
+//! connections or replies were lost.
 //!
-//! Guards can be dropped anywhere, even outside a runtime. If the client is dropped along with its
-//! guards, it closes its session, provided that it can reach a server within one second. Otherwise,
+//! Guards can be dropped anywhere, even outside a runtime. When the client and all its guards are
+//! dropped, the client tries to close its session. If it cannot reach a server within one second,
 //! any remaining nodes are deleted when the session expires.
 //!
 //! # Node names and data
@@ -182,11 +183,12 @@
 //!
 //! After 2^31 nodes have been created under one parent, the sequence counter overflows and the
 //! server gives every new node the same number. At 2,000 acquisitions per second this takes twelve
-//! days, assuming that the parent is never empty long enough to be deleted. The locks in this crate
-//! then order contenders by when their nodes were created. Java Curator has no such fallback, and
-//! can grant the lock to two holders at once. If Java programs share the lock, delete the parent
-//! while the lock is idle, before the counter overflows. The number of nodes created so far is
-//! `(cversion + num_children) / 2`, using the parent's [`Stat`](zk_client::Stat).
+//! days, assuming that the parent is never empty long enough to be deleted. After an overflow, the
+//! locks in this crate fall back to ordering contenders by when their nodes were created. Java
+//! Curator has no such fallback, and can grant the lock to two holders at once. If Java programs
+//! share the lock, delete the parent while the lock is idle, before the counter overflows. The
+//! number of nodes created so far is `(cversion + num_children) / 2`, using the parent's
+//! [`Stat`](zk_client::Stat).
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

@@ -1,4 +1,4 @@
-//! Point-in-time descriptions of a recipe's holders and waiters.
+//! Types that describe a recipe's current holders and waiters.
 //!
 //! These types are plain data and perform no I/O.
 
@@ -11,7 +11,9 @@ use zk_proto::{SessionId, Stat, ZPathBuf};
 
 use crate::guard::FencingToken;
 
-/// A holder or waiter, as returned by a recipe's `participants()` method.
+/// A client that holds or is waiting for a lock, lease or leadership.
+///
+/// Returned by a recipe's `participants()` method.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Participant {
@@ -29,7 +31,7 @@ pub struct Participant {
     /// The creation time comes from the server's clock and the current time from the local clock,
     /// so the age is subject to clock skew.
     pub age: Duration,
-    /// The zero-based position in arrival order.
+    /// The participant's zero-based position in the queue, in order of arrival.
     pub position: usize,
     /// The node that this participant is waiting for, or `None` for a holder.
     ///
@@ -37,8 +39,8 @@ pub struct Participant {
     pub waits_for: Option<ZPathBuf>,
     /// The participant's fencing token.
     ///
-    /// If a reader downgraded from the write lock, its guard keeps reporting the write lock's
-    /// token, which is lower than this value.
+    /// After a downgrade from the write lock to the read lock, the guard still reports the write
+    /// lock's token, which is lower than this value.
     pub fencing_token: FencingToken,
 }
 
@@ -64,7 +66,7 @@ impl Participant {
         }
     }
 
-    /// Returns the node's data as text. For an election candidate, this is its id.
+    /// Returns the node's data as text. In a leader election, the data is the candidate's id.
     #[doc(alias = "getId")]
     pub fn id(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(&self.data)

@@ -15,10 +15,10 @@ use crate::kit::hold::Hold;
 use crate::kit::queue::Queue;
 use crate::kit::wait_timeout::WaitTimeout;
 
-/// A position in a lock's wait queue.
+/// A lock acquisition that has joined the wait queue but has not completed yet.
 ///
 /// The lock's `enter()` method returns a `PendingAcquire` once the contender's node has been
-/// created. Dropping it gives up the position.
+/// created. Dropping the `PendingAcquire` removes the contender from the queue.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -36,7 +36,7 @@ use crate::kit::wait_timeout::WaitTimeout;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-#[must_use = "dropping a `PendingAcquire` leaves the queue"]
+#[must_use = "dropping a `PendingAcquire` gives up its place in the queue"]
 pub struct PendingAcquire {
     acquisition: Acquisition,
 }
@@ -51,8 +51,8 @@ impl PendingAcquire {
 
     /// Returns the number of contenders that were ahead of the caller when the queue was last read.
     ///
-    /// The queue is read by `enter()`, and again whenever the contender that the caller is waiting
-    /// for leaves. For an up-to-date view, call the recipe's `participants()`.
+    /// The queue is first read by `enter()`. It is read again each time the caller's predecessor
+    /// leaves the queue. For an up-to-date view, call the recipe's `participants()`.
     pub fn position(&self) -> usize {
         let contender = self.acquisition.contender();
         contender.map_or(0, Contender::position)
@@ -68,7 +68,7 @@ impl PendingAcquire {
 
     /// Waits until the lock is granted.
     ///
-    /// If the session expires, this rejoins at the back of the queue, unless the recipe is
+    /// If the session expires, the contender rejoins at the back of the queue, unless the recipe is
     /// configured to fail instead. Calling `wait` again after the lock has been granted also
     /// rejoins the queue.
     ///
@@ -91,7 +91,7 @@ impl PendingAcquire {
         }
     }
 
-    /// Waits like [`wait`](Self::wait), for at most `timeout`.
+    /// Waits up to `timeout` for the lock to be granted. See [`wait`](Self::wait).
     ///
     /// On timeout, returns `None` and keeps the queue position.
     ///

@@ -14,10 +14,10 @@ use crate::kit::names::LATCH_NAME;
 use crate::kit::sequence;
 use crate::kit::stream::{Unfold, stream};
 
-/// The data that a client writes to a holder's node to request that the holder release its lock.
+/// The message that is written to a lock holder's node to ask the holder to release the lock.
 pub const REVOKE_MESSAGE: &[u8] = b"__REVOKE__";
 
-/// A helper for requesting that a lock holder release its lock.
+/// A helper for asking a lock holder to release its lock.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -43,10 +43,10 @@ pub const REVOKE_MESSAGE: &[u8] = b"__REVOKE__";
 pub struct Revoker;
 
 impl Revoker {
-    /// Requests that the owner of the node at `path` release its lock.
+    /// Asks the owner of the node at `path` to release its lock.
     ///
-    /// `path` is the path of a [`Participant`](crate::Participant). The call succeeds if the node
-    /// no longer exists, because the lock has then already been released.
+    /// `path` is the path of a [`Participant`](crate::Participant). If the node no longer exists,
+    /// the lock has already been released, so the call succeeds.
     ///
     /// # Errors
     ///
@@ -92,8 +92,8 @@ stream! {
     Revocations, ()
 }
 
-/// The stream's inputs: one receiver for the lock node's version and data, and one for the lock's
-/// state.
+/// The state of the revocation stream. The first receiver provides the lock node's version and
+/// data, and the second provides the lock's state.
 type Source = (watch::Receiver<(i32, Bytes)>, watch::Receiver<HoldState>);
 
 impl Revocations {

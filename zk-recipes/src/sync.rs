@@ -1,8 +1,8 @@
 //! Locks that ignore poisoning.
 //!
 //! Ignoring poisoning is safe, because critical sections in this crate leave their data consistent
-//! even if they panic. It is also necessary, because several of them run in destructors, where a
-//! second panic would abort the process.
+//! even if they panic. It is also necessary, because some critical sections run in destructors,
+//! where a second panic would abort the process.
 
 use std::sync::{self, MutexGuard, PoisonError, RwLockReadGuard, RwLockWriteGuard};
 

@@ -1,4 +1,4 @@
-//! Measures the longest single engine call for each kind of work that is split into chunks.
+//! Measures the worst-case latency of an engine call for each operation that runs in chunks.
 //!
 //! An engine call blocks all other clients until it returns.
 //!
@@ -71,7 +71,8 @@ impl TimedEngine {
         self.drain();
     }
 
-    /// Runs all pending work to completion, as an in-memory server would.
+    /// Runs all pending work to completion. Transactions are marked as persisted immediately, as in
+    /// an in-memory server.
     fn drain(&mut self) {
         let mut appends = Vec::new();
         loop {

@@ -55,7 +55,7 @@ fn create(path: &str) -> Bytes {
     frame(OpCode::CREATE, &create_request(path))
 }
 
-/// Builds a multi request that creates ten sibling nodes.
+/// Builds a `multi` request that creates ten nodes under the same parent.
 fn multi(first: usize) -> Bytes {
     let paths: Vec<String> = (first..first + 10)
         .map(|index| format!("/group-000000/{index:010}"))

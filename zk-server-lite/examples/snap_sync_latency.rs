@@ -1,5 +1,6 @@
-//! Measures the worst-case read latency on the leader while it sends a snapshot (SNAP sync) to a
-//! follower whose data was wiped.
+//! Measures the leader's worst-case read latency during a SNAP sync.
+//!
+//! The benchmark wipes a follower's data, which forces the leader to send it a full snapshot.
 //!
 //! `cargo run --release -p zk-server-lite --example snap_sync_latency [nodes]`
 

@@ -1,4 +1,4 @@
-//! Measures the time from starting an embedded in-memory server to receiving its first reply.
+//! Measures how long an embedded in-memory server takes to start and send its first reply.
 //!
 //! `cargo run --release -p zk-server-lite --example start_time`
 

@@ -1,8 +1,8 @@
-//! Benchmarks the storage layer: recovery from a snapshot and from a log, and group commit.
+//! Benchmarks snapshot loading, log replay and group commit in the storage layer.
 //!
 //! `cargo run --release -p zk-server-lite --example storage_cost [nodes]`
 //!
-//! The default is one million nodes. Recovery feeds a stub database that only counts its input, so
+//! The default is one million nodes. Recovered data goes to a stub database that only counts it, so
 //! the results exclude the cost of building the data tree.
 
 use std::sync::Arc;
@@ -17,7 +17,9 @@ use zk_server_lite::storage::{
     SnapshotWriter, TxnLog, recover,
 };
 
-/// A stub database that sums the sizes of its input so that decoding is not optimized away.
+/// A stub database that only counts the nodes, transactions and bytes that it receives.
+///
+/// Counting prevents the compiler from optimizing away the decoding.
 #[derive(Debug, Default)]
 struct Counter {
     nodes: u64,

@@ -1,8 +1,8 @@
-//! Implementation of the `Restore` trait for `Database`, used to load the state recovered from
-//! disk.
+//! Implements the `Restore` trait for `Database`, so that recovery can load state from disk into
+//! the database.
 //!
-//! It lives here so that the `storage` and `pipeline` modules do not depend on each other. It only
-//! forwards calls and converts errors.
+//! The implementation only forwards calls and converts errors. It has its own module so that
+//! `storage` and `pipeline` do not depend on each other.
 
 use zk_proto::txn::{NodeEntry, Txn, TxnDigest, TxnHeader};
 use zk_proto::{Acl, SessionId, Zxid};

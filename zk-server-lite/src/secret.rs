@@ -7,8 +7,8 @@ use secrecy::{ExposeSecret as _, SecretSlice};
 
 /// A password, password hash or key.
 ///
-/// The value is redacted in `Debug` output and zeroed on drop, and the type does not implement
-/// `Display`. Comparisons take constant time for a given length.
+/// The value is redacted in `Debug` output and zeroed on drop. This type does not implement
+/// `Display`. Values of equal length are compared in constant time.
 ///
 /// ```
 /// use zk_server_lite::Secret;

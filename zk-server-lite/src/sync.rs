@@ -1,7 +1,7 @@
 //! Locks that ignore poisoning.
 //!
-//! A panic on a server thread is reported as a server failure. The other threads must still be able
-//! to take their locks in order to shut down.
+//! If a server thread panics, the server reports a failure and shuts down. The remaining threads
+//! still need to acquire locks during that shutdown.
 
 use std::sync::{self, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -5,10 +5,10 @@
 use std::ops::Add;
 use std::time::Duration;
 
-/// A monotonic timestamp, measured from an arbitrary origin chosen by the engine's driver.
+/// A monotonic timestamp, measured from an arbitrary origin.
 ///
-/// Every connection holds several timestamps, so the value is stored compactly as a `u64` of
-/// nanoseconds. This gives a range of 584 years.
+/// The I/O driver chooses the origin. Every connection holds several timestamps, so the value is
+/// stored as nanoseconds in a `u64` to save memory. This gives a range of 584 years.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct Time(u64);
 

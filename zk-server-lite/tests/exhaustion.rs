@@ -35,14 +35,15 @@ fn start(configure: impl FnOnce(&mut ServerConfig)) -> ZkServer {
         .unwrap()
 }
 
-/// A session timeout long enough for an idle session to survive on a loaded machine.
+/// A session timeout that is long enough to keep idle sessions from expiring, even on a busy
+/// machine.
 const LONG_SESSION_TIMEOUT_MS: i32 = 300_000;
 
 fn allow_long_sessions(config: &mut ServerConfig) {
     config.max_session_timeout = Some(LONG_SESSION_TIMEOUT_MS);
 }
 
-/// Asserts that an unrelated session can still read and write.
+/// Asserts that the `bystander` client can still read and write.
 fn assert_served(bystander: &mut RawConnection) {
     let code = bystander.create("/bystander", b"fine", 1);
     assert!([ErrorCode::OK, ErrorCode::NODE_EXISTS].contains(&code));
@@ -151,7 +152,7 @@ fn fs_m9_resource_usage_is_bounded_with_500_idle_slow_or_half_open_connections()
         open_fd_count() <= baseline_fds
     });
     assert_eq!(mntr(address, "connection_rejected"), 201);
-    // Half-open connections were closed immediately, so they do not count as expired.
+    // The server closed the half-open connections immediately, so they do not count as expired.
     let timed_out = (0..100).chain(150..349).filter(|number| number % 3 != 2);
     let expired = mntr(address, "sessionless_connections_expired");
     assert_eq!(expired, timed_out.count() as u64);
@@ -286,7 +287,8 @@ fn fs_m11_flood_of_four_letter_words_does_not_leak_memory_or_descriptors() {
             assert_served(&mut bystander);
         }
     });
-    // Leave connections open that either send an incomplete command or never read the response.
+    // Open 200 connections and leave them idle. Half send an incomplete command, and the rest never
+    // read the response.
     let mut lingering: Vec<_> = (0..200)
         .map(|number| {
             let mut raw = RawConnection::open(address).unwrap();
@@ -306,8 +308,9 @@ fn fs_m11_flood_of_four_letter_words_does_not_leak_memory_or_descriptors() {
     assert!(growth < 16 << 20, "{growth} bytes");
 }
 
-/// The number of child nodes to create. Debug builds use fewer, because they take a minute to
-/// create a million nodes.
+/// The number of child nodes to create.
+///
+/// The count is lower in debug builds, where creating a million nodes takes a minute.
 const CHILD_COUNT: usize = if cfg!(debug_assertions) {
     100_000
 } else {
@@ -344,7 +347,8 @@ fn fs_m15_huge_get_children_returns_all_children_without_blocking_other_clients(
     }
     let growth = resident_bytes().saturating_sub(before);
     println!(
-        "{CHILD_COUNT} children: {} bytes each, elapsed time after each 10%: {checkpoints:?}",
+        "{CHILD_COUNT} children: {} bytes each, elapsed time at each 10% checkpoint: \
+         {checkpoints:?}",
         growth / CHILD_COUNT as u64
     );
     let list = PathWatchRequest {
@@ -356,7 +360,7 @@ fn fs_m15_huge_get_children_returns_all_children_without_blocking_other_clients(
     assert_served(&mut bystander);
     let reply = client.reply().unwrap();
     println!(
-        "listed in {:?}, {} bytes",
+        "getChildren took {:?} and returned {} bytes",
         started_at.elapsed(),
         reply.body.len()
     );

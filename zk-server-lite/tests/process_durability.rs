@@ -23,7 +23,9 @@ use zk_server_lite::ZkServer;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_zk-server");
 
-/// Returns a server configured with the `extra_config` lines, along with the command to start it.
+/// Creates a server without starting it, and returns it along with the command that starts it.
+///
+/// The `extra_config` lines are added to the server's configuration.
 fn prepare(dir: &Path, extra_config: &str) -> (Server, Command) {
     let options = Options::empty()
         .set("tickTime", 500)
@@ -33,7 +35,8 @@ fn prepare(dir: &Path, extra_config: &str) -> (Server, Command) {
     (server, command)
 }
 
-/// Spawns the server and returns the client address that it prints in its `ready on` line.
+/// Spawns the server, waits for its `ready on` message and returns the address that clients can
+/// connect to.
 fn launch(server: &mut Server, command: Command) -> SocketAddr {
     server.spawn(command).unwrap();
     let mut addr = None;
@@ -113,8 +116,9 @@ fn fs_d1_acknowledged_writes_survive_sigkill() {
     assert!(acknowledged >= 3000);
 }
 
-/// Kills a server under write load, simulates a power loss and restarts it. Returns the number of
-/// acknowledged writes that were lost.
+/// Returns the number of acknowledged writes that are lost in a simulated power failure.
+///
+/// The server is killed while a client is writing, and is restarted after the power failure.
 fn count_lost_after_power_loss(dir: &Path, extra_config: &str, loss: Loss) -> usize {
     let disk = LossyDisk::new(&dir.join("data"), &dir.join("notes"));
     let disk = disk.unwrap();
@@ -141,7 +145,8 @@ fn fs_d1_acknowledged_writes_survive_power_loss() {
     }
 }
 
-/// Negative control that shows that the power loss test above can detect lost writes.
+/// Verifies that the power loss test can actually detect lost writes, by running the same scenario
+/// with fsync disabled.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn writes_are_lost_on_power_loss_if_force_sync_is_disabled() {
@@ -338,7 +343,7 @@ fn standalone_server_starts_with_config_from_docker_image() {
     );
 }
 
-/// Starts a server from a shell that first runs the `ulimit` command in `limits`.
+/// Starts a server with resource limits. `limits` is the `ulimit` shell command that sets them.
 fn start_with_ulimit(dir: &Path, limits: &str, extra_config: &str) -> Server {
     let (mut server, command) = prepare(dir, extra_config);
     let mut shell = Command::new("sh");
@@ -562,8 +567,8 @@ fn data_dir_option_starts_server_without_config_file() {
     assert_eq!(restart().get("/a").as_deref(), Some(&b"kept"[..]));
 }
 
-/// Between fork and exec, a child process holds copies of all its parent's sockets. Its copy of the
-/// listening socket must not prevent the server from rebinding the port.
+/// The server must be able to rebind its port while the program is spawning child processes.
+/// Between `fork` and `exec`, each child holds a copy of the listening socket.
 #[test]
 fn embedded_server_can_restart_while_child_processes_are_being_spawned() {
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -1,8 +1,9 @@
-//! Ordered disk writes and tracking of which ones are durable.
+//! Disk write ordering and durability tracking.
 //!
-//! W1: the caller must execute writes in order. Any write other than an [`Append`](Write::Append)
-//! is a barrier: it starts only after all earlier writes are durable, and must be durable before
-//! the next one starts. A crash therefore always leaves a prefix of the sequence on disk.
+//! The caller must execute writes in order (W1). Any write other than an [`Append`](Write::Append)
+//! is a barrier. A barrier starts only after all earlier writes are durable, and it must be durable
+//! before the next write starts. As a result, a crash never leaves a write on disk unless all
+//! earlier writes are there too.
 
 use std::collections::VecDeque;
 
@@ -17,22 +18,23 @@ pub struct Ticket(u64);
 /// A disk write that the caller must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Write {
-    /// Write the `acceptedEpoch` file. This is a promise not to take part in any earlier epoch.
+    /// Write this epoch to the `acceptedEpoch` file. By doing so, the member promises not to take
+    /// part in any earlier epoch.
     AcceptedEpoch(u32),
-    /// Write the `currentEpoch` file. This records that the log contains the history with which
-    /// this epoch started.
+    /// Write this epoch to the `currentEpoch` file. This indicates that the log contains all of the
+    /// leader's history from before the epoch.
     CurrentEpoch(u32),
     /// Append a transaction to the log.
     Append(Txn),
     /// Discard all transactions after this zxid. If the zxid is zero, discard all data.
     ///
-    /// W3: first remove the snapshots that are newer than the zxid, then truncate the log from its
-    /// end.
+    /// The caller must first remove any snapshots that are newer than the zxid, and then truncate
+    /// the log, starting with the newest transactions (W3).
     Truncate(Zxid),
     /// Replace the log and all snapshots with the most recently received snapshot (W4).
     ///
-    /// The snapshot ends at this zxid. If the zxid's epoch is later than `currentEpoch`, also
-    /// update `currentEpoch` to match.
+    /// The value is the snapshot's last zxid. If the epoch of that zxid is later than
+    /// `currentEpoch`, the caller must also write that epoch to `currentEpoch`.
     InstallSnapshot(Zxid),
     /// Set or clear the on-disk marker which indicates that the log may be incomplete (W6).
     ///
@@ -71,7 +73,7 @@ impl DiskState {
 pub(crate) struct DiskTracker {
     /// The state that the disk will have once all issued writes are durable.
     planned: DiskState,
-    /// The state that would survive a crash now.
+    /// The state that would be on disk if the server crashed now.
     durable: DiskState,
     last_issued: Ticket,
     /// The writes that are not yet durable, each paired with the disk state after that write.

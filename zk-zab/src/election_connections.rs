@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use zk_proto::quorum::{Notification, ServerId};
 
-/// The first reconnect delay. It doubles after each attempt, up to `MAX_BACKOFF`.
+/// The delay before the first reconnection attempt. The delay doubles after each attempt, up to
+/// `MAX_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -26,8 +27,8 @@ pub enum ConnectionAction {
     Connect(ServerId),
     /// Cancel the connection attempt to this peer, because the peer has connected first.
     ///
-    /// If the initial message has not been sent yet, it must not be sent: the peer would react by
-    /// closing the established connection (C3).
+    /// If the caller has not sent the initial message yet, it must not send it. The message would
+    /// cause the peer to close the established connection (C3).
     CancelConnect(ServerId),
     /// Close this connection.
     Close(ElectionConnId),
@@ -82,7 +83,8 @@ impl ElectionConnections {
         self.actions.pop_front()
     }
 
-    /// Returns when [`tick`](Self::tick) must next be called, if a connection attempt is scheduled.
+    /// Returns the time at which [`tick`](Self::tick) must next be called, or `None` if no
+    /// connection attempt is scheduled.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         let disconnected = self.peers.values();
@@ -101,9 +103,10 @@ impl ElectionConnections {
         }
     }
 
-    /// Sends a notification to a peer, immediately or as soon as it is connected.
+    /// Sends a notification to a peer.
     ///
-    /// C5: only the latest notification is kept while the peer is disconnected.
+    /// If the peer is disconnected, the notification is sent once the peer connects. Only the
+    /// latest notification for each peer is buffered (C5).
     pub fn send(&mut self, to: ServerId, notification: Notification) {
         if let Some(peer) = self.peers.get_mut(&to) {
             if let Some(conn_id) = peer.conn_id {
@@ -139,7 +142,8 @@ impl ElectionConnections {
         }
     }
 
-    /// Handles an inbound connection whose initial message identifies the peer as `from`.
+    /// Handles the initial message on an inbound connection. `from` is the server id in that
+    /// message.
     pub fn on_initial_message(&mut self, now: Duration, from: ServerId, conn_id: ElectionConnId) {
         let Some(peer) = self.peers.get_mut(&from) else {
             // C6: reject servers that are not configured peers.
@@ -172,7 +176,8 @@ impl ElectionConnections {
         }
     }
 
-    /// Makes `conn_id` the peer's connection, replacing any older one (C4).
+    /// Registers `conn_id` as the active connection to the peer and closes any previous connection
+    /// (C4).
     fn register_connection(&mut self, now: Duration, id: ServerId, conn_id: ElectionConnId) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
@@ -220,7 +225,8 @@ mod tests {
         }
     }
 
-    /// The connections of server 2 in a three-server ensemble.
+    /// A test fixture that wraps the [`ElectionConnections`] of server 2 in a three-server
+    /// ensemble.
     struct Fixture(ElectionConnections);
 
     impl Fixture {
@@ -321,13 +327,14 @@ mod tests {
         members: [ElectionConnections; 2],
         latency: Duration,
         now: Duration,
-        /// Pending events as (due time, server index, event).
+        /// The scheduled events. Each entry holds the delivery time, the index of the receiving
+        /// server and the event.
         scheduled: Vec<(Duration, usize, Event)>,
         last_conn_id: u64,
-        /// The id of each server's pending connection attempt, or `None` if there is none or it was
-        /// canceled.
+        /// The id of each server's pending connection attempt, if any. Canceling an attempt clears
+        /// its id.
         pending_connects: [Option<u64>; 2],
-        /// When connectivity last changed.
+        /// The last time that either server connected or disconnected.
         last_change: Duration,
     }
 
@@ -382,7 +389,7 @@ mod tests {
             }
         }
 
-        /// Runs until `end` and returns how long it took for connectivity to stop changing.
+        /// Runs the simulation until `end` and returns how long the connection took to stabilize.
         fn time_to_stabilize(mut self, end: Duration) -> Duration {
             while self.now < end {
                 for index in 0..2 {

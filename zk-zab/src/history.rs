@@ -1,12 +1,14 @@
-//! The in-memory tail of the transaction log, and the logic that chooses between DIFF, TRUNC and
-//! SNAP for a learner.
+//! An in-memory cache of the most recent transactions in the log.
+//!
+//! This module also decides whether to sync a learner with DIFF, TRUNC or SNAP.
 
 use std::collections::{VecDeque, vec_deque};
 
 use bytes::Bytes;
 use zk_proto::Zxid;
 
-/// The number of transactions kept in memory for syncing learners that reconnect.
+/// The maximum number of transactions to keep in memory. The leader uses them to sync learners that
+/// reconnect.
 const MAX_RETAINED_TXNS: usize = 500;
 /// The maximum total size of the transactions kept in memory. Older transactions are read from disk
 /// in chunks.
@@ -27,7 +29,7 @@ pub(crate) fn is_successor(last: Zxid, next: Zxid) -> bool {
     is_next || next.epoch() > last.epoch() && next.counter() == 1
 }
 
-/// A contiguous run of transactions. Invariant: there are no zxid gaps.
+/// A sequence of consecutive transactions, with no gaps between their zxids.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     /// The zxid preceding the first transaction in `txns`.
@@ -44,10 +46,10 @@ pub(crate) enum SyncMode {
     Diff,
     /// The learner must discard all transactions after this zxid.
     Trunc(Zxid),
-    /// The learner's history diverges after this zxid. The leader cannot determine how much the
-    /// learner must discard, so it sends a SNAP.
+    /// The learner's history diverges from the leader's after this zxid. The leader cannot
+    /// determine how many transactions the learner must discard, so it sends a SNAP.
     Diverged(Zxid),
-    /// The transactions that the learner is missing are no longer in this history.
+    /// The learner is too far behind. The transactions that it needs are no longer in this history.
     TooOld,
 }
 
@@ -105,7 +107,7 @@ impl History {
         }
     }
 
-    /// Removes all transactions and restarts the history at `base_zxid`.
+    /// Removes all transactions and sets the base zxid to `base_zxid`.
     pub(crate) fn reset(&mut self, base_zxid: Zxid) {
         *self = Self::new(base_zxid, []);
     }
@@ -134,11 +136,13 @@ impl History {
         self.txns.range(first..)
     }
 
-    /// Plans how to bring a learner from `peer_last_zxid` up to `last`.
+    /// Determines how to sync a learner from `peer_last_zxid` to `last`.
     ///
-    /// Returns the sync mode and the zxid after which to start sending transactions.
+    /// Returns the sync mode and a zxid. The leader must send the learner the transactions that
+    /// follow this zxid.
     pub(crate) fn plan_sync(&self, peer_last_zxid: Zxid, last: Zxid) -> (SyncMode, Zxid) {
-        // A zero counter marks the start of an epoch: the learner has no transactions from it.
+        // A zxid with a zero counter means that the learner has entered an epoch but has no
+        // transactions from that epoch.
         let is_empty_epoch = peer_last_zxid.counter() == 0;
         if peer_last_zxid == last {
             // H4: the learner is up to date, so the DIFF is empty.
@@ -156,7 +160,7 @@ impl History {
             .checked_sub(1)
             .map_or(self.base_zxid, |index| self.txns[index].zxid);
         if before == peer_last_zxid || is_empty_epoch {
-            // H4: the learner has nothing that this history lacks.
+            // H4: the learner's log is a prefix of this history.
             return (SyncMode::Diff, before.min(last));
         }
         // H5: the learner has transactions that we lack. TRUNC works only if the histories diverge

@@ -61,8 +61,8 @@
 //! assert_eq!(tree.len(), 1);
 //! ```
 //!
-//! [`Election`] implements only leader election, among the voters of a [`QuorumConfig`]. Feed it
-//! events and execute the actions it returns:
+//! [`Election`] implements leader election on its own. A [`QuorumConfig`] defines the voters. Pass
+//! events to the election and execute the actions that it returns:
 //!
 //! ```
 //! use std::time::Duration;

@@ -5,10 +5,12 @@ use std::fmt;
 
 use zk_proto::quorum::ServerId;
 
-/// The voting members of an ensemble and the rule that decides which sets form a quorum.
+/// The quorum configuration of an ensemble. It lists the voters and defines which sets of voters
+/// form a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuorumConfig {
-    /// Each voter's group and weight. A majority quorum puts all voters in one group.
+    /// Each voter's group and weight. In a simple majority configuration, all voters belong to the
+    /// same group.
     voters: BTreeMap<ServerId, Voter>,
 }
 
@@ -18,7 +20,8 @@ struct Voter {
     weight: u64,
 }
 
-/// The error returned when a voter is not in exactly one group, or a group contains a non-voter.
+/// The error returned when a voter does not belong to exactly one group, or when a group contains a
+/// non-voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidGroups(pub ServerId);
 
@@ -26,7 +29,7 @@ impl fmt::Display for InvalidGroups {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "server.{} must be a participant and in exactly one group",
+            "server.{} must be a participant and belong to exactly one group",
             self.0
         )
     }
@@ -49,13 +52,14 @@ impl QuorumConfig {
 
     /// Creates a hierarchical quorum configuration (E15).
     ///
-    /// A quorum needs more than half of the weight in more than half of the groups. Groups with a
-    /// total weight of 0 are ignored. Weights default to 1. A voter with weight 0 does not count
-    /// toward a quorum and never becomes leader.
+    /// A set of voters forms a quorum if it has a weighted majority in more than half of the
+    /// groups. Groups with a total weight of 0 are ignored. Weights default to 1. A voter with
+    /// weight 0 does not count toward a quorum and never becomes leader.
     ///
     /// # Errors
     ///
-    /// Returns an error if a voter is not in exactly one group, or a group contains a non-voter.
+    /// Returns an error if a voter does not belong to exactly one group, or if a group contains a
+    /// non-voter.
     pub fn hierarchical(
         voters: impl IntoIterator<Item = ServerId>,
         groups: &BTreeMap<i64, Vec<ServerId>>,
@@ -92,13 +96,15 @@ impl QuorumConfig {
         self.voters.contains_key(&id)
     }
 
-    /// Returns whether `id` is eligible to lead, that is, a voter with nonzero weight.
+    /// Returns whether server `id` can become leader. Only voters with a nonzero weight are
+    /// eligible.
     #[must_use]
     pub fn can_lead(&self, id: ServerId) -> bool {
         self.voters.get(&id).is_some_and(|voter| voter.weight > 0)
     }
 
-    /// Returns whether the voters for which `is_in_set` is true form a quorum.
+    /// Returns whether a set of servers forms a quorum. The `is_in_set` predicate reports whether a
+    /// server belongs to the set.
     pub fn is_quorum(&self, is_in_set: impl Fn(ServerId) -> bool) -> bool {
         // The leader calls this for every transaction, so avoid allocating.
         let (mut majority_groups, mut weighted_groups) = (0, 0);

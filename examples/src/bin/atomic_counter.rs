@@ -1,7 +1,7 @@
 //! A shared counter with `DistributedAtomicLong`.
 //!
-//! Four shops sell tickets from one stock. Each sale is an atomic conditional decrement, so no
-//! ticket is sold twice and the count never drops below zero.
+//! Four shops sell tickets from a shared pool. Each sale atomically decrements the counter if it is
+//! positive, so no ticket is sold twice and the count never drops below zero.
 
 use examples::server::Server;
 use tokio::task::JoinSet;

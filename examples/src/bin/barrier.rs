@@ -1,4 +1,4 @@
-//! Blocking workers during a migration with `DistributedBarrier`.
+//! Using `DistributedBarrier` to block workers during a migration.
 //!
 //! An operator sets the barrier, migrates a schema and removes the barrier. Workers that start
 //! during the migration wait at the barrier, so they never see the old schema.
@@ -18,7 +18,7 @@ const SCHEMA: &str = "/examples/migration/schema";
 /// Waits until no migration is in progress, then returns the schema version.
 async fn wait_for_schema(client: &Client) -> Result<String, BoxError> {
     let barrier = DistributedBarrier::new(client, BARRIER)?;
-    // The barrier stays set if the operator crashes, so limit the wait.
+    // Use a timeout, because the barrier is never removed if the operator crashes.
     if !barrier.wait_timeout(Duration::from_secs(60)).await? {
         return Err("timed out waiting for the migration".into());
     }

@@ -72,10 +72,10 @@ fn text(data: &[u8]) -> String {
     String::from_utf8_lossy(data).into_owned()
 }
 
-/// Prints each change to the cache, and returns the final limits.
+/// Prints each change to the cache, and returns the final rate limits.
 ///
-/// Stops once the cache is up to date and contains the node `last`, which the operator writes after
-/// all other changes.
+/// Returns once the cache is up to date and contains a node named `last`. The operator creates that
+/// node after making all other changes.
 async fn follow(limits: CuratorCache) -> Result<BTreeMap<String, String>, BoxError> {
     let (mut changes, mut known) = (limits.changes(), BTreeMap::new());
     let mut is_live = false;

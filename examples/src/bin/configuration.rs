@@ -87,7 +87,7 @@ fn settings(greeting: &str, language: &str) -> Settings {
     }
 }
 
-/// Sends a greeting on each connection.
+/// Accepts connections and sends a greeting to each client.
 async fn serve(listener: TcpListener, config: Configuration<Settings>) -> Result<(), BoxError> {
     loop {
         let (mut stream, _) = listener.accept().await?;
@@ -98,7 +98,8 @@ async fn serve(listener: TcpListener, config: Configuration<Settings>) -> Result
     }
 }
 
-/// Logs each reload. A real service would also rebuild any state derived from the settings here.
+/// Logs each configuration reload. In a real service, this is also the place to rebuild any state
+/// that depends on the settings.
 async fn log_changes(config: Configuration<Settings>) -> Result<(), BoxError> {
     let mut changes = config.changes();
     while let Some(settings) = changes.next().await {
@@ -110,7 +111,7 @@ async fn log_changes(config: Configuration<Settings>) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Sends requests until the response is `expected`, and returns the number of requests.
+/// Sends requests until the service responds with `expected`. Returns the number of requests sent.
 async fn request_until(service: SocketAddr, expected: &str) -> Result<u32, BoxError> {
     for requests in 1.. {
         let mut response = String::new();

@@ -15,7 +15,7 @@ const PATH: &str = "/examples/ring";
 const STEPS: usize = 10;
 const START: [u64; 4] = [1, 2, 3, 4];
 
-/// The values of all cells after each step. Real workers would keep them in shared storage.
+/// The cell values after each step. A real application would keep these in shared storage.
 type Rings = Arc<Mutex<[[u64; START.len()]; STEPS + 1]>>;
 
 #[tokio::main]

@@ -1,7 +1,8 @@
 //! Service discovery and load balancing with `ServiceProvider`.
 //!
-//! A client calls a service continuously while one instance unregisters, one crashes, one joins and
-//! one loses its session. Every call must reach a live instance.
+//! A client calls a service continuously while the set of instances changes: one instance
+//! unregisters, one crashes, one joins and one loses its session. Every call must reach a live
+//! instance.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -57,7 +58,7 @@ type Counts = BTreeMap<String, usize>;
 
 /// Stops and starts service instances, then returns the call counts and the remaining instances.
 ///
-/// `counts` is dropped when this function returns, which makes `call_repeatedly` stop.
+/// Returning from this function drops `counts`, which stops `call_repeatedly`.
 async fn churn_instances(
     server: &Server,
     initial: Vec<Instance>,
@@ -135,7 +136,7 @@ async fn greeting(instance: &ServiceInstance) -> io::Result<String> {
     }
 }
 
-/// A service instance, which would normally be a separate process.
+/// A service instance. In a real deployment, each instance would run in its own process.
 struct Instance {
     client: Client,
     registration: ServiceRegistration,
@@ -143,8 +144,8 @@ struct Instance {
 }
 
 impl Instance {
-    /// Starts an instance and registers it. The port is opened first, so that callers never find it
-    /// closed.
+    /// Starts an instance and registers it. The instance starts listening before it is registered,
+    /// so that callers can connect as soon as they discover it.
     async fn start(server: &Server, id: &'static str) -> Result<Self, BoxError> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;

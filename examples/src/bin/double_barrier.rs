@@ -1,4 +1,4 @@
-//! Starting and finishing together with `DistributedDoubleBarrier`.
+//! Synchronizing the start and end of a computation with `DistributedDoubleBarrier`.
 //!
 //! No worker starts until all three have arrived, and none leaves until all three have finished.
 
@@ -14,7 +14,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 const WORKERS: u32 = 3;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs `work` once all workers have arrived, and returns once all have finished.
+/// Waits for all workers to arrive, runs `work`, and then waits for all workers to finish.
 async fn run_together<T>(client: &Client, work: impl Future<Output = T>) -> Result<T, BoxError> {
     let barrier = DistributedDoubleBarrier::new(client, "/examples/double-barrier", WORKERS)?;
     let Some(guard) = barrier.enter_timeout(TIMEOUT).await? else {

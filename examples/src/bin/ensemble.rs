@@ -1,7 +1,7 @@
 //! Using a lock during a ZooKeeper leader failover.
 //!
-//! Four clients share a mutex on an embedded three-server ensemble whose leader is killed and
-//! restarted twice. The sessions survive, so the holder keeps the lock and the other clients keep
+//! Four clients share a mutex on an embedded three-server ensemble. The ensemble's leader is killed
+//! and restarted twice. No session expires, so the holder keeps the lock and the other clients keep
 //! their places in the queue. The program reports how long writes were unavailable.
 //!
 //! The exit status is 1 if mutual exclusion or queue order was violated, and 2 on any other error.
@@ -30,8 +30,8 @@ struct Args {}
 const PATH: &str = "/examples/ensemble";
 const CONTENDERS: [&str; 4] = ["ada", "ben", "cleo", "dan"];
 const KILLS: usize = 2;
-/// The session timeout. It is much longer than a leader election, so that no session expires during
-/// failover.
+/// The session timeout. It is much longer than a leader election takes, so that no session expires
+/// during failover.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for each step of the scenario.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -106,7 +106,7 @@ async fn run() -> Result<bool, BoxError> {
     };
     tokio::select! {
         killed = kills => killed?,
-        // A contender that exits before the scenario ends must have failed.
+        // Contenders run until the scenario ends, so an early exit indicates a failure.
         Some(result) = contenders.join_next() => {
             result??;
             return Err("a contender exited unexpectedly".into());
@@ -149,7 +149,7 @@ async fn longest_pause(
     Ok(longest)
 }
 
-/// Waits until every contender has acquired and released the lock once more.
+/// Waits for one full round, in which every contender acquires and releases the lock.
 async fn wait_for_round(turns: &mut watch::Receiver<usize>) -> Result<(), BoxError> {
     let target = *turns.borrow_and_update() + CONTENDERS.len() + 1;
     let taken = tokio::time::timeout(STEP_TIMEOUT, turns.wait_for(|taken| *taken >= target));
@@ -164,8 +164,8 @@ struct Contender {
     name: &'static str,
     client: Client,
     recorder: Arc<Recorder>,
-    /// Lets only one contender join the lock's queue at a time, so that the recorded order matches
-    /// the order on the server.
+    /// Ensures that contenders join the lock queue one at a time, so that the recorded order
+    /// matches the order on the server.
     enqueue_lock: Arc<Mutex<()>>,
     turns: watch::Sender<usize>,
 }

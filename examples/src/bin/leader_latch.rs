@@ -12,7 +12,8 @@ use zk_recipes::{Error, FencingToken, LeaderLatch};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Runs `job` to completion as the leader, restarting it if leadership is interrupted.
+/// Waits for leadership and runs `job` to completion. If leadership is lost, the job is restarted
+/// when this replica becomes the leader again.
 async fn run_as_leader<T>(
     client: &Client,
     id: &str,
@@ -42,7 +43,7 @@ async fn main() -> Result<(), BoxError> {
         let job = async |token: FencingToken| -> Result<(), BoxError> {
             let mut tokens = tokens
                 .try_lock()
-                .map_err(|_| "two replicas are leading at the same time")?;
+                .map_err(|_| "two replicas are leaders at the same time")?;
             println!("{id} leads with token {token}");
             tokens.push(token.get());
             tokio::time::sleep(Duration::from_millis(50)).await; // Simulated work.

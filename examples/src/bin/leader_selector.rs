@@ -25,7 +25,7 @@ async fn take_turns(
         .auto_requeue()
         .build()?;
     tokio::select! {
-        // On shutdown, any running job is canceled and leadership is then released.
+        // On shutdown, cancel any running job and then release leadership.
         _ = shutdown => Ok(()),
         // The outer error comes from the election, the inner one from the job.
         result = selector.run(|term| job(term.fencing_token())) => result?,
@@ -43,7 +43,7 @@ async fn main() -> Result<(), BoxError> {
         let job = async |token: FencingToken| -> Result<(), BoxError> {
             let _leader = leader
                 .try_lock()
-                .map_err(|_| "two replicas are leading at the same time")?;
+                .map_err(|_| "two replicas are leaders at the same time")?;
             println!("{id} leads with token {token}");
             tokio::time::sleep(Duration::from_millis(50)).await; // Simulated work.
             terms.send_modify(|terms| terms[index] += 1);

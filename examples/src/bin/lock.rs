@@ -173,7 +173,7 @@ impl Contender {
         })
     }
 
-    /// Joins the queue and waits for the lock in a background task.
+    /// Joins the lock queue, then spawns a task that waits to acquire the lock.
     async fn enqueue(&self) -> Result<Waiter, BoxError> {
         self.recorder.record(self.name, Event::Queued);
         let mut waiting = self.mutex.enter().await?;
@@ -244,7 +244,7 @@ impl Waiter {
         Ok(acquired??)
     }
 
-    /// Cancels the acquisition by dropping its future.
+    /// Stops waiting for the lock by aborting the background task.
     async fn cancel(self) {
         self.recorder.record(self.name, Event::Cancelled);
         self.recorder.log(self.name, "cancels the wait");

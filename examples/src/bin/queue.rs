@@ -1,7 +1,7 @@
 //! A work queue with `DistributedQueue`.
 //!
-//! A producer enqueues ten jobs and two consumers share them. Delivery is at least once, so the
-//! handler must be idempotent.
+//! A producer enqueues ten jobs, and two consumers process them. The queue provides at-least-once
+//! delivery, so the handler must be idempotent.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const QUEUE: &str = "/examples/queue/jobs";
 
-/// Passes jobs to `handle` until `shutdown` completes. Shutdown waits for the current job to
-/// finish.
+/// Calls `handle` for each job until `shutdown` completes. A job that is already in progress is
+/// allowed to finish.
 async fn consume(
     client: &Client,
     handle: impl AsyncFn(&Bytes),

@@ -1,7 +1,7 @@
 //! Shared reads and exclusive writes with `InterProcessReadWriteLock`.
 //!
-//! A writer updates the two nodes of a catalog one at a time while three readers read them. The
-//! lock ensures that no reader sees a partial update.
+//! A catalog is stored in two nodes. A writer updates the nodes one after the other, while three
+//! readers read both. The lock ensures that no reader sees a partial update.
 
 use examples::server::Server;
 use zk_client::{Client, Error};
@@ -68,7 +68,7 @@ async fn editions(client: &Client) -> Result<[String; 2], Error> {
     Ok(editions)
 }
 
-/// Reads the catalog until it sees the final edition.
+/// Reads the catalog repeatedly until the final edition has been published.
 async fn read(name: &'static str, client: Client) -> Result<(), BoxError> {
     let lock = InterProcessReadWriteLock::new(&client, LOCK)?;
     loop {

@@ -47,7 +47,7 @@ async fn main() -> Result<(), BoxError> {
     Ok(operator.close().await?)
 }
 
-/// Runs six uploads and returns their peak concurrency.
+/// Runs six uploads and returns the largest number that were in progress at the same time.
 async fn uploads(server: &Server) -> Result<usize, BoxError> {
     let concurrency = Arc::new(Concurrency::default());
     let mut clients = Vec::new();

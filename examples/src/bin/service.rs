@@ -30,17 +30,18 @@ struct Settings {
     /// The ZooKeeper servers: `host:port[,host:port...][/chroot]`
     #[arg(long, env = "ZK_SERVERS", value_name = "HOSTS", default_value = "127.0.0.1:2181", value_parser = hosts)]
     connect: String,
-    /// Replica id in the election; defaults to this host's address
+    /// This replica's id in the leader election; defaults to the host's address
     #[arg(long, env = "HOSTNAME", default_value = "")]
     id: String,
     /// Session timeout, in seconds
     ///
-    /// Choose a value no longer than the acceptable failover delay, and at least twice the longest
-    /// pause that a leader must survive, such as a network stall or a ZooKeeper election. Servers
-    /// clamp it to between 2 and 20 ticks (4 to 40 seconds if `tickTime` is 2000).
+    /// The timeout should not exceed the failover delay that you can tolerate. It should also be at
+    /// least twice as long as any pause that the leader must survive, such as a network stall or a
+    /// ZooKeeper election. Servers clamp the timeout to between 2 and 20 ticks (4 to 40 seconds if
+    /// `tickTime` is 2000).
     #[arg(long, env = "SESSION_TIMEOUT", value_name = "SECONDS", default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=3600))]
     session_timeout: u64,
-    /// File that reports the replica's state: `leading`, `following` or `disconnected`
+    /// File to write the replica's state to: `leading`, `following` or `disconnected`
     ///
     /// The file is rewritten every second and removed on exit. A stale file means that the process
     /// was killed or is hung.
@@ -48,7 +49,7 @@ struct Settings {
     health_file: Option<PathBuf>,
 }
 
-/// Rejects a malformed connect string during argument parsing.
+/// Validates the connect string during argument parsing.
 fn hosts(text: &str) -> Result<String, zk_client::Error> {
     Client::builder(text).map(|_| text.to_owned())
 }

@@ -60,7 +60,7 @@ async fn worker_is_listed_until_its_client_closes() -> Result<(), BoxError> {
     let observing = observer.clone();
     tokio::spawn(async move { follow::workers(&observing, "/workers", &sender).await });
 
-    // A stale node from a previous process whose session has not expired yet.
+    // Simulate a stale node left by a previous process whose session has not expired yet.
     let previous = Client::connect(server.connect_string()).await?;
     let create = previous.create(PATH, "old").mode(CreateMode::Ephemeral);
     create.with_parents().await?;

@@ -1,7 +1,7 @@
 //! Runs each example program and checks that it reports success.
 //!
-//! The examples use their embedded server, unless `ZK_TEST_SERVER` selects another server, which is
-//! then passed with `--connect`.
+//! By default, each example starts an embedded server. If `ZK_TEST_SERVER` selects a different
+//! server, its address is passed to the example with `--connect`.
 
 mod follow;
 mod migration;

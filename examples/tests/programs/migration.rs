@@ -20,8 +20,8 @@ use crate::BoxError;
 
 const CONFIG: &str = "/app/config";
 const WORKERS: &str = "/app/workers";
-/// The timeout for a program to start or finish, long enough for JVM startup on a heavily loaded
-/// machine.
+/// How long to wait for a program to start or finish. This allows for slow JVM startup on a heavily
+/// loaded machine.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn repository() -> &'static Path {
@@ -53,7 +53,7 @@ impl Running {
         eventually(&format!("{name} has {lines:?}"), WAIT_TIMEOUT, output_lines).await;
     }
 
-    /// Waits for a successful exit and returns the output lines.
+    /// Waits for the program to exit successfully and returns its output lines.
     async fn finish(self) -> Result<Vec<String>, BoxError> {
         let Self { process, output } = self;
         let status = tokio::time::timeout(PROCESS_TIMEOUT, process.wait()).await??;

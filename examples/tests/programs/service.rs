@@ -15,12 +15,12 @@ use zk_recipes::LeaderSelector;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A session timeout far longer than the test's own timeouts, so that session expiry cannot be the
-/// cause of a failover.
+/// The session timeout. It is much longer than the test timeouts, so that failover is never caused
+/// by session expiry.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(600);
 const ELECTION: &str = "/service/leader";
 
-/// A running replica; killed when dropped.
+/// A running replica process, which is killed on drop.
 struct Replica {
     process: Process,
     health: PathBuf,
@@ -49,7 +49,7 @@ impl Replica {
         eventually(expected, WAIT_TIMEOUT, health).await;
     }
 
-    /// Sends `signal` and checks for a clean shutdown.
+    /// Sends `signal` to the replica and checks that it shuts down cleanly.
     async fn shut_down(self, signal: Signal) -> Result<(), BoxError> {
         let status = self.process.stop(signal).await?;
         assert!(status.success(), "{signal}: {status}");

@@ -8,7 +8,9 @@ use tokio::sync::mpsc;
 use super::{CuratorClient, lock};
 use crate::wait::{WAIT_TIMEOUT, with_timeout};
 
-/// A type of Curator queue, with the priority, due time or id that `put` attaches to an item.
+/// The type of a Curator queue.
+///
+/// Some variants also hold the priority, due time or id to use when enqueuing an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queue<'q> {
     /// `DistributedQueue`.
@@ -35,7 +37,7 @@ impl Queue<'_> {
     }
 }
 
-/// Formats the per-item parameter as an argument of the `put` command.
+/// Formats the item's priority, due time or id as an argument for the `put` command.
 impl fmt::Display for Queue<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -49,7 +51,7 @@ impl fmt::Display for Queue<'_> {
 
 /// The items delivered to a Curator consumer.
 ///
-/// The consumer fails to process items that start with `bad`. It processes all other items
+/// The consumer throws an exception for items that start with `bad`. It processes all other items
 /// immediately.
 #[derive(Debug)]
 pub struct Items(mpsc::UnboundedReceiver<String>);
@@ -76,27 +78,27 @@ impl Items {
 impl CuratorClient {
     /// Enqueues `items`, which must not contain spaces.
     ///
-    /// Multiple items are stored in a single node with `putMulti`, which [`Queue::Id`] and
-    /// [`Queue::Simple`] do not support.
+    /// If there is more than one item, they are stored in a single node with `putMulti`.
+    /// [`Queue::Id`] and [`Queue::Simple`] do not support this.
     ///
     /// # Panics
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn put(&self, queue: Queue<'_>, path: &str, items: &[&str]) {
         let items = items.join(" ");
         let command = format!("put {} {path} {queue} {items}", queue.kind());
         self.call(&command, "put").await;
     }
 
-    /// Starts a consumer for the queue at `path`. It runs until the client is dropped.
+    /// Starts a consumer for the queue at `path`. The consumer runs until the client is dropped.
     ///
     /// # Panics
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The consumer still starts.
+    /// The consumer starts even if the future is dropped.
     pub async fn consume(&self, queue: Queue<'_>, path: &str, lock_path: &str) -> Items {
         let (sender, items) = mpsc::unbounded_channel();
         lock(&self.curator.listeners)
@@ -107,13 +109,14 @@ impl CuratorClient {
         Items(items)
     }
 
-    /// Takes an item from a `SimpleDistributedQueue`, or returns `None` after `timeout`.
+    /// Takes an item from a `SimpleDistributedQueue`. Returns `None` if no item is available within
+    /// `timeout`.
     ///
     /// # Panics
     /// If the command fails.
     ///
     /// # Cancellation
-    /// An item may still be removed from the queue.
+    /// If the future is dropped, an item may still be removed from the queue.
     pub async fn take(&self, path: &str, timeout: Duration) -> Option<String> {
         let command = format!("take {path} {}", timeout.as_millis());
         let reply =
@@ -138,7 +141,7 @@ impl CuratorClient {
     /// If the command fails.
     ///
     /// # Cancellation
-    /// The command still runs.
+    /// The command runs even if the future is dropped.
     pub async fn remove(&self, path: &str, id: &str) -> u32 {
         let removed = self.call(&format!("remove {path} {id}"), "removed").await;
         removed.parse().expect("count is an integer")

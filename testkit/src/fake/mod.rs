@@ -1,8 +1,9 @@
 //! A minimal in-memory ZooKeeper server with fault injection, for client tests.
 //!
-//! It speaks the client protocol over TCP and supports sessions and watches. The data tree
-//! implements only what those tests need; other tests use real servers. Faults are one-shot rules,
-//! such as "execute the next create, then close the connection before replying".
+//! It speaks the client protocol over TCP and supports sessions and watches. Its data tree
+//! implements only the features that the client tests need. Other tests use real servers. Faults
+//! are one-shot rules, such as "execute the next create, then close the connection before
+//! replying".
 
 #![expect(clippy::unwrap_used, reason = "a broken test server should panic")]
 
@@ -49,11 +50,11 @@ pub enum Fault {
 #[derive(Debug)]
 struct State {
     tree: Tree,
-    /// Live sessions.
+    /// The ids of the sessions that are still open.
     sessions: BTreeSet<i64>,
     next_session: i64,
     faults: VecDeque<(OpCode, Fault)>,
-    /// An opcode whose requests always fail, and the error that they fail with.
+    /// If set, all requests with this opcode fail with this error code.
     rejected: Option<(OpCode, ErrorCode)>,
     close_after_handshake: bool,
     handshakes: usize,
@@ -127,7 +128,8 @@ impl FakeServer {
         fake
     }
 
-    /// Returns an in-memory proxy to this server, which works on tokio's paused clock.
+    /// Returns an in-memory proxy to this server. The proxy can be used while tokio's clock is
+    /// paused.
     #[must_use]
     pub fn proxy(&self) -> Proxy {
         let server = self.clone();
@@ -142,13 +144,13 @@ impl FakeServer {
 
     /// Queues a fault for the next request with opcode `op`.
     ///
-    /// Faults for the same opcode trigger in order, one per request.
+    /// If several faults are queued for the same opcode, each request triggers the next one.
     pub fn inject_fault(&self, op: OpCode, fault: Fault) {
         self.state.lock().unwrap().faults.push_back((op, fault));
     }
 
-    /// Makes all requests with the given opcode fail with the given error code. `None` clears the
-    /// rule.
+    /// Makes all requests with the given opcode fail with the given error code. Pass `None` to stop
+    /// rejecting requests.
     pub fn set_rejected(&self, rejected: Option<(OpCode, ErrorCode)>) {
         self.state.lock().unwrap().rejected = rejected;
     }
@@ -183,8 +185,8 @@ impl FakeServer {
 
     /// Runs `f` on the tree without sending watch events.
     ///
-    /// If `f` changes the tree, the events stay queued until the next request or call to
-    /// [`update_tree`](Self::update_tree).
+    /// If `f` changes the tree, the resulting events are sent on the next request or the next call
+    /// to [`update_tree`](Self::update_tree).
     pub fn tree<T>(&self, f: impl FnOnce(&mut Tree) -> T) -> T {
         f(&mut self.state.lock().unwrap().tree)
     }
@@ -222,7 +224,8 @@ impl FakeServer {
         self.state.lock().unwrap().requests.clone()
     }
 
-    /// Returns the number of watches registered on exactly this path.
+    /// Returns the number of watches registered on `path`, excluding watches on its ancestors and
+    /// descendants.
     #[must_use]
     pub fn watches(&self, path: &str) -> usize {
         let state = self.state.lock().unwrap();
@@ -276,7 +279,7 @@ impl FakeServer {
     /// Waits until `condition` returns `true`.
     ///
     /// # Panics
-    /// After ten seconds, with `what` in the message.
+    /// If the condition is not met within ten seconds. The panic message includes `what`.
     ///
     /// # Cancellation
     /// Cancel safe.
@@ -297,13 +300,13 @@ impl FakeServer {
         }
     }
 
-    /// Serves one connection over any transport.
+    /// Serves a single client connection on `stream`.
     ///
     /// # Panics
     /// If a request cannot be decoded.
     ///
     /// # Cancellation
-    /// Stops serving the connection.
+    /// Dropping the future stops serving the connection.
     pub async fn serve(self, stream: impl AsyncRead + AsyncWrite + Send + 'static) {
         let (mut read, mut write) = tokio::io::split(stream);
         let (out, mut outgoing) = mpsc::unbounded_channel::<Option<Bytes>>();
@@ -717,7 +720,7 @@ impl State {
         }
     }
 
-    /// Triggers the watches that match the tree's queued events.
+    /// Sends the tree's queued events to the connections that have a matching watch.
     fn send_events(&mut self) {
         let zxid = self.tree.zxid;
         for Event { kind, path } in self.tree.take_events() {

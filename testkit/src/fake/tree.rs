@@ -21,7 +21,7 @@ pub struct Node {
     pub data: Bytes,
     /// The node's ACL, which is stored but not enforced.
     pub acl: Vec<Acl>,
-    /// The stored part of the node's `Stat`.
+    /// The node's `Stat`, without the computed fields.
     ///
     /// `num_children`, `data_length` and `cversion` are zero here; [`Tree::stat`] computes them.
     pub stat: Stat,
@@ -143,7 +143,8 @@ impl Tree {
     /// If the node is ephemeral, `session` becomes its owner.
     ///
     /// # Errors
-    /// `NoNode`, `NodeExists` or `NoChildrenForEphemerals`, as from a real server.
+    /// Returns `NoNode`, `NodeExists` or `NoChildrenForEphemerals` in the same cases as a real
+    /// server.
     pub fn create(
         &mut self,
         path: &str,
@@ -198,7 +199,7 @@ impl Tree {
     /// Deletes a node if its version matches. A `version` of `-1` matches any version.
     ///
     /// # Errors
-    /// `NoNode`, `BadVersion` or `NotEmpty`, as from a real server.
+    /// Returns `NoNode`, `BadVersion` or `NotEmpty` in the same cases as a real server.
     pub fn delete(&mut self, path: &str, version: i32) -> Result<(), ErrorCode> {
         let zxid = self.next_zxid();
         let node = self.nodes.get(path).ok_or(ErrorCode::NO_NODE)?;
@@ -220,7 +221,7 @@ impl Tree {
     /// Sets a node's data if its version matches. A `version` of `-1` matches any version.
     ///
     /// # Errors
-    /// `NoNode` or `BadVersion`, as from a real server.
+    /// Returns `NoNode` or `BadVersion` in the same cases as a real server.
     pub fn set(
         &mut self,
         path: &str,

@@ -8,10 +8,11 @@ use super::{Server, error_context, reserve_port};
 use crate::options::Options;
 use crate::proxy::Proxy;
 
-/// A set of [`Server`]s configured as one ensemble. The caller starts each of them.
+/// A set of [`Server`]s configured as one ensemble. The caller is responsible for starting them.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The voters, followed by the observers. A member's server id is its index plus one.
+    /// All members, with voters first and observers last. A member's server id is its index plus
+    /// one.
     pub members: Vec<Server>,
     /// The quorum and election addresses of each member.
     peer_addrs: Vec<[SocketAddr; 2]>,
@@ -19,7 +20,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Prepares the members in `directory/1`, `directory/2` and so on.
+    /// Configures the members without starting them. Their files are stored in `directory/1`,
+    /// `directory/2` and so on.
     ///
     /// # Errors
     /// If a directory cannot be written or a port cannot be reserved.
@@ -56,17 +58,18 @@ impl Cluster {
         self.peer_addrs[member]
     }
 
-    /// Routes all connections between members through proxies. The change takes effect when each
-    /// member next starts.
+    /// Routes all connections between members through proxies. Running members must be restarted to
+    /// pick up the change.
     ///
-    /// Returns each proxy with the indices `[from, to]` of the member that connects and the member
-    /// that listens.
+    /// Returns a list of `([from, to], proxy)` pairs. Each proxy forwards connections from member
+    /// `from` to member `to`.
     ///
     /// # Errors
     /// If a proxy fails to start.
     ///
     /// # Cancellation
-    /// Leaves some members routed to proxies that have stopped.
+    /// Not cancel safe. Some members may be left configured to use proxies that are no longer
+    /// running.
     pub async fn route_through_proxies(&mut self) -> Result<Vec<([usize; 2], Proxy)>, String> {
         let mut proxies = Vec::new();
         for from in 0..self.members.len() {
@@ -101,13 +104,13 @@ impl Cluster {
         options.put(&format!("server.{}", to + 1), line);
     }
 
-    /// Returns the client addresses of all members.
+    /// Returns the address on which each member accepts client connections.
     #[must_use]
     pub fn addrs(&self) -> Vec<SocketAddr> {
         self.members.iter().map(Server::addr).collect()
     }
 
-    /// Returns the client addresses as a connect string.
+    /// Returns a connect string that lists all members.
     #[must_use]
     pub fn connect_string(&self) -> String {
         let addrs: Vec<_> = self.addrs().iter().map(ToString::to_string).collect();

@@ -54,7 +54,7 @@ const SYSTEM_PROPERTIES: [&str; 5] = [
 /// A server implementation.
 #[derive(Debug, Clone)]
 pub enum Program {
-    /// The `zk-server` binary at this path.
+    /// This project's server. Holds the path of the `zk-server` binary.
     Ours(PathBuf),
     /// Apache ZooKeeper. See [`Distribution::program`](crate::apache::Distribution::program).
     Apache {
@@ -66,15 +66,14 @@ pub enum Program {
 }
 
 impl Program {
-    /// Returns the `zk-server` that was built together with the running test or binary.
+    /// Locates the `zk-server` binary in the same build directory as the current executable.
     ///
     /// # Errors
-    /// If it has not been built.
+    /// If `zk-server` has not been built.
     pub fn built() -> Result<Self, String> {
         let this = std::env::current_exe().map_err(|error| error.to_string())?;
         let mut directories = this.ancestors().skip(1);
-        // Cargo puts test binaries in `deps`, a subdirectory of the directory that holds
-        // `zk-server`.
+        // Test binaries are in the `deps` directory, and `zk-server` is one level up.
         let directory = directories.find(|directory| !directory.ends_with("deps"));
         let path = directory.unwrap_or(&this).join("zk-server");
         if !path.is_file() {
@@ -87,25 +86,25 @@ impl Program {
     }
 }
 
-/// A server's directory, port and configuration, and its current process, if any.
+/// A ZooKeeper server that runs as a child process, with its own directory, port and configuration.
 ///
-/// The directory contains `zoo.cfg`, `data/` and `server.log`, which accumulates the output of all
-/// runs. Each run can use a different [`Program`]. Dropping the value kills the process but keeps
-/// the files.
+/// The directory contains `zoo.cfg`, `data/` and `server.log`. The server can be restarted with a
+/// different [`Program`], and each run appends its output to the log. Dropping the `Server` kills
+/// the process but keeps the files.
 #[derive(Debug)]
 pub struct Server {
-    /// The settings to write to `zoo.cfg` before each start. In the file, they follow the data
-    /// directory and the client address.
+    /// The settings to write to `zoo.cfg` before each start. They are written after the `dataDir`
+    /// and client port settings.
     pub options: Options,
     directory: PathBuf,
     addr: SocketAddr,
     child: Option<Child>,
-    /// The offset in `server.log` where the latest process's output starts.
+    /// The offset in `server.log` at which the output of the most recent run starts.
     log_offset: u64,
 }
 
 impl Server {
-    /// Creates the directory and reserves a loopback port, without starting a process.
+    /// Creates the server's directory and reserves a loopback port, but does not start the server.
     ///
     /// # Errors
     /// If the directory cannot be created or no port is available.
@@ -132,7 +131,8 @@ impl Server {
         Ok(server)
     }
 
-    /// Kills the current process, if any, starts `program` and blocks until it is serving.
+    /// Starts `program` and blocks until it is serving. If a process is already running, it is
+    /// killed first.
     ///
     /// # Errors
     /// If the process cannot be spawned, exits, or is not serving within a minute.
@@ -142,7 +142,8 @@ impl Server {
         self.wait_until_serving()
     }
 
-    /// Writes `zoo.cfg` and returns its path, for a server that runs in the test's own process.
+    /// Writes `zoo.cfg` and returns its path. Use this to configure a server that runs inside the
+    /// test process.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -150,7 +151,7 @@ impl Server {
         write_config(&self.directory, self.addr, self.options.iter())
     }
 
-    /// Writes `zoo.cfg` and returns the command that runs `program` with it.
+    /// Writes `zoo.cfg` and returns a command that runs `program` with that configuration.
     ///
     /// Callers can customize the command before passing it to [`spawn`](Self::spawn).
     ///
@@ -178,7 +179,8 @@ impl Server {
         }
     }
 
-    /// Kills the current process, if any, and spawns `command` without waiting for it to serve.
+    /// Spawns `command` without waiting for the server to be ready. If a process is already
+    /// running, it is killed first.
     ///
     /// # Errors
     /// If the log cannot be opened or the process cannot be spawned.
@@ -220,25 +222,28 @@ impl Server {
         Ok(())
     }
 
-    /// Returns the client address.
+    /// Returns the address that clients connect to.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Returns the `dataDir`.
+    /// Returns the path of the server's data directory (`dataDir`).
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
         self.directory.join("data")
     }
 
-    /// Returns the process id; `None` before the first spawn and after [`kill`](Self::kill).
+    /// Returns the process id, or `None` if the server has not been started or was stopped with
+    /// [`kill`](Self::kill).
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Returns the exit status if the process has exited and was not stopped with
+    /// Returns the exit status of the process.
+    ///
+    /// Returns `None` if the process was never started, is still running, or was stopped with
     /// [`kill`](Self::kill).
     ///
     /// # Panics
@@ -250,17 +255,17 @@ impl Server {
     /// Blocks until the process exits.
     ///
     /// # Panics
-    /// If it does not exit in time.
+    /// If the process does not exit in time.
     #[track_caller]
     pub fn wait(&mut self) -> ExitStatus {
         wait_until("the server exits", || self.exit_status().is_some());
         self.exit_status().expect("the process has exited")
     }
 
-    /// Sends SIGKILL and reaps the process. Does nothing if there is no process.
+    /// Sends SIGKILL and reaps the process. Does nothing if the process is not running.
     ///
     /// # Panics
-    /// If `kill` or `waitpid` fails. Both succeed for a child that has already exited.
+    /// If `kill` or `waitpid` fails. Neither call fails if the process has already exited.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().expect("failed to kill the server");
@@ -271,7 +276,7 @@ impl Server {
     /// Sends a signal to the process.
     ///
     /// # Panics
-    /// If there is no process.
+    /// If the process is not running.
     #[track_caller]
     pub fn signal(&self, signal: Signal) {
         send_signal(self.pid().expect("the server is running"), signal);
@@ -283,7 +288,7 @@ impl Server {
     /// requests after this method returns.
     ///
     /// # Panics
-    /// If there is no process.
+    /// If the process is not running.
     #[track_caller]
     pub fn pause(&self) {
         let pid = self.pid().expect("the server is running");
@@ -291,28 +296,28 @@ impl Server {
         wait_until("all threads have stopped", || signals::is_stopped(pid));
     }
 
-    /// Sends SIGCONT.
+    /// Resumes a paused server by sending SIGCONT.
     ///
     /// # Panics
-    /// If there is no process.
+    /// If the process is not running.
     #[track_caller]
     pub fn resume(&self) {
         self.signal(Signal::SIGCONT);
     }
 
-    /// Returns the combined stdout and stderr of the latest process.
+    /// Returns the combined stdout and stderr of the most recent run.
     ///
     /// # Panics
-    /// If no process was spawned.
+    /// If the server has never been started.
     #[must_use]
     pub fn log(&self) -> String {
         self.read_log(u64::MAX)
     }
 
-    /// Returns the end of the [`log`](Self::log), for error messages.
+    /// Returns the last part of the [`log`](Self::log), for use in error messages.
     ///
     /// # Panics
-    /// If no process was spawned.
+    /// If the server has never been started.
     #[must_use]
     pub fn log_tail(&self) -> String {
         self.read_log(LOG_TAIL_BYTES as u64)
@@ -363,7 +368,8 @@ fn write_config<'a>(
     Ok(path)
 }
 
-/// Writes a `zoo.cfg` without the [`system_properties`].
+/// Writes a `zoo.cfg` for Apache ZooKeeper, omitting the options that are passed as
+/// [`system_properties`].
 pub(crate) fn write_apache_config(
     directory: &Path,
     addr: SocketAddr,

@@ -1,4 +1,4 @@
-//! Signals for child processes.
+//! Helpers for sending signals to child processes.
 
 use std::sync::Once;
 
@@ -17,7 +17,8 @@ pub fn send_signal(pid: u32, signal: Signal) {
     }
 }
 
-/// Makes child processes start with the default action for SIGHUP, SIGINT, SIGQUIT and SIGTERM.
+/// Ensures that child processes start with the default handling of SIGHUP, SIGINT, SIGQUIT and
+/// SIGTERM.
 ///
 /// A test process that was started with `nohup`, or with `&` in a script, ignores some of these
 /// signals. Its children would ignore them too, so a test that interrupts a child would hang.
@@ -57,8 +58,8 @@ pub fn unignore_signals() {
     });
 }
 
-/// Returns whether all threads of the process are stopped or have exited. Always `true` without
-/// procfs.
+/// Returns whether all threads of the process are stopped or have exited. Always returns `true` if
+/// procfs is not available.
 pub(super) fn is_stopped(pid: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
     threads.into_iter().flatten().flatten().all(|thread| {

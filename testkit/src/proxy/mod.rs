@@ -1,4 +1,4 @@
-//! A fault-injecting proxy, over TCP or in memory.
+//! A fault-injecting proxy for TCP and in-memory connections.
 //!
 //! The proxy decodes client protocol frames, so a fault can target a byte offset, the n-th request
 //! with a given opcode, or the reply to a request. Unframed data, such as a four-letter word,
@@ -8,7 +8,8 @@
 //! The available faults are:
 //!
 //! * [`stall`](Proxy::stall): one direction stalls while the connection stays open.
-//! * [`blackhole`](Proxy::blackhole): a partition blocks data, FINs and new connections.
+//! * [`blackhole`](Proxy::blackhole): data, FINs and new connections are all blocked, as in a
+//!   network partition.
 //! * [`stall_open_connections`](Proxy::stall_open_connections): open connections stall forever, but
 //!   new ones work.
 //! * [`hide_client_close`](Proxy::hide_client_close): the server does not see the client
@@ -24,8 +25,8 @@
 //!   a request is applied.
 //! * [`drop_next_reply`](Proxy::drop_next_reply): a request is applied, but its reply is lost.
 //! * [`emulate_read_only`](Proxy::emulate_read_only): the server appears to be in read-only mode.
-//! * [`emulate_pre_3_6`](Proxy::emulate_pre_3_6): the server appears older than 3.6, without
-//!   persistent watches.
+//! * [`emulate_pre_3_6`](Proxy::emulate_pre_3_6): the server appears to be older than 3.6, so
+//!   persistent watches are unsupported.
 //! * [`override_session_timeout`](Proxy::override_session_timeout): the server negotiates a
 //!   different session timeout.
 //! * [`refuse`](Proxy::refuse): new connections are accepted and closed immediately.
@@ -49,17 +50,18 @@ use self::relay::{Connection, Stream};
 
 use crate::sync::Mutex;
 
-/// The opcode under which the proxy reports the client's quorum heartbeats, both when matching
-/// faults and in [`Proxy::requests`].
+/// The placeholder opcode that identifies the client's quorum heartbeats. It is used to match
+/// faults and appears in [`Proxy::requests`].
 ///
-/// On the wire, a heartbeat is a multi request. A separate opcode distinguishes heartbeats from the
-/// multi requests that a test sends.
+/// A quorum heartbeat is a multi request that the client sends to confirm that a quorum still
+/// recognizes its session. A separate opcode distinguishes heartbeats from the multi requests that
+/// a test sends.
 pub const HEARTBEAT: OpCode = OpCode::CHECK;
 
 /// The buffer size for each direction of an in-memory connection.
 pub const DUPLEX_BYTES: usize = 1 << 20;
 
-/// One direction of a connection.
+/// The direction in which data flows through the proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     /// From the client to the server.
@@ -89,7 +91,7 @@ struct Handle {
 
 #[derive(Debug)]
 struct Shared {
-    /// Whether connections carry the client protocol.
+    /// Whether the proxy decodes traffic as client protocol frames.
     framed: bool,
     control: watch::Sender<Control>,
     faults: Mutex<Faults>,
@@ -110,7 +112,7 @@ impl fmt::Debug for Upstream {
     }
 }
 
-/// Settings that stay in effect until changed. Arrays are indexed by [`Direction`].
+/// Proxy settings that apply until they are changed. The array fields are indexed by [`Direction`].
 #[derive(Debug, Clone)]
 struct Control {
     upstream: Upstream,
@@ -126,7 +128,8 @@ struct Control {
     pre_3_6: bool,
     hide_client_close: bool,
     session_timeout: Option<Duration>,
-    /// Connections are stalled forever if their number, in accept order, is at most this value.
+    /// The number of the last connection that is permanently stalled. All earlier connections are
+    /// stalled too.
     stalled_up_to: usize,
 }
 
@@ -169,7 +172,8 @@ impl Proxy {
         Self::listen(Shared::new(Upstream::Tcp(upstream), false)).await
     }
 
-    /// Creates a proxy without sockets, which works on tokio's paused clock.
+    /// Creates an in-memory proxy. It uses no sockets, so it can be used while tokio's clock is
+    /// paused.
     ///
     /// The proxy calls the `connect` closure to reach the server. Clients connect through
     /// [`Proxy::connect`].
@@ -212,7 +216,7 @@ impl Proxy {
         client
     }
 
-    /// Returns whether the proxy has no TCP listener.
+    /// Returns whether the proxy uses in-memory connections instead of TCP.
     #[must_use]
     pub fn is_in_memory(&self) -> bool {
         self.0.listener.is_none()
@@ -221,7 +225,7 @@ impl Proxy {
     /// Returns the address that clients connect to.
     ///
     /// # Panics
-    /// If the proxy is [in memory](Self::in_memory).
+    /// If the proxy was created with [`in_memory`](Self::in_memory).
     #[must_use]
     #[track_caller]
     pub fn addr(&self) -> SocketAddr {
@@ -278,12 +282,12 @@ impl Proxy {
         self.set(|control| control.hide_client_close = true);
     }
 
-    /// Closes every connection with a FIN to both ends.
+    /// Closes every connection by sending a FIN to both the client and the server.
     pub fn disconnect_all(&self) {
         self.0.shared.close_all(false);
     }
 
-    /// Closes every connection with an RST to both ends.
+    /// Resets every connection by sending an RST to both the client and the server.
     ///
     /// For an in-memory proxy, this is the same as [`disconnect_all`](Self::disconnect_all).
     pub fn reset_all(&self) {
@@ -303,8 +307,8 @@ impl Proxy {
         self.set(|control| control.refuse = refuse);
     }
 
-    /// Sets whether new connections see a read-only server, which rejects writes with
-    /// `NotReadOnly`.
+    /// Sets whether the server appears read-only to new connections. Writes on those connections
+    /// fail with `NotReadOnly`.
     pub fn emulate_read_only(&self, read_only: bool) {
         self.set(|control| control.read_only = read_only);
     }
@@ -320,20 +324,22 @@ impl Proxy {
         self.set(|control| control.session_timeout = Some(timeout));
     }
 
-    /// Forwards another `bytes` bytes in `direction`, then closes the connection instead of
-    /// forwarding the next byte.
+    /// Closes the connection once `bytes` more bytes have been forwarded in `direction`.
+    ///
+    /// The disconnect is triggered by the first byte that exceeds the limit.
     pub fn disconnect_after_bytes(&self, direction: Direction, bytes: usize) {
         self.faults().bytes_left[direction as usize] = Some(bytes);
     }
 
-    /// Forwards another `frames` frames to the client, then closes the connection instead of
-    /// forwarding the next frame.
+    /// Closes the connection once `frames` more frames have been forwarded to the client.
+    ///
+    /// The disconnect is triggered by the first frame that exceeds the limit.
     pub fn disconnect_after_frames(&self, frames: usize) {
         self.faults().frames_left = Some(frames);
     }
 
-    /// Closes the connection at the `nth` request with opcode `op`. Counting starts at 1 with the
-    /// next such request.
+    /// Closes the connection when the `nth` request with opcode `op` arrives. If `nth` is 1, the
+    /// next matching request triggers the disconnect.
     pub fn disconnect_at_request(&self, op: OpCode, nth: usize, fate: RequestFate) {
         self.faults().disconnect_at.push((op, nth, fate));
     }
@@ -341,13 +347,14 @@ impl Proxy {
     /// [Stalls](Self::stall) traffic to the server just before the next request with one of these
     /// opcodes.
     ///
-    /// Unlike a manual stall, this cannot race with the request.
+    /// Unlike a direct call to `stall`, this guarantees that the stall starts exactly at that
+    /// request.
     pub fn stall_at_request(&self, ops: &[OpCode]) {
         self.faults().stall_at = ops.to_vec();
     }
 
-    /// Drops the reply to the next request with this opcode. With `then_disconnect`, also closes
-    /// the connection.
+    /// Drops the reply to the next request with opcode `op`. If `then_disconnect` is `true`, the
+    /// connection is also closed.
     pub fn drop_next_reply(&self, op: OpCode, then_disconnect: bool) {
         self.faults().drop_replies.push((op, then_disconnect));
     }
@@ -370,8 +377,10 @@ impl Proxy {
         self.faults().requests.clone()
     }
 
-    /// Clears all faults, except that connections stalled by
-    /// [`stall_open_connections`](Self::stall_open_connections) stay stalled.
+    /// Clears all faults.
+    ///
+    /// Connections that were stalled by [`stall_open_connections`](Self::stall_open_connections)
+    /// are not resumed.
     pub fn heal(&self) {
         {
             let mut faults = self.faults();
@@ -463,7 +472,7 @@ impl Shared {
                 .await;
             match &control.upstream {
                 Upstream::Memory(connect) => connection.relay(client, connect()).await,
-                // If the server is down, the client sees its connection close.
+                // If the server is down, close the client's connection.
                 Upstream::Tcp(addr) => {
                     if let Ok(server) = connect_within(*addr, control.upstream_grace).await
                         && server.set_nodelay(true).is_ok()

@@ -18,7 +18,8 @@ use super::{Control, Direction, HEARTBEAT, RequestFate, Shared};
 use crate::raw::{self, Body};
 use crate::sync::Mutex;
 
-/// The largest length prefix that the proxy treats as the start of a frame.
+/// The maximum frame size. If a length prefix exceeds it, the proxy forwards the data without
+/// decoding it.
 ///
 /// This is larger than any frame in a test, but smaller than any four-letter word interpreted as a
 /// length prefix.
@@ -30,7 +31,7 @@ const MAX_CHUNKS_IN_FLIGHT: usize = 256;
 const ADDED_IN_3_6: [OpCode; 3] = [OpCode::ADD_WATCH, OpCode::SET_WATCHES2, OpCode::MULTI_READ];
 const UNKNOWN_OP: OpCode = OpCode(12_345);
 
-/// The requests that a read-only server rejects (`ReadOnlyRequestProcessor`).
+/// The opcodes that a read-only server rejects, as in ZooKeeper's `ReadOnlyRequestProcessor`.
 const WRITES: [OpCode; 10] = [
     OpCode::SYNC,
     OpCode::CREATE,
@@ -46,7 +47,8 @@ const WRITES: [OpCode; 10] = [
 
 /// One end of a relayed connection.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
-    /// Makes dropping the stream send RST instead of FIN, if the transport distinguishes them.
+    /// Configures the stream to send RST instead of FIN when it is dropped. Does nothing for
+    /// in-memory streams.
     fn reset_on_drop(&self) {}
 }
 
@@ -77,7 +79,8 @@ enum ReplyFault {
 
 pub(super) struct Connection<'a> {
     shared: &'a Shared,
-    /// The connection's position in accept order, starting at 1.
+    /// The connection's sequence number. Connections are numbered from 1 in the order they are
+    /// accepted.
     number: usize,
     generation: u64,
     read_only: bool,
@@ -95,7 +98,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Runs until either end or a fault closes the connection.
+    /// Relays data between `client` and `server` until one of them disconnects or a fault closes
+    /// the connection.
     pub(super) async fn relay(&self, mut client: impl Stream, mut server: impl Stream) {
         let (from_client, to_client) = tokio::io::split(&mut client);
         let (from_server, to_server) = tokio::io::split(&mut server);
@@ -112,8 +116,10 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Forwards one direction. Reading runs ahead of writing, so that a delay adds latency
-    /// without limiting throughput.
+    /// Forwards data in one direction.
+    ///
+    /// Reads and writes run concurrently, so an injected delay adds latency without limiting
+    /// throughput.
     async fn pump(
         &self,
         direction: Direction,
@@ -124,7 +130,8 @@ impl<'a> Connection<'a> {
         let read = async {
             let mut buffer = vec![0; CHUNK_BYTES];
             loop {
-                // An empty chunk stands for EOF or an error, and is delayed like any other.
+                // EOF and read errors are sent as an empty chunk, so they are delayed just like
+                // data.
                 let count = from.read(&mut buffer).await.unwrap_or(0);
                 let chunk = (Instant::now(), Bytes::copy_from_slice(&buffer[..count]));
                 sender
@@ -181,8 +188,8 @@ impl<'a> Connection<'a> {
                 let allowed = self.spend_budget(direction, bytes.len());
                 if to.write_all(&bytes[..allowed]).await.is_err() && !hide_client_close {
                     // The destination has closed its socket, but data that it sent earlier may
-                    // still be in flight. The opposite direction forwards that data and then closes
-                    // the connection.
+                    // still be in flight. The pump for the opposite direction forwards that data
+                    // and then closes the connection.
                     return std::future::pending().await;
                 }
                 if allowed < bytes.len() {
@@ -295,8 +302,8 @@ impl<'a> Connection<'a> {
             None => {}
         }
         let replacement = if self.read_only && WRITES.contains(&op) {
-            // Forward a harmless read instead of the write, and turn its reply into the error. This
-            // keeps the replies in request order.
+            // Forward a harmless read instead of the write, and later replace its reply with a
+            // `NotReadOnly` error. This keeps the replies in request order.
             self.reply_faults().push((xid, ReplyFault::NotReadOnly));
             raw::request(xid, OpCode::EXISTS, &raw::read("/", false))
         } else if self.shared.control.borrow().pre_3_6 && ADDED_IN_3_6.contains(&op) {

@@ -24,8 +24,8 @@ struct Args {
     /// Seed for the fault schedule [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// Test the checker itself: disable fsync, simulate a power loss, and succeed only if the
-    /// clients detect lost data
+    /// Test the checker itself by simulating a power loss with fsync disabled. The run succeeds
+    /// only if the clients detect the data loss
     #[arg(long, conflicts_with_all = ["seconds", "seed"])]
     no_fsync: bool,
 }

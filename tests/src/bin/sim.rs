@@ -12,7 +12,7 @@ use tests::sim::bugs::Bug;
 use tests::sim::crash_points::{CRASH_CASES, CrashCase, run_all_crash_points};
 use tests::sim::run::{REGRESSION_SEEDS, Summary, run, run_traced};
 
-/// The number of trailing transcript lines printed on failure.
+/// The number of lines to print from the end of the transcript when a run fails.
 const TRANSCRIPT_TAIL_LINES: usize = 100;
 
 /// Run deterministic simulations of an ensemble with its clients, disks and faults.
@@ -41,10 +41,10 @@ struct Args {
     transcript: Option<PathBuf>,
     /// Test every crash point instead of injecting random faults
     ///
-    /// Repeats each test case many times, failing at a different point each time: the member
-    /// crashes after a disk operation, or loses its connection or its leader after a message. The
-    /// cases cover ensemble startup, epoch changes and every way of syncing a learner. If TEXT is
-    /// given, runs only the cases whose name contains TEXT.
+    /// Repeats each test case many times and injects a failure at a different point each time. The
+    /// member either crashes after a disk operation, or loses its connection or its leader after a
+    /// message. The cases cover ensemble startup, epoch changes and every way of syncing a learner.
+    /// If TEXT is given, only the cases whose name contains TEXT are run.
     #[arg(long, value_name = "TEXT", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["seeds", "minutes"])]
     crash_points: Option<String>,
 }
@@ -116,8 +116,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Injects each selected bug and runs seeds until the bug is detected. Fails if any bug goes
-/// undetected.
+/// Injects each selected bug in turn and runs simulations until it is detected. Fails if any bug
+/// goes undetected.
 fn find_bugs(
     name: &str,
     first_seed: u64,
@@ -125,7 +125,8 @@ fn find_bugs(
     deadline: Option<Instant>,
     transcript: Option<&Path>,
 ) -> ExitCode {
-    // Injected bugs often trip assertions, which are reported as errors, so silence the panic hook.
+    // Injected bugs often trigger assertions. Those panics are already reported as errors, so
+    // silence the panic hook.
     std::panic::set_hook(Box::new(|_| {}));
     let mut all_found = true;
     for (bug_name, bug) in Bug::ALL {
@@ -192,7 +193,8 @@ fn run_crash_points(cases: &[&CrashCase], seed: u64, transcript: Option<&Path>) 
     ExitCode::FAILURE
 }
 
-/// Reports which cases detect each selected injected bug. Fails if any bug goes undetected.
+/// Injects each selected bug in turn and prints the test cases that detect it. Fails if any bug
+/// goes undetected.
 fn find_bugs_at_crash_points(name: &str, cases: &[&CrashCase], seed: u64) -> ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
     let mut all_found = true;
@@ -237,7 +239,8 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Prints the tail of a transcript, and writes all of it to the `transcript` file if given.
+/// Prints the last lines of a transcript. If a `transcript` path is given, also writes the full
+/// transcript to that file.
 fn print_transcript(lines: &[String], transcript: Option<&Path>) {
     for line in &lines[lines.len().saturating_sub(TRANSCRIPT_TAIL_LINES)..] {
         eprintln!("{line}");
@@ -270,16 +273,16 @@ fn write_transcript(file: &Path, lines: &[String]) {
 struct SeedSearch<'a> {
     /// Regression seeds, which run first.
     known_seeds: &'a [u64],
-    /// The start of the range of `seeds` consecutive seeds that runs after the regression seeds.
+    /// The first of the consecutive seeds that run after the regression seeds.
     first_seed: u64,
     seeds: u64,
     deadline: Option<Instant>,
     bug: Option<Bug>,
 }
 
-/// The earliest failing run of a search.
+/// The first simulation run that failed.
 struct FailedRun {
-    /// The run's zero-based position in the search.
+    /// The zero-based index of the failed run.
     index: u64,
     seed: u64,
     error: String,
@@ -296,7 +299,7 @@ impl SeedSearch<'_> {
         }
     }
 
-    /// Runs seeds on all cores until one fails.
+    /// Runs simulations in parallel on all cores, and stops at the first failure.
     fn run(&self) -> Result<Summary, FailedRun> {
         let next = AtomicU64::new(0);
         let state = Mutex::new((Summary::default(), None::<(u64, u64, String)>));

@@ -15,22 +15,24 @@ use testkit::wait::{WAIT_TIMEOUT, blocking, eventually};
 
 use super::plan::{Change, MEMBERS, MemberState, NetworkState};
 
-/// The ensemble and its network. Dropping it kills the members and keeps their files.
+/// An ensemble whose members are connected through proxies. Dropping it kills the members but keeps
+/// their files.
 #[derive(Debug)]
 pub struct ChaosCluster {
     program: Program,
     cluster: Cluster,
     disks: Vec<LossyDisk>,
-    /// The proxies for the quorum and election ports, each with the indices of the member that
-    /// connects and the member that listens.
+    /// The proxies for the quorum and election ports. Each proxy is stored with the indices of its
+    /// source and destination members.
     proxies: Vec<([usize; 2], Proxy)>,
     /// The number of times a member has exited because its disk was full.
     pub disk_full_exits: usize,
 }
 
 impl ChaosCluster {
-    /// Starts three members with no data in `directory`, and waits until they are serving.
-    /// `settings` holds extra `zoo.cfg` lines.
+    /// Starts a new three-member ensemble in `directory` and waits until it is serving.
+    ///
+    /// `settings` contains extra lines for `zoo.cfg`.
     ///
     /// # Errors
     /// If no ports are free, no C compiler is installed, or a process fails to start.

@@ -1,6 +1,6 @@
 //! Chaos testing of three `zk-server` processes under client load.
 //!
-//! A seeded [`plan`] kills, pauses and partitions members, cuts their power and fills their disks.
+//! A seeded [`plan`] kills, pauses and partitions members, and simulates power loss and full disks.
 //! Once all faults are cleared, the results that clients observed must match the state of every
 //! member.
 //!
@@ -8,8 +8,8 @@
 //! * [`plan`]: the fault schedule.
 //! * [`clients`]: the workloads and their checks.
 //!
-//! A seed fixes the faults and their timing, but not how members and clients interleave. For fully
-//! deterministic runs, see [`sim`](crate::sim).
+//! The seed determines the faults and their timing, but not the order in which members and clients
+//! run. For fully deterministic runs, see [`sim`](crate::sim).
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -32,18 +32,19 @@ pub mod plan;
 
 /// The maximum number of diff lines in an error message.
 const MAX_DIFF_LINES: usize = 12;
-/// How many times reading the members' data trees may fail before the run gives up.
+/// The maximum number of attempts to read the members' data trees.
 const MAX_READ_ATTEMPTS: usize = 10;
 
-/// Runs all workloads against an ensemble of `program` while applying `plan`.
+/// Runs all workloads against an ensemble while injecting the faults in `plan`, and returns a
+/// summary.
 ///
-/// Returns summary lines for the run. The members store their files in `directory`.
+/// Each member runs `program` and stores its files under `directory`.
 ///
 /// # Errors
 /// If a check fails.
 ///
 /// # Panics
-/// If members do not recover, or workloads do not finish, after the faults are cleared.
+/// If the members do not recover or the workloads do not finish after the faults are cleared.
 pub async fn run(
     program: &Program,
     directory: &Path,
@@ -126,12 +127,12 @@ async fn wait_converged(members: &mut ChaosCluster) -> Result<(), String> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut failed_reads = 0;
     loop {
-        // A member may exit from a full disk just as that fault is cleared, and then needs a
-        // restart.
+        // A member may exit because of a full disk just before that fault is cleared. Restart it if
+        // so.
         members.wait_all_serving().await?;
         let addrs = members.addrs();
-        // Reading a large tree is slow, and nodes deleted in the meantime show up as differences.
-        // Fail only on a comparison that started after the deadline.
+        // Reading a large tree is slow, and nodes deleted in the meantime show up as differences. A
+        // difference is therefore an error only if the comparison started after the deadline.
         let is_last = Instant::now() >= deadline;
         match blocking(move || diff_trees(&addrs)).await {
             Ok(None) => return Ok(()),
@@ -149,7 +150,8 @@ async fn wait_converged(members: &mut ChaosCluster) -> Result<(), String> {
     }
 }
 
-/// Returns a diff if the members' data trees differ, or an error if one cannot be read.
+/// Compares the members' data trees and returns a diff if they differ. Fails if a tree cannot be
+/// read.
 fn diff_trees(addrs: &[SocketAddr]) -> Result<Option<String>, String> {
     // Read all members in parallel to minimize changes between the reads.
     let trees: Vec<_> = thread::scope(|scope| {
@@ -171,7 +173,8 @@ fn diff_trees(addrs: &[SocketAddr]) -> Result<Option<String>, String> {
                 member + 1
             )
         })?;
-        // The configuration differs between members, because each lists its own proxies.
+        // Ignore the config node. It differs between members, because each member uses its own
+        // proxy addresses.
         tree.remove("/zookeeper/config");
         let differences = dump::diff(first.get_or_insert_with(|| tree.clone()), &tree);
         if !differences.is_empty() {

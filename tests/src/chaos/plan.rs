@@ -17,7 +17,7 @@ const MAX_STEP_INTERVAL_MS: u64 = 2_500;
 pub enum NetworkState {
     /// Traffic flows normally.
     Healthy,
-    /// Silently partitioned: connections stay open, but data is held back.
+    /// The members are partitioned. Connections stay open, but no data is delivered.
     Blackholed,
     /// Connections are closed, and new ones are refused.
     Disconnected,
@@ -53,10 +53,10 @@ pub enum Change {
     Network(usize, usize, NetworkState),
 }
 
-/// A scheduled change.
+/// A fault or recovery action scheduled in the plan.
 #[derive(Debug, Clone, Copy)]
 pub struct Step {
-    /// The time since the start of the run.
+    /// When to apply the change, relative to the start of the run.
     pub at: Duration,
     /// The change to apply.
     pub change: Change,
@@ -89,7 +89,7 @@ impl fmt::Display for Step {
     }
 }
 
-/// The state of every member, and of the network between each pair, at some point in a plan.
+/// The state of all members and network links at one point in a plan.
 #[derive(Debug)]
 struct ClusterState {
     members: [MemberState; MEMBERS],
@@ -104,7 +104,7 @@ impl ClusterState {
         }
     }
 
-    /// Returns the possible repairs. Each one clears an active fault.
+    /// Returns one recovery action for each active fault.
     fn repairs(&self) -> Vec<Change> {
         let members = (0..MEMBERS).filter(|index| self.members[*index] != MemberState::Running);
         let members = members.map(|index| Change::Member(index, MemberState::Running));
@@ -161,15 +161,16 @@ fn random_loss(rng: &mut fastrand::Rng) -> Loss {
     }
 }
 
-/// Generates a chronological fault schedule for `duration`. The final steps clear all faults.
+/// Generates a fault schedule that lasts for `duration`, sorted by time. The final steps clear all
+/// faults.
 #[must_use]
 pub fn generate(seed: u64, duration: Duration) -> Vec<Step> {
     let mut rng = fastrand::Rng::with_seed(seed);
     let (mut state, mut steps) = (ClusterState::new(), Vec::new());
     let mut at = Duration::ZERO;
     loop {
-        // Sometimes use a short interval, so that the members are still reacting to the previous
-        // change.
+        // Sometimes use a short interval, so that the next change happens while the members are
+        // still reacting to the previous one.
         let max_interval = if rng.u8(..4) == 0 {
             100
         } else {
@@ -180,8 +181,8 @@ pub fn generate(seed: u64, duration: Duration) -> Vec<Step> {
             break;
         }
         let repairs = state.repairs();
-        // Make a repair more likely when more faults are active, so that clients can usually make
-        // progress.
+        // Recovery becomes more likely as more faults are active. This lets clients make progress
+        // most of the time.
         let choices = match rng.usize(..4) < repairs.len() + usize::from(!repairs.is_empty()) {
             true => repairs,
             false => state.faults(&mut rng),
@@ -255,8 +256,8 @@ mod tests {
         (kinds.len(), together.len()) == (9, 3)
     }
 
-    /// A change to the plan generator can change which seed comes first. If so, update the seed in
-    /// `.ci/run`.
+    /// Changing the plan generator can change which seed is the first to cover all faults. If this
+    /// test fails, update the seed in `.ci/run`.
     #[test]
     fn ci_uses_first_seed_that_covers_all_faults() {
         let seed = (1..).find(|seed| covers_all_faults(*seed)).unwrap();

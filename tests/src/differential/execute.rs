@@ -1,7 +1,11 @@
-//! Runs a history on one server and records what its clients observe, in a comparable form.
+//! Runs a history on one server and records what its clients observe.
 //!
-//! Unspecified details are normalized: timestamps, session ids (renumbered in creation order), the
-//! order of children and identities, and the order of events when a session closes.
+//! To make traces from different servers comparable, the following details are normalized:
+//!
+//! * Timestamps.
+//! * Session ids, which are renumbered in creation order.
+//! * The order of children and identities.
+//! * The order of events when a session closes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,15 +25,15 @@ use testkit::raw::{self, Body, RawConnection, Received};
 use testkit::server_launcher::ServerLauncher;
 use testkit::wait::WAIT_TIMEOUT;
 
-/// The session timeout requested when a client reattaches, or opens a session without a `Connect`
-/// step.
+/// The session timeout that a client requests when it reattaches, or when it opens a session
+/// implicitly (without a `Connect` step).
 const DEFAULT_SESSION_TIMEOUT_MS: i32 = 800_000;
 
-/// The observations of all clients, step by step.
+/// Everything that the clients observed while a history ran, grouped by step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Trace {
-    /// The observations of each step, grouped by client. Shorter than the history if the server
-    /// timed out.
+    /// The observations for each step, grouped by client. If the server timed out, the remaining
+    /// steps are missing.
     pub steps: Vec<Vec<Observation>>,
 }
 
@@ -42,7 +46,7 @@ impl Trace {
         }
     }
 
-    /// Returns a coverage report that counts the outcomes of each operation.
+    /// Returns a coverage report showing how often each operation produced each result.
     #[must_use]
     pub fn tally(&self) -> String {
         let mut replies: BTreeMap<String, BTreeMap<String, usize>> = BTreeMap::new();
@@ -101,7 +105,7 @@ pub struct Observation {
 pub enum Observed {
     /// A connect response.
     Connected {
-        /// The session's number in creation order, or 0 if no session was granted.
+        /// The session number, assigned in creation order, or 0 if no session was granted.
         session: usize,
         /// The negotiated timeout.
         timeout: i32,
@@ -203,7 +207,7 @@ impl Restartable for ServerLauncher {
     }
 }
 
-/// The state of one server's clients while a history runs.
+/// Runs a history against one server and holds the state of its clients.
 struct Executor<'a> {
     server: &'a mut dyn Restartable,
     rules: Rules,
@@ -245,7 +249,8 @@ pub fn execute(
     Ok(trace)
 }
 
-/// Groups observations by client, and sorts them where the protocol leaves their order unspecified.
+/// Groups observations by client. Also sorts observations whose order the protocol does not
+/// specify.
 fn normalize_order(step: &Step, observations: &mut [Observation]) {
     observations.sort_by_key(|observation| observation.client);
     let closes = match step {
@@ -361,8 +366,8 @@ impl Executor<'_> {
         self.handshake(client, &request, observations)?;
         if let Some(old) = old {
             if self.clients[client].connection.is_none() {
-                // The server rejected the attach because of its `last_zxid_seen`, so the old
-                // connection is still valid.
+                // The server rejected the new connection because of its `last_zxid_seen`, so the
+                // old connection is still valid.
                 self.clients[client].connection = Some(old);
             } else {
                 // See `takeover` in `DIFFERENCES`.
@@ -449,8 +454,8 @@ impl Executor<'_> {
                 return;
             }
         }
-        // The server can close the connection at any time after the reply, so wait for the close
-        // within this step.
+        // The server closes the connection at some point after this reply. Wait for that now, so
+        // that it is recorded as part of this step.
         if observations
             .last()
             .is_some_and(|observation| observation.observed.closes_connection())
@@ -459,7 +464,8 @@ impl Executor<'_> {
         }
     }
 
-    /// Records one observation. Returns `false` if the connection closed or timed out.
+    /// Receives and records the next message for `client`. Returns `false` if the connection closed
+    /// or timed out.
     fn receive(
         &mut self,
         client: usize,

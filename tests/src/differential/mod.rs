@@ -1,5 +1,7 @@
-//! Differential testing: runs the same history (a sequence of client actions) on two servers and
-//! compares the results step by step.
+//! Differential testing of two servers.
+//!
+//! The same history (a sequence of client actions) runs on both servers, and the results are
+//! compared step by step.
 //!
 //! * [`step`]: the steps of a history. A [`Step`] refers to clients and paths, never to an earlier
 //!   reply, so any subset of a history is also a valid history.
@@ -35,7 +37,8 @@ pub struct Rules {
     pub version: ApacheVersion,
 }
 
-/// Known differences between 3.8.0 and 3.9 behavior, and how the comparison avoids each.
+/// Known differences between Apache ZooKeeper 3.8.0 and 3.9, each with a description of how the
+/// tests work around it.
 pub const DEVIATIONS_38: &[(&str, &str)] = &[
     (
         "create2-in-multi",
@@ -43,13 +46,13 @@ pub const DEVIATIONS_38: &[(&str, &str)] = &[
     ),
     (
         "exists-unreadable",
-        "3.8.0 returns the Stat, 3.9 returns NO_AUTH; exists is not sent where READ may be denied \
-         (under /l)",
+        "3.8.0 returns the Stat, while 3.9 returns NO_AUTH; exists is not sent for paths under /l, \
+         where READ may be denied",
     ),
     (
         "undecodable-write",
-        "3.8.0 consumes a zxid for a write whose body it cannot decode; the test truncates the \
-         body of read requests only",
+        "3.8.0 consumes a zxid for a write whose body it cannot decode; only read requests are \
+         truncated",
     ),
     (
         "notification-zxid",
@@ -57,7 +60,8 @@ pub const DEVIATIONS_38: &[(&str, &str)] = &[
     ),
     (
         "watch-modes",
-        "3.8.0 keeps one watch mode per path and connection; each path gets only one kind of watch",
+        "3.8.0 stores only one watch mode per path and connection; the test sets only one kind of \
+         watch on each path",
     ),
     (
         "watcher-types-4-5",
@@ -104,13 +108,13 @@ pub const DEVIATIONS_38: &[(&str, &str)] = &[
     ),
 ];
 
-/// Known differences between `zk-server-lite` and all Apache ZooKeeper versions, and how the
-/// comparison avoids each.
+/// Known differences between `zk-server-lite` and Apache ZooKeeper (any version), each with a
+/// description of how the tests work around it.
 pub const DIFFERENCES: &[(&str, &str)] = &[
     (
         "surrogates",
-        "Apache encodes a character above U+FFFF as six bytes of invalid UTF-8; paths with such \
-         characters are not used where the server would send them back",
+        "Apache encodes a character above U+FFFF as six bytes of invalid UTF-8; such characters \
+         are not used in paths that the server sends back",
     ),
     (
         "setACL-in-flight",
@@ -139,9 +143,9 @@ pub const DIFFERENCES: &[(&str, &str)] = &[
     ),
     (
         "quota-after-restart",
-        "after a restart, Apache recounts quota usage from its last snapshot and then updates it, \
-         while zk-server-lite recounts from the fully recovered tree; histories with restarts use \
-         no quotas",
+        "after a restart, Apache computes quota usage from its last snapshot and then updates it, \
+         while zk-server-lite computes it from the fully recovered tree; histories with restarts \
+         do not use quotas",
     ),
     (
         "quota-in-flight",
@@ -150,8 +154,8 @@ pub const DIFFERENCES: &[(&str, &str)] = &[
     ),
 ];
 
-/// Requests that are never sent, because Apache ZooKeeper handles them in an unsafe way that
-/// `zk-server-lite` does not copy.
+/// Requests that the tests never send, because Apache ZooKeeper handles them unsafely.
+/// `zk-server-lite` deliberately behaves differently.
 pub const HAZARDS: &[(&str, &str)] = &[
     (
         "poison-transaction",
@@ -181,13 +185,14 @@ pub fn first_difference(left: &Trace, right: &Trace) -> Option<usize> {
         .enumerate()
         .find(|(_, (left, right))| left != right)
         .map(|(index, _)| index);
-    // If all common steps match but one trace is shorter, report the first step that it lacks.
+    // If all common steps match but one trace is shorter, report the first missing step.
     differing.or_else(|| {
         (left.steps.len() != right.steps.len()).then(|| left.steps.len().min(right.steps.len()))
     })
 }
 
-/// Formats a history up to its first difference, with each server's observations for that step.
+/// Formats a history for a failure report. The output ends at the first step where the servers
+/// differ, and shows the results from both servers for that step.
 #[must_use]
 pub fn explain(steps: &[Step], left: (&str, &Trace), right: (&str, &Trace)) -> String {
     use std::fmt::Write as _;

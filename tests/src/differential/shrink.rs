@@ -1,14 +1,17 @@
-//! Reduces a history to a minimal one that still shows a difference.
+//! Reduces a history to a minimal one for which the servers still behave differently.
 //!
-//! The search removes progressively smaller groups of steps, then single requests from pipelines,
-//! as long as a difference remains. Each attempt needs two fresh servers and is slow, so the search
-//! stops after a timeout and returns the smallest history found so far.
+//! The shrinker first removes groups of steps, from large groups to small ones. It then removes
+//! single requests from pipelines. A removal is kept only if the servers still differ.
+//!
+//! Each attempt is slow because it needs two fresh servers. After a timeout, the shrinker returns
+//! the smallest history found so far.
 
 use std::time::{Duration, Instant};
 
 use super::step::Step;
 
-/// Returns the smallest subset of `steps` found within `timeout` for which `differs` is still true.
+/// Removes as many steps as possible while `differs` still returns `true`. Returns the smallest
+/// history found within `timeout`.
 pub fn shrink(
     steps: Vec<Step>,
     timeout: Duration,

@@ -1,4 +1,6 @@
-//! The steps of a history. Steps can be printed, and do not depend on any server or earlier reply.
+//! The steps that make up a history.
+//!
+//! Steps are printable. They do not depend on a particular server or on earlier replies.
 
 use std::fmt;
 
@@ -26,7 +28,7 @@ pub enum Step {
         seen: SeenZxid,
         /// The password that the client sends.
         password: PasswordKind,
-        /// Whether the old connection stays open during the attach, so the server has to close it.
+        /// Whether the client leaves its old connection open, so that the server has to close it.
         takeover: bool,
     },
     /// The client drops its connection but keeps its session.

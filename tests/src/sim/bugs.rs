@@ -7,7 +7,8 @@
 /// A bug that can be injected into the simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A learner persists the new epoch before the history that precedes it (ZOOKEEPER-4643).
+    /// A learner persists the new epoch before it persists the transactions of earlier epochs
+    /// (ZOOKEEPER-4643).
     EpochBeforeHistory,
     /// Transactions are persisted before the epoch they belong to.
     EpochAfterHistory,
@@ -15,31 +16,32 @@ pub enum Bug {
     AckBeforeFsync,
     /// On restart, data that a killed process never fsynced is treated as durable.
     NoFsyncOnStart,
-    /// A write queued during the member's previous role reaches the disk after the log is truncated
-    /// (ZOOKEEPER-4712).
+    /// A write that was queued before a role change reaches the disk after the log has been
+    /// truncated (ZOOKEEPER-4712).
     WriteAfterTruncate,
     /// Truncating the log leaves behind a snapshot that is newer than the truncation point.
     SnapshotSurvivesTruncate,
     /// A former leader keeps its uncommitted transactions in memory when it follows the next leader
     /// (ZOOKEEPER-2845).
     UncommittedTailInMemory,
-    /// A snapshot from the leader is applied immediately but not persisted until NEWLEADER, so it
-    /// exists only in memory if the connection drops first (ZOOKEEPER-3642).
+    /// A learner applies the leader's snapshot immediately, but does not persist it until NEWLEADER
+    /// arrives. If the connection drops before then, the snapshot exists only in memory
+    /// (ZOOKEEPER-3642).
     SnapshotNotPersisted,
-    /// Transactions received after a TRUNC or SNAP are not persisted until NEWLEADER, so they exist
-    /// only in memory if the connection drops first (ZOOKEEPER-5094).
+    /// After a TRUNC or SNAP, a learner does not persist transactions until NEWLEADER arrives. If
+    /// the connection drops before then, they exist only in memory (ZOOKEEPER-5094).
     HistoryNotPersisted,
     /// A member ignores a failed write and continues with its in-memory state (ZOOKEEPER-4882).
     WriteErrorIgnored,
     /// A learner ignores COMMITs that arrive between NEWLEADER and UPTODATE (ZOOKEEPER-4394).
     CommitSkipped,
-    /// A leader's in-memory committed log lacks the transactions that it received earlier while
-    /// syncing as a learner (ZOOKEEPER-4925).
+    /// A leader's in-memory committed log has a gap. The transactions that the member received
+    /// while it was syncing as a learner are missing (ZOOKEEPER-4925).
     CommittedLogGap,
 }
 
 impl Bug {
-    /// Every bug, with the name that selects it in `sim --bug`.
+    /// All bugs, each paired with its name for `sim --bug`.
     pub const ALL: [(&str, Self); 12] = [
         ("epoch-before-history", Self::EpochBeforeHistory),
         ("epoch-after-history", Self::EpochAfterHistory),

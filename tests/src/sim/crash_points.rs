@@ -46,13 +46,15 @@ const ELECTION_TIME: Duration = Duration::from_millis(1500);
 /// Prepares the ensemble for a case and returns the member under test, which is left stopped.
 type Setup = fn(&mut Scenario) -> Result<usize, String>;
 
-/// A test case: a state transition that a member needs several disk operations to persist.
+/// A crash-point test case. Each case covers a state transition that takes several disk operations
+/// to persist.
 #[derive(Debug, Clone, Copy)]
 pub struct CrashCase {
     /// A description of the transition.
     pub name: &'static str,
     setup: Setup,
-    /// Trace text that must appear, proving that the setup triggered the intended transition.
+    /// Text that must appear in the trace. It confirms that the setup triggered the intended
+    /// transition.
     expected_trace: &'static str,
 }
 
@@ -112,8 +114,9 @@ pub const CRASH_CASES: [CrashCase; 10] = [
 
 /// Runs `case` once per crash point and returns the number of crash points tried.
 ///
-/// Each kind of failure is injected one step later in every run, until the member starts serving
-/// before the failure occurs. `bug` optionally injects a known bug.
+/// For each kind of failure, every run injects the failure one step later than the previous run.
+/// This continues until the member starts serving before the failure occurs. If `bug` is set, that
+/// bug is injected too.
 ///
 /// # Errors
 ///
@@ -147,7 +150,8 @@ pub fn run_all_crash_points(case: &CrashCase, seed: u64, bug: Option<Bug>) -> Re
     Ok(steps)
 }
 
-/// Runs one crash point. Returns `false` if the member started serving before the failure occurred.
+/// Runs a test case once, injecting `failure` at `step`. Returns `false` if the member started
+/// serving before the failure occurred.
 fn run_crash_point(
     scenario: &mut Scenario,
     setup: Setup,
@@ -215,8 +219,8 @@ fn run_crash_point(
     Ok(true)
 }
 
-/// Isolates the leader so that it logs uncommitted transactions, then crashes it and lets the
-/// others elect a new one. Returns the old leader.
+/// Leaves uncommitted transactions in the leader's log by isolating the leader and then crashing
+/// it. Waits for the other members to elect a new leader, and returns the old one.
 fn leave_uncommitted_tail(
     scenario: &mut Scenario,
     has_snapshot: bool,
@@ -249,8 +253,8 @@ fn lose_disk(scenario: &mut Scenario, member: usize) -> Result<usize, String> {
     Ok(member)
 }
 
-/// Sets up a leader that lacks the start of the log because it was once synced by SNAP, then wipes
-/// another member's disk.
+/// Wipes a member's disk while the leader has an incomplete log. The leader is missing the start of
+/// the log because it was synced by SNAP earlier.
 fn lose_disk_after_snap_sync(scenario: &mut Scenario) -> Result<usize, String> {
     let leader = leave_uncommitted_tail(scenario, true, true)?;
     scenario.world.start(leader);
@@ -272,8 +276,8 @@ fn lose_leader(scenario: &mut Scenario, member: usize) -> Result<usize, String> 
     Ok(member)
 }
 
-/// Stops member 0 while the other members keep committing. If `spans_epochs` is set, they also
-/// start a new epoch.
+/// Makes member 0 fall behind by stopping it while the others keep committing. If `spans_epochs` is
+/// set, the others also start a new epoch.
 fn fall_behind(scenario: &mut Scenario, spans_epochs: bool) -> Result<usize, String> {
     scenario.run_for(ELECTION_TIME / 2)?;
     scenario.world.crash(0, CrashMode::KeepAll);

@@ -1,4 +1,5 @@
-//! A running simulated member: its engine, storage and pending disk work.
+//! The state of a running member in the simulation: its engine, its storage and its queued disk
+//! operations.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -28,7 +29,7 @@ pub(super) const DATA_DIR: &str = "/data";
 /// The `tickTime` of every member.
 pub(super) const TICK: Duration = Duration::from_millis(500);
 
-/// The amount of a snapshot written per step.
+/// How much snapshot data to write in each step.
 const SNAPSHOT_CHUNK: Work = Work {
     items: 20,
     bytes: 1 << 20,
@@ -45,7 +46,7 @@ pub(super) struct SnapshotInProgress {
 #[derive(Debug, PartialEq)]
 pub(super) enum DiskJob {
     Write(Ticket, Write),
-    /// A write that an injected bug drops but still reports as persisted.
+    /// A write that is reported as persisted but never performed. Used only by injected bugs.
     Skip(Ticket),
     /// Reload the database from disk.
     Rebuild,
@@ -102,7 +103,7 @@ impl RunningMember {
     ///
     /// # Errors
     ///
-    /// Fails if the disk fails.
+    /// Returns an error if a disk operation fails.
     pub(super) fn start(
         id: ServerId,
         voters: &[ServerId],
@@ -137,7 +138,7 @@ impl RunningMember {
             session_id_seed,
             extended_types: true,
             secret: Some([7; 32].into()),
-            // Small enough that a SNAP sync takes several chunks.
+            // Keep the limit small, so that a SNAP sync needs several chunks.
             work_limit: Work {
                 items: 40,
                 ..Budget::DEFAULT_LIMIT
@@ -158,7 +159,8 @@ impl RunningMember {
         })
     }
 
-    /// Starts a fuzzy snapshot, which is written while transactions continue.
+    /// Starts a fuzzy snapshot. The member keeps applying transactions while the snapshot is
+    /// written.
     pub(super) fn start_snapshot(&mut self, disk: &MemoryDisk) {
         let tree = self.engine.tree();
         let (cursor, disk) = (tree.start_snapshot(), Arc::new(disk.clone()));
@@ -210,7 +212,8 @@ impl RunningMember {
         is_written && !is_last
     }
 
-    /// Pops the next write, or returns `None` if the queue is empty or a rebuild comes first.
+    /// Pops the next job if it is a write. Returns `None` if the queue is empty or the next job is
+    /// a rebuild.
     pub(super) fn next_write(&mut self) -> Option<DiskJob> {
         match self.jobs.front() {
             None | Some(DiskJob::Rebuild) => None,

@@ -11,7 +11,8 @@ use zk_zab::{Role, Write};
 use super::checks::{DiskState, ExpiryChecker, LogChecker};
 use super::trace;
 
-/// The sink for simulation events, which feeds the checkers and the optional trace.
+/// Receives simulation events and passes them to the checkers. Also records a trace if tracing is
+/// enabled.
 #[derive(Debug)]
 pub struct Recorder {
     /// The checker for the members' disk writes.
@@ -75,7 +76,7 @@ impl Recorder {
         }
     }
 
-    /// Records that `member` started with the state `recovered` from its disk.
+    /// Records that `member` started. `recovered` is the state that it loaded from disk.
     pub fn on_start(&mut self, now: Time, member: usize, recovered: DiskState) {
         self.trace(now, || {
             format!(

@@ -1,5 +1,6 @@
-//! Regression tests for bugs found by the simulation, scripted so that they do not depend on a
-//! particular seed.
+//! Regression tests for bugs found by the simulation.
+//!
+//! The tests are scripted, so they do not depend on a particular seed.
 
 use std::time::Duration;
 
@@ -84,7 +85,7 @@ fn fs_k2_deposed_leader_does_not_report_live_session_as_expired() {
         let conn = connect(&mut world, leader, None);
         let new_session =
             recv_connect_response(&mut world, conn).expect("the new leader accepts new sessions");
-        // Reconnect both sessions to the old leader, which replies once its pause ends.
+        // Reconnect both sessions to the old leader. It replies once it resumes.
         let conns = [&old_session, &new_session]
             .map(|session| connect(&mut world, old_leader, Some(session)));
         for conn in conns {
@@ -104,10 +105,10 @@ fn fs_k2_deposed_leader_does_not_report_live_session_as_expired() {
     }
 }
 
-/// W6: a member with a wiped disk has recovered only part of its history when the power fails. Some
-/// transactions that it had acknowledged now exist only on the leader, which stays down. The third
-/// member also lacks them, because its disk is slow. The wiped member must not vote for the third
-/// member or be elected itself.
+/// W6: a member's disk is wiped, and the power fails before the member has recovered its full
+/// history. Some transactions that it had acknowledged now exist only on the leader, which stays
+/// down. The third member does not have them either, because its disk is slow. The wiped member
+/// must neither vote for the third member nor become leader itself.
 #[test]
 fn fs_s20_wiped_member_with_partial_log_does_not_vote() {
     for steps in [15, 25, 35] {

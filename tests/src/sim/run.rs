@@ -18,11 +18,13 @@ use super::scenario::{Scenario, catch_panic};
 pub const REGRESSION_SEEDS: &[u64] = &[
     // The fsync after a log truncation failed, and a power failure restored the truncated entries.
     1_798_070_064_223,
-    // New transactions were appended after a snapshot whose last transaction no client had seen.
+    // New transactions were appended after a snapshot. No client had seen the last transaction in
+    // that snapshot.
     1_798_071_319_757,
     // A member that was paused twice received its messages out of order.
     1_798_073_489_946,
-    // A log that was truncated at the start of an epoch was treated as longer than it was.
+    // A log was truncated at the start of an epoch and was then considered longer than it really
+    // was.
     1_798_076_595_490,
 ];
 
@@ -62,8 +64,8 @@ struct Run {
 
 /// Runs the simulation for `seed`, optionally with an injected bug.
 ///
-/// Returns the run's statistics and the first violation, if any, with the step and time at which it
-/// occurred.
+/// Returns the run's statistics and its result. An error describes the first violation, including
+/// the step and time at which it occurred.
 pub fn run(seed: u64, bug: Option<Bug>) -> (Summary, Result<(), String>) {
     run_seed(seed, bug, None)
 }
@@ -129,7 +131,8 @@ impl Run {
         self.scenario.finish()
     }
 
-    /// Injects a random process, disk or network fault, starts a snapshot, or clears all faults.
+    /// Performs one random action: injects a process, disk or network fault, starts a snapshot, or
+    /// clears all faults.
     fn inject_fault(&mut self, rng: &mut Rng) {
         let members = self.scenario.world.members();
         let down: Vec<_> = (0..members)
@@ -187,18 +190,18 @@ impl Run {
         }
     }
 
-    /// Returns whether a wiped member may still be missing part of its history.
+    /// Returns whether a member whose disk was wiped may still be missing transactions.
     fn has_unrecovered_wipe(&mut self) -> bool {
         self.wiped &= !self.scenario.is_healthy();
         self.wiped
     }
 
-    /// Replaces the running members with a minimal quorum, preferring members that are currently
-    /// stopped.
+    /// Switches to a new minimal quorum, and crashes or isolates the other voters. Members that are
+    /// currently stopped are preferred for the new quorum.
     ///
     /// Committed transactions then exist on only a few disks, so the next leader depends on what
-    /// the other members have persisted. Often the learner sync that follows is interrupted, or an
-    /// extra member joins late.
+    /// the other members have persisted. This often also interrupts the next learner sync, or
+    /// starts one more member after a delay.
     fn change_majority(&mut self, rng: &mut Rng) -> Result<(), String> {
         let (leader, interrupted) = (
             self.scenario.world.leader(),
@@ -260,8 +263,8 @@ impl Run {
             .run_for(Duration::from_millis(rng.u64(0..100)))
     }
 
-    /// Starts `member` if it is stopped. Sometimes also starts a snapshot, before the member knows
-    /// which of its transactions are committed.
+    /// Starts `member` if it is stopped. Sometimes also starts a snapshot right away, while the
+    /// member does not yet know which of its transactions are committed.
     fn start_member(&mut self, member: usize, rng: &mut Rng) {
         if self.scenario.world.engine(member).is_none() {
             self.scenario.world.start(member);
@@ -279,8 +282,8 @@ impl Run {
     }
 }
 
-/// Picks a fault to inject during a learner sync, biased toward early steps because most syncs are
-/// short.
+/// Picks a random fault to inject during a learner sync. Most syncs are short, so the fault is more
+/// likely to be scheduled early.
 fn random_interruption(rng: &mut Rng) -> Option<Interruption> {
     let max_messages = 1 << rng.u32(0..6);
     match rng.u8(0..6) {

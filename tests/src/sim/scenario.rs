@@ -87,9 +87,9 @@ impl Scenario {
         Ok(())
     }
 
-    /// Pauses the clients until the next [`set_clients_busy`](Self::set_clients_busy).
+    /// Pauses the clients until the next call to [`set_clients_busy`](Self::set_clients_busy).
     ///
-    /// Paused clients do not even reconnect, since that would log a transaction.
+    /// Paused clients do not reconnect either, because that would log a transaction.
     pub(super) fn pause_clients(&mut self) {
         self.clients_paused = true;
     }

@@ -1,7 +1,7 @@
-//! Corruption of transactions in transit, to make a member's data tree diverge from the leader's.
+//! Corrupts transactions in transit, so that a member's data tree diverges from the leader's.
 //!
-//! This simulates data tree corruption, whatever its real cause. A tampered transaction has a valid
-//! zxid and decodes normally; only its digest reveals the problem.
+//! This simulates a corrupted data tree. A corrupted transaction has a valid zxid and decodes
+//! normally, so only the digest check can detect it.
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::quorum::QuorumMessage;

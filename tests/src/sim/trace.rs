@@ -9,7 +9,8 @@ use zk_zab::{Role, Write};
 
 use super::checks::{DiskState, Observation, ReplyBody, Request, Write as WriteOp};
 
-/// Formats a zxid as it appears in violation messages, or `none` if it is not positive.
+/// Formats a zxid in the same way as violation messages do. Returns `none` if the zxid is zero or
+/// negative.
 pub(super) fn format_zxid(zxid: Zxid) -> String {
     match zxid {
         Zxid(..=0) => "none".to_owned(),

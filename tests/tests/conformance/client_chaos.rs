@@ -49,10 +49,10 @@ fn inject_fault(rng: &mut fastrand::Rng, proxy: &Proxy) {
     }
 }
 
-/// Checks the results of pipelined writes to one node, given that the first `applied` writes took
-/// effect.
+/// Checks the results of pipelined writes to one node.
 ///
-/// No later write may report success, and no applied write may report `NotDone`.
+/// Only the first `applied` writes took effect on the server. None of these may report `NotDone`,
+/// and none of the remaining writes may report success.
 fn check_pipeline(results: &[Result<Stat, Error>], applied: usize, first_version: i32) {
     for (index, result) in results.iter().enumerate() {
         let was_applied = index < applied;
@@ -123,7 +123,8 @@ async fn fs_c18_results_match_server_state_under_random_faults() -> Result<(), E
             .await
             .expect("watch should fire");
         assert_eq!(event.kind, EventKind::DataChanged, "round {round}");
-        // After reconnect and sync, no requests from an earlier connection are still pending.
+        // After the client has reconnected and synced, no requests from earlier connections are
+        // pending.
         wait_connected(client).await;
         retrying(client).sync("/a").await?;
         direct.sync("/a").await?;

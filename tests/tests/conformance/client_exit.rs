@@ -1,5 +1,5 @@
-//! Tests that a lock is released when its process or runtime exits, without waiting for the session
-//! timeout.
+//! Tests that a lock is released promptly when the holder's process or runtime exits, instead of
+//! staying held until the session expires.
 //!
 //! The child process is this test binary, re-executed with an environment variable that selects the
 //! scenario.
@@ -18,11 +18,12 @@ use tokio::runtime::{Builder, Runtime};
 use zk_client::{Client, SessionState};
 use zk_recipes::{Guard, InterProcessMutex};
 
-/// Environment variable with the child's server address, runtime flavor and exit mode.
+/// The environment variable that passes the server address, runtime flavor and exit mode to the
+/// child process.
 const CHILD_ENV: &str = "ZK_TEST_LEAVING";
 const LOCK_PATH: &str = "/lock";
-/// A timeout much longer than any test waits, so that session expiry cannot release the lock and
-/// make a test pass.
+/// The session timeout. It is long enough that sessions never expire during a test, since expiry
+/// would release the lock and hide a failure.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(300);
 
 const RUNTIMES: [&str; 2] = ["current_thread", "multi_thread"];
@@ -57,7 +58,7 @@ async fn lock(client: &Client) -> Guard {
     mutex.acquire().await.expect("acquire should succeed")
 }
 
-/// Spawns read loops so that requests and replies are always in flight.
+/// Spawns tasks that read in a loop, so that requests and replies are always in flight.
 fn keep_busy(client: &Client) {
     for _ in 0..20 {
         let client = client.clone();
@@ -129,7 +130,7 @@ fn child_main(spec: &str) {
     }
 }
 
-/// Runs a child process that acquires the lock and exits as `mode` specifies.
+/// Runs a child process that acquires the lock and then exits. `mode` selects how it exits.
 async fn run_child(server: SocketAddr, flavor: &str, mode: &str) {
     let spec = format!("{server} {flavor} {mode}");
     let binary = std::env::current_exe().expect("test binary path should be available");

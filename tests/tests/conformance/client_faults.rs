@@ -1,4 +1,4 @@
-//! Session fault scenarios (fs C1 to C20) that need a real server.
+//! Tests for the session failure scenarios (fs C1 to C20) that require a real server.
 //!
 //! Each test checks what the client reports after the fault.
 
@@ -36,8 +36,8 @@ async fn fs_c2_protected_create_does_not_duplicate_node_if_reply_is_lost() {
             .mode(CreateMode::EphemeralSequential);
         let other = fixture.client.clone();
         let next_request = async move {
-            // If the connection stays open, the client detects the missing reply when the next one
-            // arrives.
+            // If the connection stays open, the client detects the missing reply when the next
+            // reply arrives.
             let _ = other.exists("/").await;
         };
         let (created, ()) = tokio::join!(with_timeout(create.protected().send()), next_request);
@@ -66,8 +66,8 @@ async fn fs_c4_session_survives_rejection_by_lagging_server() {
             .into(),
     );
     let fixture = SessionFixture::on(server, Duration::from_secs(20)).await;
-    // Use a standalone server as the lagging one. A fresh ensemble may need two elections, and its
-    // zxid would then be higher than the client's.
+    // The lagging server must be standalone. A fresh ensemble may need two elections, and its zxid
+    // would then be higher than the client's.
     let kind = match Kind::from_env() {
         Kind::Ensemble | Kind::LeaderChurn => Kind::Embedded,
         standalone => standalone,
@@ -156,7 +156,7 @@ async fn fs_c9_watch_is_registered_at_most_once_if_reply_is_lost() {
         .unwrap();
     fixture.direct.set_data("/a", "1").await.unwrap();
     assert_eq!(with_timeout(watch).await.kind, EventKind::DataChanged);
-    // The earlier attempts must not leave an event that fires a new watch.
+    // The failed attempts must not leave behind a stale event that would trigger a new watch.
     let (_, mut next) = fixture.client.get_data("/a").watch().await.unwrap();
     fixture.client.sync("/a").await.unwrap();
     assert_eq!(poll_event(&mut next).await, None);
@@ -301,7 +301,7 @@ async fn fs_k3_delayed_reply_reduces_remaining_session_time() {
     );
 }
 
-/// The way in which the network fails during a one-second outage.
+/// The kind of network failure to simulate during a one-second outage.
 #[derive(Clone, Copy, Debug)]
 enum Interruption {
     /// Open connections are reset, and new ones are closed immediately.
@@ -312,7 +312,8 @@ enum Interruption {
     HalfOpen,
 }
 
-/// Covers both reads that were in flight and reads issued during the outage.
+/// Reads must succeed whether they were already in flight when the outage began or were issued
+/// during it.
 #[tokio::test]
 async fn fs_c1_reads_succeed_after_network_outage_with_default_settings() {
     const READS: usize = 100;
@@ -359,7 +360,8 @@ async fn fs_c1_reads_succeed_after_network_outage_with_default_settings() {
             let node = node.unwrap_or_else(|error| panic!("{interruption:?}: {error}"));
             assert_eq!(node.data, "0");
         }
-        // A write that was in flight has an unknown outcome. An unsent write waits, like the reads.
+        // If the write was in flight, its outcome is unknown. If it had not been sent yet, it waits
+        // for the network to recover and then succeeds.
         match written {
             Ok(_) => {}
             Err(error) => assert_eq!(

@@ -7,7 +7,8 @@ use zk_client::{Client, ClientBuilder, CreateMode, Error, ErrorKind, Outcome, Se
 
 /// The server's default `jute.maxbuffer`.
 const MAX_REQUEST_BYTES: usize = 0xf_ffff;
-/// Size of a setData request for `/a` without its data: header, path, data length and version.
+/// The size of a setData request for `/a`, excluding the payload. This covers the header, path,
+/// length prefix and version.
 const SET_DATA_OVERHEAD_BYTES: usize = 8 + 4 + 2 + 4 + 4;
 
 fn builder(target: &Target) -> ClientBuilder {

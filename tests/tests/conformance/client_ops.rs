@@ -1,4 +1,5 @@
-//! Checks that Apache ZooKeeper handles each client operation as the client's own tests assume.
+//! Runs every client operation against Apache ZooKeeper to verify the server behavior that the
+//! client's own tests assume.
 //!
 //! Each group of checks uses a separate root node.
 

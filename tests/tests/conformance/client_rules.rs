@@ -51,8 +51,8 @@ async fn or_set_data_writes_once_if_request_or_reply_is_lost() {
     }
 }
 
-/// Our request or its reply is lost, and another client writes before we retry. The retry may
-/// overwrite the other client's data only if our first attempt was not applied.
+/// Another client writes to the node between our first attempt and our retry. The retry may
+/// overwrite that write only if our first attempt was not applied.
 #[tokio::test]
 async fn or_set_data_retry_does_not_overwrite_later_write() {
     let fixture = fixture("others").await;
@@ -92,8 +92,8 @@ async fn or_set_data_retry_does_not_overwrite_later_write() {
     }
 }
 
-/// Under this much contention, a loop that reads the version and then writes conditionally would
-/// never succeed.
+/// `or_set_data` must complete even while other tasks write to the node constantly. A simple
+/// compare-and-set loop would never succeed under this much contention.
 #[tokio::test]
 async fn or_set_data_completes_under_write_contention() {
     let fixture = fixture("busy").await;

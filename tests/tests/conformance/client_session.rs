@@ -30,8 +30,9 @@ async fn fs_c1_outcome_is_correct_or_unknown_after_mid_frame_disconnect() {
         let result = fixture.client.set_data("/a", "1").send().await;
         fixture.proxy.heal();
         if result.is_err() {
-            // The server finishes the old connection's requests before it reattaches the session.
-            // Also complete one request, because only a reply resets the reconnect backoff.
+            // The server finishes processing the old connection's requests before it resumes the
+            // session. The `exists` call resets the reconnect backoff, which is only reset when a
+            // reply arrives.
             wait_connected(&fixture.client).await;
             fixture.client.exists("/").await.unwrap();
         }

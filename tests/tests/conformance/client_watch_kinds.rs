@@ -32,7 +32,7 @@ enum Watch {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
-    /// The child is created or deleted.
+    /// The child of the watched node is created or deleted.
     Child,
     ChildData,
     Data,
@@ -68,7 +68,7 @@ impl Watch {
 
 /// Returns the event that a watch of this kind should receive for `change`.
 ///
-/// `child_exists` is the state after the change.
+/// `child_exists` indicates whether the child node exists after the change.
 fn expected_event(
     kind: Kind,
     change: Change,

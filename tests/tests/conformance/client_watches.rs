@@ -1,6 +1,6 @@
 //! Tests that watches and credentials survive reconnects and server restarts.
 //!
-//! Tests that need many random schedules run in simulated time.
+//! Randomized tests that need many iterations use simulated time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -36,7 +36,7 @@ fn kind_and_path(event: &WatchedEvent) -> (EventKind, &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fs_c8_no_event_is_lost_if_connection_drops_while_restoring_watches() {
-    // More watches than fit in one setWatches request.
+    // Use enough watches to require several setWatches requests.
     const WATCHES: usize = 900;
     // Wire sizes of the connect response and of one setWatches reply.
     const HANDSHAKE_BYTES: usize = 41;
@@ -196,8 +196,8 @@ async fn credentials_are_resent_on_every_connection() {
 
 /// Rereads a node each time its watch fires, and panics on a duplicate event.
 ///
-/// An event counts as a duplicate if the next read shows no change. With `cancel_rng`, the watch is
-/// also dropped and set again after a random timeout.
+/// An event counts as a duplicate if the next read shows no change. If `cancel_rng` is set, the
+/// watch is also dropped and re-registered after a random timeout.
 async fn watch_node(
     client: Client,
     path: String,
@@ -221,8 +221,8 @@ async fn watch_node(
                 .expect("exists is retried forever");
             (stat.map(|stat| stat.mzxid), watch)
         };
-        // An absent node is exempt, because it may have been created and deleted between the two
-        // reads.
+        // Skip the check if the node does not exist, because it may have been created and deleted
+        // between the two reads.
         let is_fresh = zxid != last || zxid.is_none() || event.is_none();
         assert!(is_fresh, "{path}: duplicate event {event:?}");
         last = zxid;
@@ -267,7 +267,8 @@ async fn watch_tree(client: Client, root: &'static str, seen: Seen) {
 
 type Seen = Arc<Mutex<BTreeMap<(String, bool), Option<Zxid>>>>;
 
-/// Uses a small request limit so that restoring the watches takes many setWatches requests.
+/// This test lowers the request size limit so that the client needs many setWatches requests to
+/// restore its watches.
 #[tokio::test(start_paused = true)]
 async fn fs_c8_no_event_is_lost_or_duplicated_under_random_faults() {
     let seed = testkit::seed();

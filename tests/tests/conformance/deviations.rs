@@ -1,8 +1,9 @@
-//! One test for each known deviation that the differential test excludes.
+//! Tests for the known behavior differences that the differential test ignores.
 //!
-//! These are differences between Apache ZooKeeper 3.8.0 and 3.9, and between Apache ZooKeeper and
-//! `zk-server`. In each case, `zk-server` must either match 3.9 or behave as its own documentation
-//! describes. Apache ZooKeeper must still show the behavior that justified the exclusion.
+//! Some are differences between Apache ZooKeeper 3.8.0 and 3.9, and others are between Apache
+//! ZooKeeper and `zk-server`. Each difference has one test, which checks that `zk-server` either
+//! matches 3.9 or follows its own documentation. On Apache ZooKeeper, the test confirms that the
+//! difference still exists.
 
 use std::time::Duration;
 
@@ -292,8 +293,9 @@ fn check_watches_ignores_other_connections_since_3_9() {
     );
 }
 
-/// A create request with the container flag makes a container on every server. On 3.8.0 the flags
-/// also determine the node type for createContainer, so flags of 0 make a regular node.
+/// On every server, a create request with the container flag creates a container. On 3.8.0,
+/// createContainer also takes the node type from the flags, so it creates a regular node if the
+/// flags are 0.
 #[test]
 fn create_container_with_zero_flags_returns_stat_in_multi_since_3_9() {
     let mut fixture = Fixture::start();
@@ -371,8 +373,8 @@ fn malformed_write_consumes_zxid_only_on_3_8() {
     assert_eq!(zxids_used, i64::from(fixture.is_38()));
 }
 
-// The remaining tests send requests that can damage an Apache ZooKeeper server. A test runs against
-// Apache only if, on that version, the request affects nothing but its own connection.
+// The remaining tests send requests that can damage an Apache ZooKeeper server. Each test skips the
+// Apache versions on which its request would affect more than the sender's connection.
 
 #[test]
 fn delete_container_from_client_is_rejected() {

@@ -41,7 +41,8 @@ fn kazoo_test_script_passes() {
     );
 }
 
-/// kazoo's counter uses Curator's encoding when `support_curator` is set.
+/// kazoo's `Counter` can share a node with our atomic integer, because it uses Curator's encoding
+/// when `support_curator` is set.
 #[tokio::test]
 #[ignore = "needs kazoo"]
 async fn atomic_integer_interoperates_with_kazoo_counter() {
@@ -141,7 +142,8 @@ for _ in range(2):
         .await;
     };
     let release_reader = async {
-        // Otherwise the reader could reacquire the lock before the writer has queued.
+        // Resume the reader only after the writer is queued. Otherwise the reader could reacquire
+        // the lock first.
         wait_two_contenders("the writer is queued").await;
         reader.resume().await;
     };
@@ -161,8 +163,8 @@ for _ in range(2):
     reader.wait_exit().await;
 }
 
-/// kazoo's `Lock` and our mutex use different lock names by default, and each waits only for nodes
-/// with its own name. They would not exclude each other, so the mutex must report a conflict.
+/// By default, kazoo's `Lock` and our mutex name their nodes differently, so neither would wait for
+/// the other. The mutex must therefore report a conflict.
 #[tokio::test]
 #[ignore = "needs kazoo"]
 async fn default_mutex_reports_conflict_with_kazoo_lock() {

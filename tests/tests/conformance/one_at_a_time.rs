@@ -1,4 +1,4 @@
-//! Shared tests for the exclusive, FIFO recipes.
+//! Shared tests for recipes that grant exclusive access in FIFO order.
 //!
 //! They check ordering and mutual exclusion under cancellation, disconnects and session expiry.
 //! Guarantees that also apply to recipes with several holders are tested in `queueing`.
@@ -85,7 +85,8 @@ check! {
         selector: SelectorRecipe;
 }
 
-/// Also checks that each holder gets a higher fencing token than the previous one.
+/// Contenders must acquire the lock in FIFO order, and each one must get a higher fencing token
+/// than the previous holder.
 async fn contenders_acquire_in_fifo_order<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("fifo").await;
     let observer = fixture.client().await;
@@ -100,7 +101,7 @@ async fn contenders_acquire_in_fifo_order<R: ExclusiveRecipe>() {
     for client in &clients[1..] {
         waiting.push(spawn_contender::<R>(client, &fixture.path).await);
     }
-    // A second contender on the holder's session queues like any other.
+    // A second contender that shares the holder's session must also wait in the queue.
     waiting.push(spawn_contender::<R>(&clients[0], &fixture.path).await);
     let queue = synced_contender_sessions::<R>(&observer, &fixture.path).await;
     assert_eq!(queue.len(), 5);
@@ -263,8 +264,8 @@ async fn holder_and_waiters_fail_when_their_client_is_closed<R: ExclusiveRecipe 
     wait_clean::<R>(&fixture, &after).await;
 }
 
-/// Mixes `acquire`, `try_acquire` and `acquire_timeout` with cancellation, drops and explicit
-/// releases.
+/// Mutual exclusion must hold when tasks randomly call `acquire`, `try_acquire` and
+/// `acquire_timeout`, cancel those calls, and drop or release their guards.
 async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRecipe>() {
     let fixture = fixture::<R>("random").await;
     let observer = fixture.client().await;
@@ -327,8 +328,8 @@ async fn random_schedules_preserve_mutual_exclusion<R: ExclusiveRecipe + TimedRe
     wait_clean::<R>(&fixture, &observer).await;
 }
 
-/// CURATOR-206 (fs K3): the partitioned holder must use its local clock to detect that it has lost
-/// the lock, before another client acquires it.
+/// Regression test for CURATOR-206 (fs K3). A partitioned holder must notice that it has lost the
+/// lock before another client acquires it. The holder can only rely on its local clock for this.
 async fn curator_206_lock_is_lost_if_partition_outlasts_session_timeout<
     R: ExclusiveRecipe + TimedRecipe,
 >() {
@@ -409,8 +410,8 @@ async fn fs_k3_partitioned_holder_stops_work_before_next_holder_starts<
     }
 }
 
-/// CURATOR-604, CURATOR-498 (fs C3, R4): the waiter must acquire the lock only through a node owned
-/// by its new session.
+/// Regression test for CURATOR-604 and CURATOR-498 (fs C3, R4). After its session expires, a waiter
+/// must create a new node before it can acquire the lock.
 async fn curator_604_waiter_requeues_at_back_after_session_expiry<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("expired-waiter").await;
     let client = fixture.client().await;
@@ -492,7 +493,7 @@ async fn waiter_keeps_position_across_reconnects<R: ExclusiveRecipe>() {
         .unwrap();
 }
 
-/// Checks that a release does not cause a herd effect among the waiters (fs R7).
+/// Checks that releasing the lock does not wake all waiters at once (the herd effect, fs R7).
 pub(super) async fn fs_r7_each_release_wakes_one_of_200_waiters<R: TimedRecipe>() {
     for use_timeout in [false, true] {
         one_release_wakes_one::<R>(use_timeout).await;
@@ -559,8 +560,8 @@ async fn one_release_wakes_one<R: TimedRecipe>(use_timeout: bool) {
     wait_clean::<R>(&fixture, &observer).await;
 }
 
-/// CURATOR-527, CURATOR-641 (fs R7): the predecessor is in the getChildren reply, but is deleted
-/// before that reply arrives.
+/// Regression test for CURATOR-527 and CURATOR-641 (fs R7). A waiter must not hang if its
+/// predecessor is deleted while the getChildren reply is in flight.
 async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_set<
     R: ExclusiveRecipe,
 >() {
@@ -584,7 +585,7 @@ async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_s
             let recipe = recipe.clone();
             async move { recipe.acquire().await }
         });
-        eventually("the queue is listed", WAIT_TIMEOUT, async || {
+        eventually("the waiter lists the children", WAIT_TIMEOUT, async || {
             (lists() > before).then_some(())
         })
         .await;
@@ -603,7 +604,8 @@ async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_s
     wait_clean::<R>(&fixture, &holder).await;
 }
 
-/// CURATOR-376: tasks acquire and release concurrently through one recipe instance.
+/// Regression test for CURATOR-376. Mutual exclusion must hold when several tasks use the same
+/// recipe instance concurrently.
 async fn curator_376_shared_instance_is_exclusive_across_tasks<R: ExclusiveRecipe>() {
     let fixture = fixture::<R>("hammer").await;
     let client = fixture.client().await;

@@ -11,7 +11,8 @@ use testkit::wait::{WAIT_TIMEOUT, blocking, eventually};
 use tests::target::Target;
 use zk_proto::{ErrorCode, OpCode};
 
-/// Long enough to show that no reply is coming, but short enough to keep the tests fast.
+/// How long to wait before concluding that no reply is coming. Kept short so that the tests run
+/// quickly.
 const SHORT_WAIT: Duration = Duration::from_millis(300);
 
 fn exists(addr: std::net::SocketAddr, path: &'static str) -> bool {

@@ -1,4 +1,4 @@
-//! Shared tests for all recipes that queue contenders, whether exclusive or not.
+//! Shared tests for all queue-based lock and election recipes, both exclusive and non-exclusive.
 //!
 //! They check that cancellation, disconnects and session expiry never leak a node or leave a lock
 //! held by mistake. Guarantees of the exclusive recipes are tested in `one_at_a_time`.
@@ -142,8 +142,8 @@ async fn node_is_deleted_when_reentrant_guards_are_released_concurrently<R: Time
     }
 }
 
-/// A variant of CURATOR-678 that needs no network fault: a dropped guard's node must not make the
-/// next `try_acquire` fail.
+/// `try_acquire` must not fail just because the node of a dropped guard has not been deleted yet.
+/// This is a variant of CURATOR-678 that does not involve a network fault.
 async fn curator_678_try_acquire_succeeds_right_after_guard_is_dropped<R: TimedRecipe>() {
     let fixture = fixture::<R>("drop-try").await;
     let client = fixture.client().await;
@@ -204,7 +204,8 @@ async fn curator_161_repeated_use_leaks_no_watches<R: LockRecipe>() {
     .await;
 }
 
-/// Covers CURATOR-79 and CURATOR-205 (fs R6).
+/// Canceling `acquire` must never leak a node or watch. Regression test for CURATOR-79 and
+/// CURATOR-205 (fs R6).
 async fn curator_79_acquire_cancelled_at_any_await_point_leaks_nothing<R: LockRecipe>() {
     let fixture = fixture::<R>("cancel").await;
     let client = fixture.client().await;
@@ -294,7 +295,8 @@ async fn curator_79_acquire_cancelled_with_lost_replies_leaks_nothing<R: LockRec
     }
 }
 
-/// Disconnects once at each request type, both before and after the request reaches the server.
+/// Drops the connection once for each request type, both before and after the request reaches the
+/// server.
 async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>() {
     let fixture = fixture::<R>("each-request").await;
     let observer = fixture.client().await;
@@ -390,7 +392,8 @@ async fn fs_r4_lock_is_lost_on_expiry_and_can_be_reacquired_in_new_session<R: Ti
     wait_clean::<R>(&fixture, &other).await;
 }
 
-/// CURATOR-678 (fs R5, R9): an interrupted release must not return before the node is deleted.
+/// Regression test for CURATOR-678 (fs R5, R9). Even if the connection drops, `release` must not
+/// return until the node is deleted.
 async fn curator_678_release_is_retried_after_disconnect<R: LockRecipe>() {
     let fixture = fixture::<R>("release-cut").await;
     let observer = fixture.client().await;
@@ -410,8 +413,8 @@ async fn curator_678_release_is_retried_after_disconnect<R: LockRecipe>() {
     }
 }
 
-/// CURATOR-678: the next acquire on the same instance must not be stuck behind the dropped guard's
-/// node.
+/// Regression test for CURATOR-678. A guard that is dropped while the client is disconnected must
+/// not block the next `acquire` on the same recipe instance.
 async fn curator_678_guard_dropped_while_disconnected_is_cleaned_up<R: TimedRecipe>() {
     let fixture = fixture::<R>("drop-cut").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
@@ -440,7 +443,7 @@ async fn curator_678_guard_dropped_while_disconnected_is_cleaned_up<R: TimedReci
     }
 }
 
-/// Covers kazoo issues 732 and 760.
+/// Regression test for kazoo issues 732 and 760.
 async fn kazoo_732_try_acquire_cancelled_while_suspended_leaks_nothing<R: TimedRecipe>() {
     let fixture = fixture::<R>("try-suspended").await;
     let observer = fixture.client().await;
@@ -512,16 +515,16 @@ async fn fs_r1_fenced_write_by_former_holder_fails<R: LockRecipe>() {
     next.release().await.unwrap();
 }
 
-/// CURATOR-498 (fs C3): the create is applied but its reply is lost, and the client expires the
-/// session locally.
+/// Regression test for CURATOR-498 (fs C3). A recipe must not reuse a node from its previous
+/// session.
 ///
-/// The server still has the old session and its node. The recipe must not mistake that node for its
-/// own.
+/// The server applies the create request, but the reply is lost and the client expires the session
+/// locally. The old session and its node still exist on the server when the client reconnects.
 async fn curator_498_node_of_previous_session_is_not_adopted<R: LockRecipe>() {
     let fixture = fixture::<R>("last-session").await;
     let observer = fixture.client().await;
-    // The session timeout is long enough to inspect the old node after the client has expired the
-    // session, but before the server does.
+    // Use a longer session timeout. The test needs time to inspect the old node between the client
+    // expiring the session and the server expiring it.
     let (client, proxy) = fixture.proxied(SHORT_SESSION * 3).await;
     // Create the parents in advance, so that the contender's create is the first request.
     let before = with_timeout(R::on(&observer, &fixture.path).acquire())
@@ -551,8 +554,8 @@ async fn curator_498_node_of_previous_session_is_not_adopted<R: LockRecipe>() {
     wait_clean::<R>(&fixture, &observer).await;
 }
 
-/// CURATOR-724 (fs R20): the server may delete the empty container path at any point between two
-/// uses.
+/// Regression test for CURATOR-724 (fs R20). The server may delete the empty container node
+/// whenever the lock is not in use, so the recipe must be able to recreate it.
 async fn fs_r20_container_path_is_recreated_after_server_deletes_it<R: LockRecipe>() {
     let options = Options::default()
         .set("znode.container.checkIntervalMs", 10)
@@ -577,8 +580,8 @@ async fn fs_r20_container_path_is_recreated_after_server_deletes_it<R: LockRecip
     }
 }
 
-/// The client cannot know whether its delete was applied before the session expired, but `release`
-/// must not hang (fs R4).
+/// `release` must not hang if the session expires, even though the client cannot tell whether its
+/// delete was applied (fs R4).
 async fn fs_r4_release_reports_lost_lock_if_session_expires<R: TimedRecipe>() {
     let fixture = fixture::<R>("expired-release").await;
     let observer = fixture.client().await;

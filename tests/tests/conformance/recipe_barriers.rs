@@ -27,7 +27,7 @@ fn double_barrier(
     DistributedDoubleBarrier::new(client, &fixture.path, members).unwrap()
 }
 
-/// Enters the barrier with `members` concurrent members.
+/// Spawns `members` tasks that enter the barrier concurrently, and returns their guards.
 async fn enter(barrier: &DistributedDoubleBarrier, members: usize) -> Vec<DoubleBarrierGuard> {
     let mut entering = JoinSet::new();
     for _ in 0..members {
@@ -117,8 +117,8 @@ async fn enter_blocks_until_all_members_arrive() {
     fixture.wait_clean(&observer).await;
 }
 
-/// A member must enter because the `ready` node was created, not because it counted enough members.
-/// By the time the slow member lists the children, the other members are gone.
+/// The creation of the `ready` node must be enough to let a member enter. A slow member cannot rely
+/// on counting the children, because the other members may already have left.
 #[tokio::test]
 async fn fs_r21_slow_member_enters_after_others_have_left() {
     let fixture = fixture("late").await;
@@ -169,7 +169,8 @@ async fn fs_r13_members_can_leave_after_another_members_session_expires() {
     fixture.wait_clean(&client).await;
 }
 
-/// Simulates all members dying inside the barrier and leaving `ready` behind.
+/// Simulates a crash of all members while they are inside the barrier, which leaves a stale `ready`
+/// node behind.
 #[tokio::test]
 async fn stale_ready_node_does_not_open_barrier() {
     let fixture = fixture("stale").await;
@@ -221,8 +222,10 @@ async fn late_member_keeps_barrier_open() {
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-318: members must agree on whether the barrier opened. One member times out, but the
-/// other member counts it before its delete request reaches the server.
+/// Regression test for CURATOR-318. Members must agree on whether the barrier opened.
+///
+/// Member A times out and tries to delete its node. Before the delete reaches the server, member B
+/// counts that node and opens the barrier. A must then enter as well.
 #[tokio::test]
 async fn curator_318_timed_out_member_enters_if_it_was_already_counted() {
     let fixture = fixture("agree").await;
@@ -249,8 +252,8 @@ async fn curator_318_timed_out_member_enters_if_it_was_already_counted() {
         )
         .await;
         proxy.stall(Direction::ToServer, true);
-        // A member that times out removes its watch and then deletes its node. If that began before
-        // the stall, the race was missed, so try again.
+        // A member that times out removes its watch and then deletes its node. If it did so before
+        // the proxy stalled, this attempt missed the race, so try again.
         if requests(OpCode::REMOVE_WATCHES) > before[1] {
             proxy.stall(Direction::ToServer, false);
             assert!(
@@ -337,7 +340,7 @@ async fn curator_80_enter_cancelled_at_any_await_point_leaks_nothing() {
         assert!(!matches!(entered, Ok(Some(_))));
         fixture.wait_clean(&client).await;
     }
-    // With another member waiting, a cancelled `enter` must also remove its node.
+    // With another member waiting, a canceled `enter` must also remove its node.
     let waiter_name = "870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11";
     let node = client.create(format!("{}/{waiter_name}", fixture.path), "");
     node.mode(CreateMode::Ephemeral)

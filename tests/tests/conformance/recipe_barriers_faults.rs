@@ -44,12 +44,13 @@ async fn fs_r3_barrier_can_be_set_and_removed_when_replies_are_lost() {
         assert_eq!(
             proxy.accepted(),
             connections + 2,
-            "{fate:?}: expected a disconnect at both requests"
+            "{fate:?}: expected both requests to trigger a disconnect"
         );
     }
 }
 
-/// Also covers the session expiring during the disconnect (fs R16, R17).
+/// A waiter must notice that the barrier was removed while it was disconnected, even if its session
+/// expired in the meantime (fs R16, R17).
 #[tokio::test]
 async fn fs_r16_waiter_proceeds_if_barrier_was_removed_while_disconnected() {
     let fixture = fixture("removed").await;
@@ -81,7 +82,8 @@ async fn fs_r16_waiter_proceeds_if_barrier_was_removed_while_disconnected() {
     fixture.wait_clean(&other).await;
 }
 
-/// Disconnects once at each request type, both before and after the server applies it (fs R3, R5).
+/// Drops the connection once for each request type, both before and after the server applies the
+/// request (fs R3, R5).
 #[tokio::test]
 async fn fs_r3_enter_and_leave_survive_lost_replies() {
     let fixture = fixture("members").await;
@@ -174,7 +176,8 @@ async fn github_1290_reconnect_does_not_open_barrier() {
     fixture.wait_clean(&other).await;
 }
 
-/// CURATOR-233, CURATOR-536: a waiting member must block on a watch instead of busy-looping.
+/// Regression test for CURATOR-233 and CURATOR-536. A waiting member must block on a watch instead
+/// of busy-looping.
 #[tokio::test]
 async fn curator_233_waiting_member_does_not_poll() {
     let fixture = fixture("idle").await;

@@ -1,8 +1,8 @@
 //! Cancellation tests for elections, persistent nodes, groups and barriers.
 //!
-//! Each async function is dropped at each of its await points, and must leave behind only what its
-//! documentation allows. Recipes that queue contenders, including `LeaderSelector::run`, are
-//! covered in `queueing`.
+//! The tests cancel each async function at every await point, and check that it has no side effects
+//! beyond the documented ones. Queue-based recipes, including `LeaderSelector::run`, are covered in
+//! `queueing`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,16 +15,18 @@ use zk_recipes::{
     LeaderSelector, PersistentNode, PersistentTtlNode,
 };
 
-/// Long enough for any call that does not wait for other clients.
+/// How long to wait before assuming that a call is blocked waiting for another client.
 const SHORT_WAIT: Duration = Duration::from_millis(50);
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("cancel-{test}")).await
 }
 
-/// Cancels a call at each successive drop point, until it completes or blocks before reaching one.
+/// Tests cancellation of a call at every await point.
 ///
-/// `round` makes one call, drops it at the given point, and returns the result of [`cancel_at`].
+/// Invokes `round` with successively later [`DropPoint`]s, and stops once the call completes or
+/// blocks before it can be canceled. `round` must run the call with [`cancel_at`] and return the
+/// result.
 async fn sweep(mut round: impl AsyncFnMut(DropPoint) -> bool) {
     for polls in 0.. {
         let after = round(DropPoint::AfterPoll(polls)).await;
@@ -36,7 +38,8 @@ async fn sweep(mut round: impl AsyncFnMut(DropPoint) -> bool) {
     }
 }
 
-/// Drops `call` at `point`. Returns `false` if the call completed or blocked before reaching it.
+/// Polls `call` until it reaches `point`, and then drops it. Returns `false` if the call completed
+/// or blocked first.
 async fn cancel_at<F: Future>(call: F, point: DropPoint) -> bool {
     matches!(
         tokio::time::timeout(SHORT_WAIT, drop_at(call, point)).await,
@@ -44,7 +47,7 @@ async fn cancel_at<F: Future>(call: F, point: DropPoint) -> bool {
     )
 }
 
-/// Runs `sweep` on each of the given read-only calls.
+/// Cancels each of the given read-only calls at every await point, using `sweep`.
 macro_rules! sweep_queries {
     ($($call:expr),* $(,)?) => {
         $(sweep(async |point| cancel_at($call, point).await).await;)*
@@ -81,8 +84,7 @@ async fn cancelled_queries_leak_no_watches() {
     with_timeout(barrier.set()).await.unwrap();
     // Take a baseline once the long-lived recipes have set their watches.
     let watches = wait_stable("watches", async || {
-        // Wait for a round trip between samples, so that the count does not look stable merely
-        // because a reply is slow.
+        // Do a round trip between samples. Otherwise a slow reply could make the count look stable.
         client.sync("/").await.unwrap();
         fixture.watches().await
     })
@@ -108,7 +110,7 @@ async fn cancelled_queries_leak_no_watches() {
         barrier.wait_timeout(WAIT_TIMEOUT),
     ];
     wait_watch_count(&fixture, watches).await;
-    // The latch keeps its queue position after `leadership` is cancelled.
+    // The latch keeps its queue position after `leadership` is canceled.
     assert_eq!(follower.position().await.unwrap(), Some(1));
     with_timeout(leader.close()).await.unwrap();
     drop(with_timeout(follower.leadership()).await.unwrap());
@@ -202,7 +204,7 @@ async fn set_data_takes_effect_even_if_cancelled() {
     .await;
 }
 
-/// A cancelled `set` or `remove` has an unknown outcome, but the next call must still work.
+/// A canceled `set` or `remove` has an unknown outcome, but the next call must still work.
 #[tokio::test]
 async fn barrier_is_usable_after_cancelled_set_or_remove() {
     let fixture = fixture("barrier").await;
@@ -225,7 +227,7 @@ async fn barrier_is_usable_after_cancelled_set_or_remove() {
     fixture.wait_clean(&client).await;
 }
 
-/// Cancelling either `enter` or `leave` removes the member from the barrier.
+/// Canceling either `enter` or `leave` removes the member from the barrier.
 #[tokio::test]
 async fn cancelled_double_barrier_member_does_not_block_others() {
     let fixture = fixture("double").await;

@@ -1,4 +1,4 @@
-//! Tests that no item, result or error is lost when calls are cancelled or run concurrently.
+//! Tests that no item, result or error is lost when calls are canceled or run concurrently.
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use zk_recipes::{
 use super::recipe_queue::{drain, next_delivery};
 
 const SHORT_WAIT: Duration = Duration::from_millis(100);
-/// An id that makes a put fail, because it is not valid in a path.
+/// An item id that is not valid in a path, so any `put` that uses it fails.
 const BAD_ID: &str = "no\0name";
 
 async fn fixture(test: &str) -> RecipeFixture {
@@ -102,7 +102,7 @@ async fn put_error_is_reported_by_flush_on_every_clone() {
     let (first, second) = tokio::join!(with_timeout(one.flush()), with_timeout(one.flush()));
     assert!(first.is_err() && second.is_err());
 
-    // A new clone reports a failure only if no handle has reported it yet.
+    // A newly cloned handle reports an error only if no other handle has already reported it.
     with_timeout(two.clone().flush()).await.unwrap();
     let mut errors = client.background_errors();
     one.put("1", BAD_ID).in_background().await.unwrap();
@@ -241,7 +241,7 @@ async fn item_is_returned_by_later_call_if_take_is_cancelled() {
     );
     assert_eq!(with_timeout(queue.take_cancelled()).await.unwrap(), None);
 
-    // A clone that is already waiting in `take` receives the item that the cancelled call removed.
+    // A clone that is already waiting in `take` receives the item that the canceled call removed.
     let mut cancelled = Box::pin(queue.take());
     cancel_at_multi(&proxy, cancelled.as_mut()).await;
     proxy.heal();

@@ -1,6 +1,7 @@
-//! Tests for recipes that are used on the same path but cannot exclude each other.
+//! Tests for incompatible recipes that are used on the same path.
 //!
-//! The recipe that arrives second fails with `RecipeConflict`, and the first one is unaffected.
+//! Such recipes cannot provide mutual exclusion with each other. The one that arrives second fails
+//! with `RecipeConflict`, and the first one is unaffected.
 
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
@@ -11,8 +12,8 @@ use zk_recipes::{
     LeaderLatch, LeaderSelector,
 };
 
-/// The markers that Curator and kazoo put in node names, each paired with the recipe's description
-/// in error messages.
+/// Pairs of a node name marker used by Curator or kazoo, and the recipe description expected in the
+/// error message.
 const RECIPE_MARKERS: [(&str, &str); 6] = [
     ("lock-", "a mutex"),
     ("latch-", "a leader latch"),
@@ -22,7 +23,7 @@ const RECIPE_MARKERS: [(&str, &str); 6] = [
     ("__rlock__", "a kazoo lock"),
 ];
 
-/// Creates a contender node as another recipe would.
+/// Creates a contender node that appears to belong to a different recipe.
 async fn create_foreign_contender(client: &Client, path: &str, marker: &str) -> ZPathBuf {
     let create = client.create(
         format!("{path}/5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7{marker}"),
@@ -103,8 +104,8 @@ async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
     assert!(held.is_held() && lease.is_held());
 }
 
-/// Lease nodes are grandchildren of the lock path, so the mutex cannot detect them from its usual
-/// child listing alone.
+/// The mutex must detect a semaphore that uses the same path. Listing the children is not enough
+/// for this, because lease nodes are grandchildren of the lock path.
 #[tokio::test]
 async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
     let fixture = RecipeFixture::new("leases-there").await;

@@ -12,8 +12,8 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("cache-{test}")).await
 }
 
-/// Returns two proxied clients. The first sees the server unchanged, and the second sees an
-/// emulated pre-3.6 server.
+/// Returns two clients, each with its own proxy. The first proxy forwards traffic unchanged, and
+/// the second emulates a pre-3.6 server.
 async fn new_and_legacy_clients(fixture: &RecipeFixture) -> [(Client, Proxy); 2] {
     let new = fixture.proxied(LONG_SESSION).await;
     let proxy = fixture.server.proxy().await;
@@ -22,7 +22,8 @@ async fn new_and_legacy_clients(fixture: &RecipeFixture) -> [(Client, Proxy); 2]
     [new, (legacy, proxy)]
 }
 
-/// CURATOR-388: the root may be missing at first, and may be deleted and recreated.
+/// Regression test for CURATOR-388. The cache must keep working if its root node does not exist
+/// yet, or is deleted and recreated.
 #[tokio::test]
 async fn curator_388_cache_tracks_server_and_reports_each_change() {
     let fixture = fixture("life").await;
@@ -80,7 +81,8 @@ async fn curator_388_cache_tracks_server_and_reports_each_change() {
     }
 }
 
-/// Covers the equivalents of Curator's `NodeCache` and `PathChildrenCache`, in a namespace.
+/// Tests the configurations that correspond to Curator's `NodeCache` and `PathChildrenCache`, using
+/// a namespaced client.
 #[tokio::test]
 async fn cache_honors_max_depth_and_without_data_options() {
     let fixture = fixture("depth").await;
@@ -178,7 +180,8 @@ async fn unreadable_nodes_are_omitted() {
     writer.delete(root).with_children().await.unwrap();
 }
 
-/// The cache batches its reads. Each node fits within the reply limit, but a full batch does not.
+/// The cache batches its reads. It must still load when a full batch exceeds the reply size limit,
+/// as long as each individual node fits.
 #[tokio::test]
 async fn cache_loads_all_nodes_with_small_reply_limit() {
     const NODE_BYTES: usize = 60_000;
@@ -205,7 +208,7 @@ async fn cache_loads_all_nodes_with_small_reply_limit() {
     assert_eq!(with_timeout(group.members()).await.unwrap().len(), 30);
 }
 
-/// CURATOR-690: a node may have more than 65,535 children.
+/// Regression test for CURATOR-690. The cache must handle a node with more than 65,535 children.
 #[tokio::test]
 #[ignore = "slow: 70,000 nodes"]
 async fn curator_690_cache_loads_70000_children_in_batches() {
@@ -274,7 +277,7 @@ async fn slow_reader_receives_coalesced_changes() {
     fixture.wait_clean(&writer).await;
 }
 
-/// CURATOR-476: a stopped cache must also leave no watches behind.
+/// Regression test for CURATOR-476. Also checks that a stopped cache leaves no watches behind.
 #[tokio::test]
 async fn curator_476_cache_stops_when_last_handle_is_dropped_or_client_closes() {
     let fixture = fixture("end").await;
@@ -314,9 +317,10 @@ async fn curator_476_cache_stops_when_last_handle_is_dropped_or_client_closes() 
     fixture.wait_clean(&writer).await;
 }
 
-/// Apache ZooKeeper rejects an unknown opcode before it replies to earlier pipelined requests, and
-/// then closes the connection. Each cache must still see that its addWatch was rejected, even while
-/// a write is in flight.
+/// Every cache must detect that addWatch is unsupported, even while a write is in flight.
+///
+/// When Apache ZooKeeper receives an unknown opcode, it sends the error ahead of the replies to
+/// earlier pipelined requests, and then closes the connection.
 #[tokio::test]
 async fn all_caches_on_busy_client_fall_back_to_oneshot_watches() {
     let fixture = fixture("fallback").await;

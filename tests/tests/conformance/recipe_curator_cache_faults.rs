@@ -20,8 +20,8 @@ async fn proxied_client(fixture: &RecipeFixture, is_pre_3_6: bool) -> (Client, P
     (proxy.client(LONG_SESSION).await, proxy)
 }
 
-/// CURATOR-391: comparing versions and child counts is not enough to detect changes, because a node
-/// that was deleted and recreated can have the same values as before.
+/// Regression test for CURATOR-391. The cache must detect that a node was deleted and recreated,
+/// even if its version and child count are the same as before.
 #[tokio::test]
 async fn fs_r16_cache_reports_exactly_the_missed_changes_after_reconnect() {
     let fixture = fixture("gap").await;
@@ -114,8 +114,8 @@ async fn curator_328_cache_starts_while_disconnected() {
     writer.delete(&fixture.path).await.unwrap();
 }
 
-/// Mixes random writes with disconnects and session kills. Both the cache and a replay of its
-/// change stream must match the server.
+/// Performs random writes while dropping connections and expiring sessions. The cache must converge
+/// to the server's state, and so must a copy rebuilt from the change stream.
 #[tokio::test]
 async fn fs_r16_cache_converges_after_random_faults() {
     let seed = testkit::seed();

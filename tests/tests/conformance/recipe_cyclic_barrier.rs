@@ -1,5 +1,5 @@
-//! Tests that the members of a `CyclicBarrier` pass each generation together, even when a session
-//! expires, a wait is cancelled or a reply is lost.
+//! Tests that the members of a `CyclicBarrier` advance from one generation to the next together,
+//! even when a session expires, a wait is canceled or a reply is lost.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ fn spawn_wait(
     })
 }
 
-/// Returns the number of members that have arrived in the current generation.
+/// Returns the number of members that have reached the barrier in the current generation.
 async fn arrival_count(barrier: &CyclicBarrier) -> usize {
     let participants = barrier.participants().await.unwrap();
     participants
@@ -54,8 +54,8 @@ async fn wait_arrivals(barrier: &CyclicBarrier, count: usize) {
     .await;
 }
 
-/// Waits until no members or watches remain. The two container nodes are left for the server to
-/// delete.
+/// Waits until no members or watches remain. Ignores the two container nodes, which the server
+/// deletes later.
 async fn wait_empty(fixture: &RecipeFixture, client: &Client) {
     eventually("no members or watches remain", WAIT_TIMEOUT, async || {
         let members = client.get_children(format!("{}/members", fixture.path));
@@ -129,7 +129,7 @@ async fn members_advance_through_generations_in_lockstep() {
     wait_empty(&fixture, &client).await;
 }
 
-/// Every member except the last to arrive needs one write and two reads.
+/// In each generation, a member sends one write and two reads, unless it is the last to arrive.
 #[tokio::test]
 async fn waiting_member_sends_three_requests_per_generation() {
     let fixture = fixture("cost").await;
@@ -202,8 +202,9 @@ async fn member_is_replaced_after_its_session_expires() {
     wait_empty(&fixture, &client).await;
 }
 
-/// Both waiting members and later arrivals get `BarrierBroken`. The next generation starts once a
-/// replacement joins.
+/// When the barrier breaks, `wait` must fail with `BarrierBroken` for members that are already
+/// waiting and for those that arrive later. The next generation starts once a replacement member
+/// joins.
 #[tokio::test]
 async fn all_members_fail_if_one_is_lost_and_break_on_loss_is_set() {
     let fixture = fixture("broken").await;
@@ -282,7 +283,8 @@ async fn invalid_or_mismatched_config_is_rejected() {
     );
 }
 
-/// If `wait` did not fail, the member would wait forever for the next generation.
+/// `wait` must fail if the barrier node's data has been overwritten. Otherwise the member would
+/// wait forever for the next generation.
 #[tokio::test]
 async fn wait_fails_when_barrier_node_is_overwritten() {
     let fixture = fixture("overwritten").await;
@@ -363,9 +365,9 @@ async fn join_and_wait_are_rolled_back_when_cancelled() {
     wait_empty(&fixture, &client).await;
 }
 
-/// A member cancels its wait, but the generation completes before the member can withdraw its
-/// arrival. The member's next `wait` must return that generation immediately, or the member would
-/// fall behind.
+/// A member cancels `wait`, but the barrier opens before the cancellation reaches the server. The
+/// member's next `wait` must immediately return the generation that it missed, so that it stays in
+/// step with the others.
 #[tokio::test]
 async fn wait_after_cancellation_returns_missed_generation() {
     let fixture = fixture("behind").await;
@@ -400,8 +402,8 @@ async fn wait_after_cancellation_returns_missed_generation() {
     with_timeout(waiting).await.unwrap().1.unwrap();
 }
 
-/// Drops the connection at each request that the last member to arrive sends, both before and after
-/// the server receives the request.
+/// Drops the connection at each request sent by the last arriving member. Each request is tested
+/// twice: once before it reaches the server, and once after.
 #[tokio::test]
 async fn barrier_survives_connection_loss_at_each_request() {
     let fixture = fixture("lost").await;

@@ -24,7 +24,8 @@ fn discovery(fixture: &RecipeFixture, client: &Client) -> ServiceDiscovery<Strin
     discovery.with_payload()
 }
 
-/// Builds an instance with a fixed registration time, so that equal ids give equal instances.
+/// Builds a service instance with a fixed registration time, so that instances with the same id
+/// compare equal.
 fn instance(id: &str) -> Instance {
     let instance = ServiceInstance::builder("web").id(id).address("10.0.0.7");
     let instance = instance.port(8080).payload("first".to_owned());
@@ -186,7 +187,7 @@ async fn check_takeover(
     with_timeout(first.unregister()).await.unwrap();
 }
 
-/// A restarted process takes over the node of the previous process and writes identical data.
+/// Simulates a restarted process that takes over its old node and writes the same data.
 #[tokio::test]
 async fn no_change_is_reported_if_instance_reregisters_with_same_data() {
     let fixture = fixture("same").await;
@@ -205,7 +206,8 @@ async fn no_change_is_reported_if_instance_reregisters_with_same_data() {
     assert!(change.changed.is_empty() && change.removed.is_empty());
 }
 
-/// Covers empty, malformed and unreadable nodes, and payloads of the wrong type.
+/// Lookups must still return the valid instances when other nodes are empty, malformed or
+/// unreadable, or have a payload of the wrong type.
 #[tokio::test]
 async fn curator_574_invalid_nodes_do_not_hide_valid_instances() {
     let fixture = fixture("invalid-nodes").await;
@@ -310,7 +312,7 @@ async fn invalid_registrations_are_rejected() {
     assert_eq!(found.unwrap().id, "eve");
 }
 
-/// Curator uses the same default address.
+/// An instance without an address is registered with the local host's address, as in Curator.
 #[tokio::test]
 async fn address_defaults_to_local_host() {
     let fixture = fixture("address").await;

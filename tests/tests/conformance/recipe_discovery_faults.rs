@@ -1,4 +1,4 @@
-//! Fault tests for `ServiceDiscovery`: lost connections, replies and sessions must not cause
+//! Fault tests for `ServiceDiscovery`. Disconnects, lost replies and session expiry must not cause
 //! spurious changes.
 
 use std::time::SystemTime;
@@ -135,7 +135,7 @@ async fn curator_175_registration_started_while_disconnected_completes_after_rec
     assert!(synced_stat(&observer, ada.path()).await.is_some());
 }
 
-/// Also covers CURATOR-617.
+/// Regression test for CURATOR-164 and CURATOR-617.
 #[tokio::test]
 async fn curator_164_instance_stays_unregistered_after_connection_loss() {
     let fixture = fixture("unregister").await;
@@ -199,7 +199,8 @@ async fn fs_r16_disconnected_provider_serves_cached_instances() {
     assert!(web.instance().await.unwrap_err().is_closed());
 }
 
-/// Also covers CURATOR-453. The initial load races with registrations, updates and removals.
+/// Regression test for CURATOR-452 and CURATOR-453. Instances are registered, updated and removed
+/// while the cache performs its initial load.
 #[tokio::test]
 async fn curator_452_cache_loads_correctly_while_instances_change() {
     let fixture = fixture("race").await;

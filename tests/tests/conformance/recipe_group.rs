@@ -26,8 +26,8 @@ async fn next_change(changes: &mut GroupChanges) -> GroupChange {
     with_timeout(changes.next()).await.unwrap().unwrap()
 }
 
-/// Applies changes to `known` until its ids equal `expected`, checking that each change is
-/// consistent with the previous state.
+/// Applies changes from the stream to `known` until it contains exactly the `expected` ids. Asserts
+/// that each change is consistent with the previous state.
 async fn replay_until(
     changes: &mut GroupChanges,
     known: &mut BTreeMap<String, Member>,
@@ -158,8 +158,8 @@ async fn curator_320_member_survives_reconnect_and_rejoins_after_expiry() {
     while next_change(&mut changes).await.members != [rejoined.clone()] {}
 }
 
-/// Two members use the same id, and the second takes over the node. The first member must not take
-/// the node back when it rechecks the node after a reconnect.
+/// Two members use the same id, and the second one takes over the node. The first member must not
+/// reclaim the node after it reconnects.
 #[tokio::test]
 async fn member_does_not_reclaim_its_id_after_takeover() {
     let fixture = fixture("one-id").await;
@@ -205,7 +205,8 @@ async fn new_member_sees_all_members_on_first_read() {
     assert_eq!(first.members, members);
 }
 
-/// Servers before 3.9 drop the group's watch when another watch on the same path fires.
+/// The group must keep reporting changes when another watch on the same path fires. Servers before
+/// 3.9 remove the group's watch when that happens.
 #[tokio::test]
 async fn change_stream_is_unaffected_by_other_watches_on_group_path() {
     let fixture = fixture("watches").await;
@@ -222,7 +223,7 @@ async fn change_stream_is_unaffected_by_other_watches_on_group_path() {
     let _ada = join(&fixture, &client, "ada").await;
     replay_until(&mut changes, &mut known, &["ada"]).await;
     with_timeout(children).await;
-    // Cancelling a watch must not affect the group either.
+    // Canceling a watch must not affect the group either.
     drop(observer.exists(&fixture.path).watch().await.unwrap());
     let _bob = join(&fixture, &client, "bob").await;
     replay_until(&mut changes, &mut known, &["ada", "bob"]).await;
@@ -236,7 +237,7 @@ async fn fs_r16_changes_missed_while_disconnected_are_reported() {
     let mut changes = Group::new(&observer, &fixture.path).unwrap().changes();
     let mut known = BTreeMap::new();
     let mut members = Vec::new();
-    // More members than fit in one batched read.
+    // Add enough members to require more than one batched read.
     let names: Vec<_> = (0..70).map(|n| format!("{n:02}")).collect();
     for name in &names {
         members.push(join(&fixture, &client, name).await);
@@ -259,7 +260,7 @@ async fn fs_r16_changes_missed_while_disconnected_are_reported() {
     replay_until(&mut changes, &mut known, &all[1..]).await;
 }
 
-/// The cost of a change must not grow with the size of the group.
+/// The number of requests needed to process a change must not grow with the size of the group.
 #[tokio::test]
 async fn fs_r15_group_rereads_only_the_member_that_changed() {
     let fixture = fixture("large").await;

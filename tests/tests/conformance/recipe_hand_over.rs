@@ -11,8 +11,8 @@ use zk_recipes::{
     LeaderState, LossReason, Participant,
 };
 
-/// Starts one latch per id, in order and each on a separate client. Waits until the first latch is
-/// the leader.
+/// Starts a latch for each id, in order, and waits until the first one is the leader. Each latch
+/// uses its own client.
 async fn start_latches<const N: usize>(
     fixture: &RecipeFixture,
     ids: [&str; N],
@@ -49,8 +49,8 @@ async fn wait_participants(latch: &LeaderLatch, expected: &[&str]) {
     .await;
 }
 
-/// Closes each latch once it becomes leader, in whatever order that happens. Checks that every
-/// latch becomes leader and that fencing tokens increase.
+/// Asserts that every latch eventually becomes leader and that the fencing tokens increase. Each
+/// leader is closed so that another latch can take over. The order does not matter.
 async fn assert_all_lead(latches: impl IntoIterator<Item = LeaderLatch>, mut last: FencingToken) {
     let mut latches: Vec<_> = latches.into_iter().collect();
     while !latches.is_empty() {
@@ -263,8 +263,8 @@ async fn rejected_hand_over_leaves_queue_unchanged() {
     drop(with_timeout(third.leadership()).await.unwrap());
 }
 
-/// Skipping a waiter deletes its node. A mutex that shares a path with selectors may be configured
-/// to fail when it loses its node, so it must not be skipped.
+/// A hand-over must not skip a mutex that is waiting on the same path. Skipping a waiter deletes
+/// its node, and the mutex may be configured to fail when that happens.
 #[tokio::test]
 async fn set_successor_fails_if_it_would_skip_a_waiting_mutex() {
     let fixture = RecipeFixture::new("hand-over-mutex").await;
@@ -296,7 +296,7 @@ async fn set_successor_fails_if_it_would_skip_a_waiting_mutex() {
     fixture.wait_clean(&client).await;
 }
 
-/// The outcome must be the same whichever request or reply is lost.
+/// A hand-over must succeed no matter which of its requests or replies is lost.
 #[tokio::test]
 async fn hand_over_survives_connection_loss() {
     for op in [OpCode::GET_CHILDREN2, OpCode::GET_DATA, OpCode::MULTI] {
@@ -323,8 +323,9 @@ async fn hand_over_survives_connection_loss() {
     }
 }
 
-/// Kills each participant's session in turn, after the successor is next in line but before the old
-/// leader releases its guard.
+/// Expires one participant's session in the middle of a hand-over, and repeats the test for each
+/// participant. At that point the successor is next in line, but the old leader still holds its
+/// guard.
 #[tokio::test]
 async fn session_expiry_during_hand_over_does_not_block_election() {
     for victim in 0..4 {

@@ -1,4 +1,4 @@
-//! Tests for `LeaderLatch`: successive terms and the state changes that participants see.
+//! Tests for `LeaderLatch`, covering leadership changes and the states that participants observe.
 //!
 //! Behavior shared with locks is tested in `queueing` and `one_at_a_time`.
 
@@ -182,8 +182,8 @@ async fn latch_state_reports_why_leadership_was_lost() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// After session expiry, the latch must become leader only through a node created by its new
-/// session, and must never have more than one node. Also covers CURATOR-644 and CURATOR-652.
+/// After its session expires, the latch must create a new node before it can become leader again.
+/// It must never have more than one node. Also covers CURATOR-644 and CURATOR-652.
 #[tokio::test]
 async fn curator_696_new_session_starts_new_term() {
     let fixture = RecipeFixture::new("leader-session").await;
@@ -209,7 +209,7 @@ async fn curator_696_new_session_starts_new_term() {
     assert_eq!(fixture.children(&client).await.len(), 1);
 }
 
-/// Also covers CURATOR-620. Reconnects must not create nodes or change the fencing token.
+/// Reconnecting must not create new nodes or change the fencing token. Also covers CURATOR-620.
 #[tokio::test]
 async fn curator_504_term_and_queue_position_survive_repeated_reconnects() {
     let fixture = RecipeFixture::new("leader-flapping").await;
@@ -261,7 +261,7 @@ async fn curator_460_partitioned_leader_steps_down_before_successor_leads() {
     assert!(next.is_held());
 }
 
-/// The election path is deleted while the latch is disconnected.
+/// The latch must recreate the election path if it was deleted while the client was disconnected.
 #[tokio::test]
 async fn curator_724_deleted_election_path_is_recreated() {
     let fixture = RecipeFixture::new("leader-path").await;
@@ -301,7 +301,8 @@ async fn latch_fails_with_recipe_conflict_if_path_is_used_by_lock() {
     fixture.wait_clean(&client).await;
 }
 
-/// Every acquire lists the children anyway, and that listing reveals the latch's node.
+/// A lock needs no extra request to detect a latch on the same path, because `acquire` already
+/// lists the children.
 #[tokio::test]
 async fn lock_detects_conflicting_latch_without_extra_request() {
     let fixture = RecipeFixture::new("leader-then-lock").await;
@@ -340,8 +341,8 @@ async fn lock_detects_conflicting_latch_without_extra_request() {
     assert_eq!(count(OpCode::GET_CHILDREN2), 1, "{sent:?}");
 }
 
-/// A waiting Curator latch has a one-shot watch on its predecessor's node. A revocation request
-/// written to that node would consume the watch.
+/// A revocation request must not be written to a latch node. A waiting Curator latch has a one-shot
+/// watch on its predecessor's node, and the write would consume that watch.
 #[tokio::test]
 async fn revoke_does_not_write_to_latch_node() {
     let fixture = RecipeFixture::new("leader-revoke").await;

@@ -1,5 +1,5 @@
-//! Fault tests for leader election: leaders that close mid-request, and selectors and observers
-//! that lose their connection or session.
+//! Fault tests for leader election. They cover closing a latch while a request is in flight, and
+//! connection or session loss in selectors and observers.
 //!
 //! Behavior shared with locks is tested in `queueing` and `one_at_a_time`.
 
@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use zk_client::{Client, OpCode};
 use zk_recipes::{GuardWatcher, LeaderLatch, LeaderObserver, LeaderSelector, LeaderState};
 
-/// Long enough for a test to act while a request is in flight.
+/// How long the proxy delays replies, so that a test can act while a request is in flight.
 const REPLY_DELAY: Duration = Duration::from_millis(20);
 
 async fn fixture(test: &str) -> RecipeFixture {
@@ -41,7 +41,7 @@ fn request_count(proxy: &Proxy) -> usize {
 }
 
 async fn wait_listing(proxy: &Proxy, count_before: usize) {
-    eventually("the queue is listed", WAIT_TIMEOUT, async || {
+    eventually("a getChildren request is sent", WAIT_TIMEOUT, async || {
         (listing_count(proxy) > count_before).then_some(())
     })
     .await;
@@ -53,16 +53,16 @@ fn listing_count(proxy: &Proxy) -> usize {
     listings.count()
 }
 
-/// The latch is closed while creating its node, while reading the queue, and at every step in
-/// between. Also covers CURATOR-18.
+/// Closes the latch at each step of joining the election, from creating its node to listing the
+/// children. Also covers CURATOR-18.
 #[tokio::test]
 async fn curator_3_latch_closed_at_any_point_leaks_nothing() {
     let fixture = fixture("closed").await;
     let watcher = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     proxy.delay(Direction::ToClient, REPLY_DELAY);
-    // Test dropping after closing, because a dropped latch's node may appear briefly during the
-    // next case.
+    // Run the drop cases last. A dropped latch's node may still appear briefly during the next
+    // case, which would break the checks after `close`.
     for (dropped, has_leader) in [(false, false), (false, true), (true, false), (true, true)] {
         let leader = has_leader.then(|| start_latch(&watcher, &fixture, "leader"));
         if let Some(leader) = &leader {
@@ -92,8 +92,8 @@ async fn curator_3_latch_closed_at_any_point_leaks_nothing() {
     }
 }
 
-/// The leader's node is deleted after the observer lists the children, but before it reads the
-/// node. Also covers CURATOR-394.
+/// The observer must skip a leader whose node is deleted between the getChildren and getData
+/// requests. Also covers CURATOR-394.
 #[tokio::test]
 async fn curator_358_leader_lookup_skips_concurrently_deleted_node() {
     let fixture = fixture("asked").await;
@@ -123,7 +123,8 @@ async fn curator_358_leader_lookup_skips_concurrently_deleted_node() {
     }
 }
 
-/// Every node in the observer's child listing is deleted before the observer can read it.
+/// The observer must still find the leader if all the nodes that it listed are deleted before it
+/// can read them.
 #[tokio::test]
 async fn leader_lookup_finds_leader_that_joined_after_listing() {
     let fixture = fixture("came-later").await;
@@ -160,7 +161,8 @@ async fn leader_lookup_finds_leader_that_joined_after_listing() {
     assert_eq!(leader.id(), "next");
 }
 
-/// Also covers CURATOR-337. The next leader must not have to wait for a session to expire.
+/// When the leader closes its latch, the next latch must take over without waiting for a session to
+/// expire. Also covers CURATOR-337.
 #[tokio::test]
 async fn curator_468_latch_can_be_closed_while_it_is_leader() {
     let fixture = fixture("end").await;
@@ -254,7 +256,8 @@ async fn fs_r16_observer_reports_current_leader_after_reconnect() {
     assert_eq!(next().await, None);
 }
 
-/// A watcher for the current term, and a sender that makes the term's work return the sent value.
+/// A handle to the selector's work for one term. The watcher tracks the term's state, and sending a
+/// value makes the work return that value.
 type WorkHandle = (GuardWatcher, oneshot::Sender<u32>);
 
 type RunResult = Result<Result<u32, ()>, zk_recipes::Error>;
@@ -302,7 +305,7 @@ async fn fs_r2_selector_work_survives_connection_loss() {
     fixture.wait_clean(&client).await;
 }
 
-/// The selector starts another term only if `auto_requeue` is set.
+/// After its session expires, the selector rejoins the election only if `auto_requeue` is set.
 #[tokio::test]
 async fn fs_r4_session_expiry_cancels_selector_work() {
     let fixture = fixture("session").await;
@@ -331,7 +334,8 @@ async fn fs_r4_session_expiry_cancels_selector_work() {
     fixture.wait_clean(&client).await;
 }
 
-/// The session expires after the work has finished, while the selector is releasing leadership.
+/// The selector must still return the work's result if the session expires while it is releasing
+/// leadership.
 #[tokio::test]
 async fn fs_r4_selector_returns_result_if_session_expires_during_release() {
     let fixture = fixture("done").await;

@@ -1,5 +1,5 @@
-//! Tests for `LeaderSelector`, which runs the caller's work for as long as it is the leader. A
-//! selector queues the same way as a mutex.
+//! Tests for `LeaderSelector`, which runs a user-provided closure while it holds leadership.
+//! Selectors wait their turn in a queue, just like mutex contenders.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,8 +27,8 @@ fn requeuing_selector(client: &Client, fixture: &RecipeFixture) -> LeaderSelecto
     builder.build().unwrap()
 }
 
-/// Returns a work closure that sends each term's `GuardWatcher` to `terms` and then runs until it
-/// is dropped.
+/// Returns a closure for `LeaderSelector::run` that never completes. At the start of each term, the
+/// closure sends the `GuardWatcher` to `terms`.
 fn endless_work(
     terms: &mpsc::UnboundedSender<GuardWatcher>,
 ) -> impl FnMut(GuardWatcher) -> std::pin::Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + use<>
@@ -80,7 +80,8 @@ async fn selectors_take_turns_and_never_run_concurrently() {
     fixture.wait_clean(&fixture.client().await).await;
 }
 
-/// Also covers CURATOR-671. Repeated interrupts during one term must not affect the next.
+/// Interrupting the leader several times during one term must not affect the next term. Also covers
+/// CURATOR-671.
 #[tokio::test]
 async fn curator_518_interrupt_ends_only_current_term() {
     let fixture = RecipeFixture::new("selector-interrupt").await;
@@ -244,7 +245,8 @@ async fn fs_r9_leadership_is_released_if_work_fails_or_panics() {
     fixture.wait_clean(&client).await;
 }
 
-/// CURATOR-171. An operator ends a term by deleting the leader's node.
+/// Regression test for CURATOR-171. An operator forces the leader to step down by deleting its
+/// node.
 #[tokio::test]
 async fn work_is_cancelled_when_leader_node_is_deleted() {
     let fixture = RecipeFixture::new("selector-deleted").await;
@@ -290,7 +292,8 @@ async fn work_is_cancelled_when_leader_node_is_deleted() {
     );
 }
 
-/// CURATOR-460. Also checks that the old leader requeues once the partition heals.
+/// Regression test for CURATOR-460. Also checks that the old leader requeues once the partition
+/// heals.
 #[tokio::test]
 async fn partitioned_leader_cancels_its_work_before_next_leader_starts() {
     let fixture = RecipeFixture::new("selector-partition").await;
@@ -385,7 +388,7 @@ async fn observer_is_notified_when_leader_data_changes() {
     assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None);
 }
 
-/// Also checks that the stream survives session expiry and leaks no watch.
+/// Also checks that the observer's change stream survives session expiry and does not leak a watch.
 #[tokio::test]
 async fn observer_tracks_leaders_without_participating() {
     let fixture = RecipeFixture::new("selector-observer").await;

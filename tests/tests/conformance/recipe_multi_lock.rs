@@ -108,7 +108,7 @@ async fn lock_lost_during_acquire_is_reacquired() {
     let both = both.build().unwrap();
     let acquiring = tokio::spawn(async move { both.acquire().await });
     let held = eventually(
-        "the first lock is held and the second is queued",
+        "the multi-lock holds the first lock and waits for the second",
         WAIT_TIMEOUT,
         async || {
             let queue = second.participants().await.unwrap();
@@ -131,7 +131,8 @@ async fn lock_lost_during_acquire_is_reacquired() {
     assert_eq!(first.participants().await.unwrap(), []);
 }
 
-/// The timeout must fire even though the first lock cannot be released until the client reconnects.
+/// `acquire_timeout` must return on time while the client is disconnected, even though it cannot
+/// yet release the lock that it has already acquired.
 #[tokio::test]
 async fn acquire_times_out_while_disconnected() {
     let fixture = fixture("time").await;

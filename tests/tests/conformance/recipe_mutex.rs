@@ -14,7 +14,7 @@ use zk_recipes::{
     Revoker,
 };
 
-/// Starts an acquire on a task and waits until its node is in the queue.
+/// Spawns a task that acquires the mutex, and waits until the task's lock node is in the queue.
 async fn spawn_waiter(
     fixture: &RecipeFixture,
     watcher: &Client,
@@ -52,8 +52,8 @@ async fn lock_node_matches_curator_format() {
     fixture.wait_clean(&client).await;
 }
 
-/// Parent nodes would accumulate forever if they were not containers. Also covers Netflix
-/// issue 307.
+/// Parent nodes must be created as containers, or they would accumulate forever. Also covers
+/// Netflix Curator issue 307.
 #[tokio::test]
 async fn netflix_29_parents_are_containers() {
     let fixture = RecipeFixture::new("containers").await;
@@ -144,7 +144,8 @@ async fn concurrent_acquires_by_same_owner_share_one_node() {
     assert_eq!(one.path(), two.path());
     drop(one);
     two.release().await.unwrap();
-    // A released lock is acquired anew rather than reentered.
+    // Once the lock has been released, the next call acquires it from scratch instead of reentering
+    // it.
     let next = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
     assert!(next.is_held());
     next.release().await.unwrap();
@@ -175,7 +176,7 @@ async fn try_acquire_sends_no_writes_if_lock_is_held() {
     fixture.wait_clean(&client).await;
 }
 
-/// Also covers Netflix issue 281.
+/// Regression test for CURATOR-43 and Netflix Curator issue 281.
 #[tokio::test]
 async fn curator_43_mutex_ignores_unrelated_child_nodes() {
     let fixture = RecipeFixture::new("stray").await;
@@ -233,7 +234,8 @@ async fn mutex_waits_for_kazoo_node_when_configured_with_extra_lock_name() {
         .unwrap();
 }
 
-/// A waiter whose node is missing from the listing must not conclude that it holds the lock.
+/// A waiter must not assume that it holds the lock when its own node is missing from the list of
+/// children.
 #[tokio::test]
 async fn curator_211_waiter_requeues_when_its_node_is_deleted() {
     let fixture = RecipeFixture::new("vanish").await;
@@ -377,7 +379,7 @@ async fn revocation_requests_reach_holders_and_waiters() {
     fixture.wait_clean(&client).await;
 }
 
-/// Guards against the herd effect.
+/// Releasing the lock must wake only the next waiter, to avoid the herd effect.
 #[tokio::test]
 async fn fs_r7_release_wakes_one_of_200_waiters() {
     let fixture = RecipeFixture::new("herd").await;
@@ -439,12 +441,12 @@ async fn fs_r7_release_wakes_one_of_200_waiters() {
     assert_eq!(
         count(OpCode::GET_DATA),
         0,
-        "the guard should reuse the watch set while waiting"
+        "the guard should reuse the watch that was registered while waiting"
     );
     assert_eq!(
         count(OpCode::EXISTS),
         0,
-        "exists must not be called on a node that may be gone"
+        "exists must not be called on a node that may have been deleted"
     );
     fixture.wait_clean(&watcher).await;
 }
@@ -566,8 +568,8 @@ async fn invalid_paths_and_lock_names_are_rejected_locally() {
     }
 }
 
-/// The server would close the connection on an oversized frame, and again on every retry, so the
-/// data must be rejected before it is sent.
+/// Oversized data must be rejected before it is sent. Otherwise the server would close the
+/// connection on every attempt.
 #[tokio::test]
 async fn oversized_node_data_is_rejected_locally() {
     let fixture = RecipeFixture::new("large").await;

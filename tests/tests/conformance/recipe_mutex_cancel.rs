@@ -15,8 +15,8 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, holder, participant_pat
 use zk_client::Client;
 use zk_recipes::{InterProcessMutex, Owner, Revoker};
 
-/// A fixture with two clients. `client` runs the cancelled futures through a slow proxy, and
-/// `watcher` connects directly to check for leaks.
+/// A fixture with two clients. The operations to be canceled run on `client`, which connects
+/// through a slow proxy. `watcher` connects directly and is used to check for leaks.
 struct Scenario {
     fixture: RecipeFixture,
     watcher: Client,
@@ -76,8 +76,8 @@ impl Scenario {
         .await;
     }
 
-    /// Runs `op` repeatedly, cancelling it after one poll, then two, and so on until a run
-    /// completes. After each run, calls `after` with the number of polls.
+    /// Runs `op` repeatedly, canceling it one poll later each time, until it runs to completion.
+    /// After each run, calls `after` with the number of polls.
     async fn cancel_at_each_poll<T>(
         &self,
         mut op: impl AsyncFnMut() -> T,
@@ -142,7 +142,7 @@ async fn acquire_cancelled_while_waiting_for_holder_leaks_nothing() {
         let (fixture, watcher) = (&scenario.fixture, &scenario.watcher);
         let acquire = drop_after(mutex.acquire(), polls);
         let release_holder = async {
-            // The acquire may be cancelled before it is queued, so this wait needs a timeout.
+            // The acquire may be canceled before it is queued, so this wait needs a timeout.
             let queued = async {
                 while fixture.children(watcher).await.len() < 2 {
                     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -196,7 +196,7 @@ async fn owner_can_acquire_again_after_cancelled_acquire() {
         scenario.wait_no_leaks().await;
     };
     scenario.cancel_at_each_poll(acquire, after).await;
-    // A second acquire by the same owner must proceed when the first one is cancelled.
+    // A second acquire by the same owner must proceed when the first one is canceled.
     for polls in 1..6 {
         let first = drop_after(mutex.acquire_as(&owner), polls);
         let (first, second) =
@@ -226,8 +226,8 @@ async fn cancelled_try_acquire_leaks_nothing() {
         .await;
 }
 
-/// When two `try_acquire` calls race, the loser deletes its node. It may be cancelled during that
-/// delete.
+/// When two `try_acquire` calls race, the loser deletes its node. Canceling the loser during that
+/// delete must not leak the node.
 #[tokio::test]
 async fn try_acquire_cancelled_after_losing_race_leaks_nothing() {
     let scenario = Scenario::new("try-second").await;
@@ -303,7 +303,7 @@ async fn lock_stays_held_when_queries_are_cancelled() {
     scenario.cancel_at_each_poll(work, after).await;
     assert!(drop_after(guard.lost(), 1).await.is_none());
     after(1).await;
-    // Cancelling `next` must not lose a revocation request.
+    // Canceling `next` must not lose a revocation request.
     let mut requests = guard.revocations();
     assert!(drop_after(requests.next(), 1).await.is_none());
     Revoker::attempt_revoke(&scenario.watcher, &node)

@@ -21,8 +21,8 @@ use zk_recipes::{
     Error, Guard, HoldState, InterProcessMutex, LossReason, Owner, REVOKE_MESSAGE, Revoker,
 };
 
-/// Starts an acquire on a task and waits until the queue has `queue_len` nodes, including the new
-/// one.
+/// Spawns a task that acquires the mutex, and waits until the queue has `queue_len` nodes,
+/// including the new one.
 async fn spawn_waiter(
     fixture: &RecipeFixture,
     watcher: &Client,
@@ -80,7 +80,8 @@ async fn namespaced_mutex_uses_paths_relative_to_namespace() {
     }
 }
 
-/// Creating the chroot is the administrator's job, so the mutex must not create it as a parent.
+/// The mutex must not create a missing chroot when it creates parent nodes. Creating the chroot is
+/// the administrator's job.
 #[tokio::test]
 async fn acquire_fails_with_no_node_if_chroot_is_missing() {
     let fixture = RecipeFixture::real("chroot").await;
@@ -192,8 +193,8 @@ async fn lock_stays_held_after_panic_until_guard_is_dropped() {
     fixture.wait_clean(&client).await;
 }
 
-/// Models `main` returning while a task is busy computing. The runtime drops every other task, but
-/// the busy one keeps running and still relies on the lock.
+/// Simulates `main` returning while a task is doing CPU-bound work under the lock. The runtime
+/// drops all other tasks, but this one keeps running, so the lock must stay held.
 #[tokio::test]
 async fn lock_stays_held_after_runtime_shutdown_until_blocking_work_ends() {
     let fixture = RecipeFixture::real("computing").await;
@@ -260,8 +261,8 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
         (client, guard)
     });
     let (inner_client, moved_guard) = with_timeout(inner).await.unwrap();
-    // The second runtime also runs the background task of a guard whose client is on the test's
-    // runtime.
+    // The guard below uses a client on the test's runtime, but its background task runs on the
+    // second runtime.
     let mutex = InterProcessMutex::new(&outside, format!("{}-outside", fixture.path)).unwrap();
     let orphaned_guard = {
         let mutex = mutex.clone();
@@ -325,9 +326,9 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
 
 // --- Revocation floods
 
-/// Revocation requests reach the holder and a waiter faster than they are read. The queue order
-/// must not change, watches and pending requests must not pile up, and the last request must be
-/// delivered.
+/// Sends revocation requests to the holder and a waiter faster than they can read them. The queue
+/// order must not change, watches and pending requests must not pile up, and the last request must
+/// be delivered.
 #[tokio::test]
 async fn revocation_flood_is_coalesced_and_keeps_queue_order() {
     let fixture = RecipeFixture::new("revocation-flood").await;
@@ -427,9 +428,11 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
         .unwrap();
 }
 
-/// After 2^31 - 1 creates, the parent's sequence counter saturates. Nodes then share a sequence
-/// number, and pipelined creates get negative numbers. Ordering such nodes by name used to allow
-/// two holders at once.
+/// Regression test for a bug where two clients held the lock at once after the sequence counter
+/// overflowed.
+///
+/// The parent's counter saturates after 2^31 - 1 creates. New nodes then share a sequence number,
+/// and pipelined creates get negative numbers, so the nodes can no longer be ordered by name.
 #[tokio::test]
 async fn queue_order_survives_sequence_counter_overflow() {
     let scratch = tempfile::TempDir::new().unwrap();
@@ -543,7 +546,7 @@ async fn mutex_ignores_children_with_malformed_names() {
         "lock-٠٠٠٠٠٠٠٠٠١",
         "_c_870f69b4-5e3c-4dcb-94b0-278556d7761f-lease-0000000000",
         "__READ__",
-        // Valid sequence numbers after counter overflow. These queue after our node.
+        // These sequence numbers are valid after a counter overflow. The nodes sort after ours.
         "lock-2147483647",
         "lock--2147483648",
     ] {
@@ -617,7 +620,8 @@ async fn authenticated_client(fixture: &RecipeFixture, user: &str) -> Client {
     client
 }
 
-/// Clients with the same identity contend normally, while other identities get `NoAuth`.
+/// Clients with the same identity as the holder can wait for the lock. Clients with a different
+/// identity get `NoAuth`.
 #[tokio::test]
 async fn creator_only_acl_rejects_waiters_with_different_identity() {
     let fixture = RecipeFixture::new("creator-only").await;
@@ -666,8 +670,8 @@ async fn creator_only_acl_rejects_waiters_with_different_identity() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// The holder's node becomes unreadable. The lock stays held while the connection lasts, but after
-/// a reconnect it cannot be verified and remains suspended.
+/// If the holder's node becomes unreadable, the lock stays held until the connection drops. After
+/// reconnecting, the client cannot verify the node, so the lock remains suspended.
 #[tokio::test]
 async fn lock_stays_suspended_after_reconnect_if_its_node_is_unreadable() {
     let fixture = RecipeFixture::new("unreadable").await;

@@ -17,7 +17,7 @@ use zk_recipes::{ErrorKind, HoldState, InterProcessMutex, LossReason};
 /// The opcode used to create a lock node.
 const CREATE: OpCode = OpCode::CREATE2;
 
-/// Also covers CURATOR-62, fs C2 and fs R3.
+/// Regression test for CURATOR-45 and CURATOR-62 (fs C2, R3).
 #[tokio::test]
 async fn curator_45_lock_node_is_found_after_lost_create_reply() {
     let fixture = RecipeFixture::new("lost-reply").await;
@@ -77,7 +77,8 @@ async fn curator_190_retried_create_adds_protection_prefix_once() {
     guard.release().await.unwrap();
 }
 
-/// The session stays alive, so an orphaned node would block the lock indefinitely.
+/// A canceled `acquire` must delete its node even if the create reply was lost. The session is
+/// still alive, so an orphaned node would block the lock indefinitely.
 #[tokio::test]
 async fn curator_45_cancelled_acquire_leaks_no_node_if_create_reply_is_lost() {
     let fixture = RecipeFixture::new("abandoned").await;
@@ -109,9 +110,9 @@ async fn curator_45_cancelled_acquire_leaks_no_node_if_create_reply_is_lost() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// The acquire is cancelled and the client is dropped while disconnected, so no task remains to
-/// find the orphaned node. The client must still close its session so that the node does not linger
-/// until the session times out.
+/// The test cancels `acquire` and drops the client during a disconnect, so no task is left to
+/// delete the lock node. The client must still close its session. Otherwise the node would remain
+/// until the session expires.
 #[tokio::test]
 async fn curator_45_cancelled_acquire_leaks_no_node_if_client_is_dropped() {
     let fixture = RecipeFixture::new("abandoned-gone").await;
@@ -167,8 +168,8 @@ async fn lock_is_lost_on_reconnect_if_node_was_deleted_while_disconnected() {
     );
 }
 
-/// Another client recreates the holder's and the waiter's nodes while they are disconnected.
-/// Neither may mistake the new node for its own.
+/// While the holder and the waiter are disconnected, another client deletes and recreates their
+/// nodes. Neither of them may mistake a recreated node for its own.
 #[tokio::test]
 async fn recreated_node_with_same_name_is_not_adopted() {
     let fixture = RecipeFixture::new("impostor").await;
@@ -212,8 +213,8 @@ async fn recreated_node_with_same_name_is_not_adopted() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// An owner must reenter its suspended lock. If it queued a second node behind its first one
-/// instead, it would deadlock for the rest of the session.
+/// When an owner acquires its own suspended lock, the call must be treated as reentrant. Creating a
+/// second node behind the first would deadlock the owner for the rest of the session.
 #[tokio::test]
 async fn owner_reenters_suspended_lock_but_not_lost_lock() {
     let fixture = RecipeFixture::new("owner-doubt").await;
@@ -232,7 +233,8 @@ async fn owner_reenters_suspended_lock_but_not_lost_lock() {
     proxy.refuse(false);
     with_timeout(again.wait_resolved()).await.unwrap();
     assert!(mutex.is_held_by(&owner));
-    // After a loss the owner gets a new node, even though guards for the old one still exist.
+    // Once the lock is lost, the owner gets a new node, even though guards for the old node still
+    // exist.
     watcher.delete(guard.path()).await.unwrap();
     with_timeout(guard.lost()).await;
     let next = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
@@ -243,7 +245,8 @@ async fn owner_reenters_suspended_lock_but_not_lost_lock() {
     fixture.wait_clean(&watcher).await;
 }
 
-/// A read-only server is partitioned from the quorum, so its view of the lock node may be stale.
+/// A read-only server cannot confirm that the lock is still held. It is partitioned from the
+/// quorum, so its copy of the lock node may be stale.
 #[tokio::test]
 async fn lock_stays_suspended_on_read_only_server() {
     let fixture = RecipeFixture::new("read-only").await;
@@ -270,7 +273,7 @@ async fn lock_stays_suspended_on_read_only_server() {
     })
     .await;
     assert_eq!(guard.state(), HoldState::Suspended);
-    // The read-only server still shows the node, but that must not resolve the suspension.
+    // The lock must stay suspended even though the node still exists on the read-only server.
     let resolved = tokio::time::timeout(Duration::from_millis(300), guard.wait_resolved());
     assert!(resolved.await.is_err());
     assert_eq!(guard.state(), HoldState::Suspended);
@@ -324,8 +327,8 @@ async fn curator_604_first_contender_requeues_if_session_expires_before_create_r
 async fn curator_604_node_from_previous_session_does_not_grant_lock() {
     let fixture = RecipeFixture::new("last-session").await;
     let watcher = fixture.client().await;
-    // The session timeout is long enough to inspect the old node after the client has expired the
-    // session, but before the server does.
+    // Use a longer session timeout. The test needs time to inspect the old node between the client
+    // expiring the session and the server expiring it.
     let (client, proxy) = fixture.proxied(SHORT_SESSION * 3).await;
     with_timeout(fixture.mutex(&watcher).acquire())
         .await
@@ -355,7 +358,7 @@ async fn curator_604_node_from_previous_session_does_not_grant_lock() {
     assert_eq!(
         left.len(),
         1,
-        "test precondition: the server still keeps the old session"
+        "the test requires the old session to still exist on the server"
     );
     proxy.heal();
     let guard = with_timeout(acquiring).await.unwrap().unwrap();
@@ -397,7 +400,8 @@ async fn waiter_fails_on_expiry_if_fail_on_session_loss_is_set() {
     guard.release().await.unwrap();
 }
 
-/// With `ExpiryPolicy::Close` there is no next session, so waiters must not wait for one.
+/// With `ExpiryPolicy::Close`, the client does not start a new session after expiry, so waiters
+/// must fail instead of hanging.
 #[tokio::test]
 async fn waiters_fail_when_client_closes_on_expiry() {
     let fixture = RecipeFixture::new("end-with-session").await;

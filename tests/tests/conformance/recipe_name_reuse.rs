@@ -22,8 +22,10 @@ async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("reuse-{test}")).await
 }
 
-/// Runs `call`, and stalls its first request whose opcode is in `ops` until `interference` has
-/// completed.
+/// Runs `interference` in the middle of `call`, and returns both results.
+///
+/// The proxy stalls the first request with an opcode in `ops`, and forwards it once `interference`
+/// has completed.
 async fn race<T, U>(
     proxy: &Proxy,
     ops: &[OpCode],
@@ -45,7 +47,8 @@ async fn race<T, U>(
     with_timeout(async { tokio::join!(biased; call, interference) }).await
 }
 
-/// Runs `call`, drops the reply to its delete, and recreates `path` before the client reconnects.
+/// Runs `call` and drops the connection before the reply to its delete request arrives. Recreates
+/// `path` before the client can reconnect.
 async fn recreate_after_delete<T>(
     proxy: &Proxy,
     other: &Client,
@@ -183,8 +186,8 @@ async fn stale_delivery_cannot_affect_newer_claim_on_same_item() {
     }
 }
 
-/// Another consumer claims the item while the old claim's delete is in flight, so reading the claim
-/// before deleting it would not protect the new claim.
+/// Releasing a stale claim must not delete another consumer's claim on the same item. The new claim
+/// is created while the delete is in flight, so checking the owner before deleting is not enough.
 #[tokio::test]
 async fn in_flight_release_does_not_delete_newer_claim() {
     let fixture = fixture("release").await;
@@ -419,8 +422,8 @@ async fn dropped_persistent_node_does_not_delete_recreated_node() {
     assert!(synced_stat(&other, &fixture.path).await.is_some());
 }
 
-/// Fencing adds writes that Curator does not make. An ACL that forbids them must not break a
-/// recipe.
+/// Our recipes perform extra writes for fencing that Curator does not. The recipes must still work
+/// if an ACL forbids those writes.
 #[tokio::test]
 async fn recipes_work_when_acl_forbids_fencing_writes() {
     let fixture = fixture("no-write").await;
@@ -468,8 +471,8 @@ async fn atomic_update_is_retried_if_value_is_recreated() {
     let fixture = fixture("atomic").await;
     let other = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    // Run the race with a commit marker left by an earlier write, and without one. In the second
-    // case, recreate the value both before and after the update creates its marker.
+    // Run the race both with and without a commit marker from an earlier write. When there is no
+    // marker, recreate the value once before and once after the update creates the marker.
     let cases: [(bool, &[OpCode]); 3] = [
         (true, &[OpCode::MULTI]),
         (false, &[OpCode::MULTI]),

@@ -26,8 +26,8 @@ async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
     let queue = participant_paths(&mutex).await;
     assert_eq!(first.path(), Some(queue[1].as_path()));
     for polls in 1..6 {
-        // Once the future has set its watches, nothing wakes it, so it may never reach the poll
-        // count. The timeout drops it in that case.
+        // Once the future has set its watches, nothing wakes it, so it may be polled fewer than
+        // `polls` times. In that case, the timeout drops it.
         let wait = drop_after(first.wait(), polls);
         let waited = tokio::time::timeout(Duration::from_millis(20), wait).await;
         assert!(!matches!(waited, Ok(Some(_))));
@@ -40,7 +40,8 @@ async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
     let held = with_timeout(first.wait()).await.unwrap();
     assert_eq!(held.path(), queue[1].as_path());
     assert_eq!(first.path(), None);
-    // Calling `wait` again after the lock was acquired joins the back of the queue.
+    // After the lock has been acquired, another call to `wait` creates a new node at the back of
+    // the queue.
     let waited = first.wait_timeout(Duration::from_millis(20));
     assert!(with_timeout(waited).await.unwrap().is_none());
     let now = participant_paths(&mutex).await;
@@ -170,7 +171,7 @@ async fn revocation_requests_reach_readers_and_downgraded_writers() {
     fixture.wait_clean(&client).await;
 }
 
-/// The ACL also applies to the parents that the recipe creates.
+/// The client's ACL must apply to the lock node and to any parent nodes that the recipe creates.
 #[tokio::test]
 async fn recipe_nodes_use_client_acl() {
     use zk_client::{Acl, Perms};

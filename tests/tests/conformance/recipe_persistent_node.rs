@@ -83,8 +83,8 @@ async fn deleted_node_is_recreated() {
     assert_eq!(stat(&client, path).await.czxid, recreated);
 }
 
-/// CURATOR-258: the one-shot watch that detects deletion must be set again whenever any other event
-/// fires it.
+/// Regression test for CURATOR-258. The recipe detects deletion with a one-shot watch, so it must
+/// set the watch again after every other event.
 #[tokio::test]
 async fn curator_258_node_is_recreated_after_another_client_updates_and_deletes_it() {
     let fixture = fixture("written").await;
@@ -129,7 +129,8 @@ async fn curator_320_reconnect_does_not_modify_node() {
     assert_eq!(node.state(), NodeState::Present(created.czxid));
 }
 
-/// The server may consider the old session alive after its client has given up on it.
+/// The recipe must replace a node left by a previous session. Such a node can still exist because
+/// the server may keep a session alive after the client has abandoned it.
 #[tokio::test]
 async fn fs_r19_node_from_previous_session_is_replaced_atomically() {
     let fixture = fixture("session").await;
@@ -210,8 +211,8 @@ async fn data_is_updated_in_place_and_restored_after_session_expiry() {
     assert_eq!(&observer.get_data(path).await.unwrap().data[..], b"third");
 }
 
-/// Drops the connection once at each request that creates or deletes the node, both before and
-/// after the server applies it.
+/// Drops the connection once for each request that creates or deletes the node, both before and
+/// after the server applies the request.
 #[tokio::test]
 async fn create_and_close_survive_lost_requests_and_replies() {
     let fixture = fixture("replies").await;
@@ -327,13 +328,13 @@ async fn ttl_node_is_refreshed_periodically_and_recreated_if_deleted() {
     assert_eq!(&client.get_data(path).await.unwrap().data[..], b"data");
     client.delete(path).with_children().await.unwrap();
     eventually(
-        "recreation of the node and its touch child",
+        "the node and its `touch` child are recreated",
         WAIT_TIMEOUT,
         async || client.exists(format!("{path}/touch")).await.unwrap(),
     )
     .await;
     drop(node);
-    // Dropping the handle leaves the node for the server to delete.
+    // Dropping the handle does not delete the node. The server deletes it when the TTL expires.
     assert!(client.exists(path).await.unwrap().is_some());
 }
 

@@ -12,7 +12,7 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state
 use zk_client::{Client, OpCode};
 use zk_recipes::{Group, GroupMember, NodeState, PersistentNode, PersistentTtlNode};
 
-/// Reply delay that lets a test act while a request is in flight.
+/// How long the proxy delays replies, so that a test can act while a request is in flight.
 const REPLY_DELAY: Duration = Duration::from_millis(20);
 
 async fn fixture(test: &str) -> RecipeFixture {
@@ -59,8 +59,8 @@ async fn curator_297_node_is_deleted_if_recipe_is_closed_at_any_point() {
     fixture.wait_clean(&observer).await;
 }
 
-/// CURATOR-545: no matter which requests a process sent before it died, the server must delete the
-/// node when the TTL elapses.
+/// Regression test for CURATOR-545. The node must expire after its TTL no matter when the process
+/// that created it crashes.
 #[tokio::test]
 async fn curator_545_ttl_node_expires_after_crash_at_any_point() {
     let options = Options::default()
@@ -92,8 +92,8 @@ async fn curator_545_ttl_node_expires_after_crash_at_any_point() {
 /// value is dropped.
 type StartRecipe = fn(&Client, &str, Duration) -> Box<dyn Any>;
 
-/// The background task holds the last client handle, so the connection closes only if the task
-/// exits.
+/// Dropping a recipe must stop its background task. The task holds the last client handle, so the
+/// test detects its exit by waiting for the connection to close.
 #[tokio::test]
 async fn github_1263_dropping_recipe_stops_its_background_task() {
     let fixture = fixture("ended").await;
@@ -128,7 +128,8 @@ async fn github_1263_dropping_recipe_stops_its_background_task() {
     }
 }
 
-/// Another client takes over the node while its owner is disconnected (fs R1).
+/// Another client takes over the node while the original owner is disconnected. After reconnecting,
+/// the original owner must not overwrite the node (fs R1).
 #[tokio::test]
 async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
     let fixture = fixture("former").await;
@@ -168,8 +169,8 @@ async fn fs_r1_stale_owner_does_not_overwrite_new_owners_node() {
     }
 }
 
-/// The second client keeps the node even if it takes over before the first client has received its
-/// create reply.
+/// A second client takes over the node before the first client has received its create reply. The
+/// first client must not take the node back.
 #[tokio::test]
 async fn node_is_not_reclaimed_if_taken_over_before_create_reply_arrives() {
     let fixture = fixture("overtaken").await;

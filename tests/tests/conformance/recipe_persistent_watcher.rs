@@ -31,7 +31,8 @@ async fn assert_events(watcher: &mut PersistentWatcher, events: &[(EventKind, &s
     }
 }
 
-/// GitHub 1259: under a namespace, event paths must be relative to the namespace.
+/// Regression test for Curator GitHub issue 1259. When the client has a namespace, event paths must
+/// be relative to that namespace.
 #[tokio::test]
 async fn github_1259_watcher_keeps_working_when_path_is_created_and_deleted() {
     let fixture = fixture("life").await;
@@ -209,7 +210,8 @@ async fn dropping_watcher_does_not_affect_others_on_same_path() {
     fixture.wait_clean(&writer).await;
 }
 
-/// GitHub 1292: the watch must not leak even if the client cannot send the removal request.
+/// Regression test for Curator GitHub issue 1292. The watch must not leak even if the client cannot
+/// send the removeWatches request.
 #[tokio::test]
 async fn github_1292_no_watch_leaks_if_watcher_is_dropped_while_disconnected() {
     let fixture = fixture("cut-off").await;

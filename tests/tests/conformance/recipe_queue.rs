@@ -17,7 +17,7 @@ use zk_recipes::{
 
 /// How long to wait before concluding that no item will arrive.
 const SHORT_WAIT: Duration = Duration::from_millis(100);
-/// Idle time after which a consumer releases its prefetched claims.
+/// How long a consumer can be idle before it releases the items that it has prefetched.
 const PREFETCH_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns a fixture whose `path` is the queue path. The queue's auxiliary paths, such as
@@ -89,7 +89,8 @@ pub(super) async fn wait_remaining(fixture: &RecipeFixture, client: &Client, ite
     .await;
 }
 
-/// Uses multiple threads so that the replies to a batch of claims can be processed in any order.
+/// This test uses a multi-threaded runtime so that the replies to a consumer's claim requests can
+/// be processed in any order.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_queue_type_delivers_in_expected_order() {
     let fixture = fixture("order").await;
@@ -250,8 +251,8 @@ async fn flush_waits_for_background_acks_and_reports_failures() {
     with_timeout(queue.flush()).await.unwrap();
 }
 
-/// An item whose `Delivery` is dropped keeps its position, so it is redelivered ahead of later
-/// items that have not been claimed yet.
+/// Dropping a `Delivery` returns the item to its original position in the queue. The item is then
+/// redelivered before any later unclaimed items.
 #[tokio::test]
 async fn dropped_delivery_is_redelivered() {
     let fixture = fixture("dropped").await;
@@ -381,8 +382,8 @@ async fn dead_lettered_item_can_be_consumed_from_dead_letter_queue() {
     with_timeout(delivery.ack()).await.unwrap();
 }
 
-/// A malformed item is dead-lettered and reported. A node that is not named like an item is
-/// ignored.
+/// The consumer must move a malformed item to the dead-letter queue and report an error. It must
+/// ignore nodes whose names do not match the item name format.
 #[tokio::test]
 async fn malformed_item_does_not_block_queue() {
     let fixture = fixture("unreadable").await;
@@ -486,7 +487,7 @@ async fn at_most_once_consumer_loses_no_items_when_idle_or_dropped() {
     tokio::time::sleep(2 * PREFETCH_IDLE_TIMEOUT).await;
     assert_eq!(drain(&mut consumer, 1).await, ["y"]);
     assert_eq!(drain(&mut consumer, 1).await, ["z"]);
-    // The next item arrives after this call has been cancelled.
+    // The next item arrives after this call has been canceled.
     assert!(
         tokio::time::timeout(SHORT_WAIT, consumer.next())
             .await
@@ -566,7 +567,8 @@ async fn full_queue_applies_backpressure_to_producers() {
     );
 }
 
-/// Background puts must not wait for the whole batch to fit, because it may never fit.
+/// When only part of a batch of background puts fits in the queue, that part must be written. There
+/// may never be room for the whole batch.
 #[tokio::test]
 async fn background_puts_make_progress_when_queue_is_partly_full() {
     let fixture = fixture("full-background").await;
@@ -642,8 +644,8 @@ async fn remove_by_id_skips_claimed_items() {
     assert_eq!(drain(&mut consumer, 1).await, ["3"]);
 }
 
-/// An idle consumer must release all of its claims, no matter how quickly the caller was taking
-/// items before.
+/// An idle consumer must release all claimed items, regardless of how quickly it was consuming
+/// before it became idle.
 #[tokio::test]
 async fn idle_consumer_releases_claims_and_sends_no_requests() {
     let fixture = fixture("quiet").await;
@@ -673,7 +675,8 @@ async fn idle_consumer_releases_claims_and_sends_no_requests() {
     assert_eq!(drain(&mut consumer, 200).await, items[100..]);
 }
 
-/// Covers consumers on separate clients as well as two that share a client.
+/// Each item must be delivered exactly once, whether the consumers use separate clients or share
+/// one.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_consumers_receive_each_item_once() {
     let items: usize = testkit::scaled(300, 1_500);

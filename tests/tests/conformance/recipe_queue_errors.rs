@@ -15,7 +15,8 @@ use zk_recipes::{
 
 use super::recipe_queue::{child_names, drain, fixture, next_delivery, next_error};
 
-/// Operations that do not list the items, such as `put_all` and `len`, must keep working.
+/// Consuming and peeking fail if the child list exceeds the reply size limit. Operations that do
+/// not list the items, such as `put_all` and `len`, must keep working.
 #[tokio::test]
 async fn fs_r15_consume_and_peek_fail_if_child_list_is_too_large() {
     let fixture = fixture("long-list").await;
@@ -42,7 +43,8 @@ async fn fs_r15_consume_and_peek_fail_if_child_list_is_too_large() {
         assert!(error.to_string().contains("max_reply_bytes"), "{error}");
     }
     assert!(with_timeout(consumer.next()).await.is_none());
-    // A client with a higher limit drains the queue until the listing fits the lower limit.
+    // Use a client with a higher limit to remove items until the child list fits within the lower
+    // limit.
     let unlimited = DistributedQueue::new(&client, &fixture.path).unwrap();
     assert_eq!(drain(&mut unlimited.consume(), 200).await, items[..200]);
     // The previous consumer may have prefetched some of the remaining items, so they can arrive out
@@ -89,8 +91,8 @@ async fn consumer_continues_after_no_auth_error_on_unreadable_item() {
     assert_eq!(with_timeout(simple.take()).await.unwrap(), "hint");
 }
 
-/// Any item that `put` accepts must also be small enough to requeue and acknowledge, even though
-/// those requests are larger because they repeat the node name.
+/// If `put` accepts an item, it must also be possible to requeue and acknowledge that item. Requeue
+/// and ack requests are larger than the put request because they repeat the node name.
 #[tokio::test]
 async fn maximum_size_items_can_be_requeued_and_acked() {
     let fixture = fixture("largest").await;

@@ -58,8 +58,8 @@ async fn run_all_operations(client: &Client, observer: &Client, path: &str) {
     assert_eq!(count("").await, 0, "item count after at-most-once delivery");
 }
 
-/// Drops the connection at each request in turn. Every request is tested twice: once lost on its
-/// way to the server, and once with its reply lost (fs R3, fs R5).
+/// Drops the connection at each request in turn (fs R3, fs R5). Every request is tested twice. In
+/// the first run the request is lost, and in the second run its reply is lost.
 #[tokio::test]
 async fn operations_apply_once_despite_disconnect_at_any_request() {
     let fixture = fixture("each-request").await;
@@ -121,7 +121,7 @@ async fn consumers_sharing_a_client_do_not_claim_the_same_item() {
     }
 }
 
-/// The items must not be redelivered before the crashed consumer's session has ended.
+/// When a consumer crashes, its items must be redelivered, but only after its session has ended.
 #[tokio::test]
 async fn fs_r14_items_are_redelivered_after_consumer_crash() {
     let fixture = fixture("dies").await;
@@ -278,8 +278,8 @@ async fn cancelled_operations_neither_lose_nor_duplicate_items() {
     let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
     let dead_letters = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
     let len = async |queue: &DistributedIdQueue| with_timeout(queue.len()).await.unwrap();
-    // Cancels `$call` at successively later points, and runs `$then` after each attempt. Stops once
-    // the call completes before both the `AfterPoll` and the `OnWake` drop point.
+    // Cancels `$call` at successively later points, and runs `$then` after each attempt. The loop
+    // ends when the call completes without being canceled at either drop point.
     macro_rules! sweep {
         ($call:expr, $then:expr) => {
             for polls in 0.. {
@@ -318,7 +318,7 @@ async fn cancelled_operations_neither_lose_nor_duplicate_items() {
     sweep!(consumer.next(), async {});
     drop(consumer);
     drain_all().await;
-    // A cancelled ack, requeue or dead-letter either takes effect or leads to redelivery.
+    // A canceled ack, requeue or dead-letter either takes effect or leads to redelivery.
     for action in 0..3 {
         let mut consumer = queue.consume();
         for polls in 0.. {

@@ -324,7 +324,8 @@ async fn downgrade_fails_after_session_expiry() {
     fixture.wait_clean(&observer).await;
 }
 
-/// Upgrading from read to write would deadlock, so it fails instead.
+/// A writer may also acquire the read lock. A reader that tries to acquire the write lock gets an
+/// error, because waiting would deadlock.
 #[tokio::test]
 async fn writer_can_acquire_read_lock_but_reader_cannot_upgrade() {
     let fixture = fixture("owner").await;
@@ -366,7 +367,7 @@ async fn writer_can_acquire_read_lock_but_reader_cannot_upgrade() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_lock_is_exclusive_under_random_workload() {
-    /// The amount that a writer adds to the `holders` counter. A reader adds one.
+    /// The amount that each writer adds to the `holders` counter. Each reader adds 1.
     const WRITER: usize = 1_000;
     let fixture = fixture("random").await;
     let observer = fixture.client().await;
@@ -452,8 +453,8 @@ async fn read_acquire_times_out_while_write_lock_is_held() {
     fixture.wait_clean(&client).await;
 }
 
-/// A multi-lock's guard covers one node in each lock, so it is not a valid write guard for any
-/// single lock.
+/// `downgrade` must reject a multi-lock guard. Such a guard holds several locks at once, so it is
+/// not a valid write guard for any one of them.
 #[tokio::test]
 async fn downgrade_rejects_multi_lock_guard() {
     let fixture = fixture("several").await;
@@ -461,7 +462,7 @@ async fn downgrade_rejects_multi_lock_guard() {
     let [first, second] = ["first", "second"].map(|name| {
         InterProcessReadWriteLock::new(&client, format!("{}/{name}", fixture.path)).unwrap()
     });
-    // Advance the first lock's sequence numbers past the second's.
+    // Make the first lock's sequence numbers higher than those of the second lock.
     for _ in 0..5 {
         let guard = with_timeout(first.write_lock().acquire()).await.unwrap();
         guard.release().await.unwrap();

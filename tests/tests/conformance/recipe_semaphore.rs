@@ -1,7 +1,8 @@
 //! Tests for `InterProcessSemaphoreV2` and `SharedCount`, including cancellation, connection loss
 //! and changes to the lease limit.
 //!
-//! Behavior that a single-lease semaphore shares with locks is tested in `one_at_a_time`.
+//! A semaphore with a single lease also behaves like a lock. That behavior is tested in
+//! `one_at_a_time`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -235,7 +236,8 @@ async fn each_client_enforces_its_own_lease_limit() {
     wait_clean(&fixture, &client).await;
 }
 
-/// Covers CURATOR-315, CURATOR-335 and CURATOR-462 by cancelling at every await point.
+/// Cancels `acquire_many` at every await point and checks that no lease is leaked. This is a
+/// regression test for CURATOR-315, CURATOR-335 and CURATOR-462.
 #[tokio::test]
 async fn curator_462_cancelled_acquire_leaks_no_lease() {
     let fixture = fixture("cancel").await;
@@ -254,8 +256,8 @@ async fn curator_462_cancelled_acquire_leaks_no_lease() {
     }
 }
 
-/// The expired session frees two leases. There are three waiters, so the last waiter must keep
-/// waiting.
+/// A session that holds two leases expires while three tasks are waiting. The first two tasks each
+/// get a lease, and the third must keep waiting.
 #[tokio::test]
 async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
     let fixture = fixture("ended").await;
@@ -395,7 +397,8 @@ async fn lease_limit_is_never_exceeded_under_random_workload() {
     wait_clean(&fixture, &observer).await;
 }
 
-/// Uses Curator's examples: 42 is `0000002a` and -5 is `fffffffb`.
+/// Checks the encoding against examples from Curator: 42 is stored as `0000002a` and -5 as
+/// `fffffffb`.
 #[tokio::test]
 async fn shared_count_encoding_matches_curator() {
     let fixture = fixture("bytes").await;

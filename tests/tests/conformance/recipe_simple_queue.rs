@@ -22,7 +22,7 @@ async fn items_are_taken_in_fifo_order() {
     assert_eq!(queue.peek().await.unwrap(), None);
     queue.put_all(["a", "b"]).await.unwrap();
     queue.put("c").await.unwrap();
-    // Nodes that are not named like items are never taken.
+    // The queue ignores nodes whose names do not match the item name format.
     let stray = format!("{}/stray", fixture.path);
     client.create(&stray, "").await.unwrap();
     assert_eq!(queue.peek().await.unwrap().unwrap().data, "a");
@@ -58,7 +58,8 @@ async fn take_on_empty_queue_waits_for_next_item() {
     assert!(closed.unwrap_err().is_closed());
 }
 
-/// Some consumers share a queue instance, and all of them run concurrently with the producer.
+/// Six consumers run concurrently with one producer, and each item must be taken exactly once. Each
+/// pair of consumers shares a queue instance.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_consumers_take_each_item_once() {
     const ITEMS: usize = 200;

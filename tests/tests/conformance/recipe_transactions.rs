@@ -27,8 +27,8 @@ fn coordinator(fixture: &RecipeFixture, client: &Client) -> TransactionCoordinat
     TransactionCoordinator::new(client, &fixture.path).unwrap()
 }
 
-/// Returns a transaction builder with both participants and a timeout that is too long to expire
-/// during a test.
+/// Returns a builder for a transaction between the `orders` and `stock` participants. The timeout
+/// is long enough that it never expires during a test.
 fn begin_order(coordinator: &TransactionCoordinator, id: &str) -> TransactionBuilder {
     let builder = coordinator.begin(id).timeout(LONG_SESSION * 10);
     builder.participant("orders", id).participant("stock", "3")
@@ -98,8 +98,8 @@ fn spawn_yes_voter(mut participant: TransactionParticipant, count: usize) -> Joi
     })
 }
 
-/// Waits until no watches remain and the only nodes left are empty containers, which the server
-/// deletes.
+/// Waits until all watches and nodes have been removed. Empty container nodes are ignored, because
+/// the server deletes them later.
 async fn wait_clean(fixture: &RecipeFixture, client: &Client) {
     eventually(
         "removal of all nodes and watches",
@@ -287,8 +287,8 @@ async fn coordinator_and_participants_resume_after_restart() {
     wait_clean(&fixture, &operator).await;
 }
 
-/// Drops the connection at each request from the coordinator or a participant. Every request is
-/// tested twice: once lost on its way to the server, and once with its reply lost.
+/// Drops the connection at each request that the coordinator or a participant sends. Every request
+/// is tested twice. In the first run the request is lost, and in the second run its reply is lost.
 #[tokio::test]
 async fn transaction_commits_despite_disconnect_at_any_request() {
     let fixture = fixture("lost").await;
@@ -351,7 +351,7 @@ async fn cancelled_operations_can_be_retried() {
                 coordinator.resume(&id).await.unwrap().unwrap()
             }
         };
-        // There is no decision yet, so the call is either cancelled or times out.
+        // There is no decision yet, so the call is either canceled or times out.
         let waited =
             tokio::time::timeout(SHORT_WAIT, drop_at(transaction.decision(), drop_point)).await;
         assert!(!matches!(waited, Ok(Some(_))));
@@ -384,7 +384,8 @@ async fn cancelled_operations_can_be_retried() {
     wait_clean(&fixture, &client).await;
 }
 
-/// Covers both a dropped connection and an expired session (fs R4, fs R16).
+/// A participant must receive a decision that was made while it was disconnected, even if its
+/// session expired in the meantime (fs R4, fs R16).
 #[tokio::test]
 async fn fs_r16_decision_made_during_outage_is_delivered() {
     let fixture = fixture("cut").await;
@@ -419,8 +420,8 @@ async fn fs_r16_decision_made_during_outage_is_delivered() {
     wait_clean(&fixture, &client).await;
 }
 
-/// A transaction must not wake unrelated participants. The number of requests that its own
-/// participants send must not depend on how many other transactions are open (fs R7, fs R15).
+/// A transaction must not wake participants that are not involved in it. Other open transactions
+/// must not increase the number of requests that a participant sends (fs R7, fs R15).
 #[tokio::test]
 async fn fs_r15_unrelated_transactions_cause_no_extra_requests() {
     const OTHERS: usize = 300;
@@ -471,7 +472,8 @@ async fn fs_r15_unrelated_transactions_cause_no_extra_requests() {
     }
 }
 
-/// The server may delete an empty container node at any time.
+/// The server may delete an empty container node at any time, so the recipe must recreate missing
+/// containers.
 #[tokio::test]
 async fn fs_r20_deleted_containers_are_recreated() {
     let fixture = fixture("collected").await;
@@ -550,7 +552,8 @@ async fn fs_r1_stale_coordinator_cannot_start_transaction() {
         .await
         .unwrap();
     let voters = PARTICIPANTS.map(|name| spawn_yes_voter(participant(&fixture, &client, name), 2));
-    // The transaction that the former coordinator started before it was replaced still completes.
+    // The old coordinator started `first` before it was replaced, so that transaction still
+    // completes.
     for transaction in [first, second] {
         assert!(run_to_completion(&transaction).await.is_committed());
     }

@@ -70,8 +70,8 @@ async fn curator_606_concurrent_updates_apply_exactly_once() {
     assert_eq!(seen, (1..=CLIENTS * UPDATES).collect::<Vec<_>>());
 }
 
-/// CURATOR-609: `delete` must succeed even if the node's data is malformed, or if the node has
-/// children that are other clients' commit markers. Those clients must keep working afterward.
+/// CURATOR-609: `delete` must succeed even if the node's data is malformed, or if other clients
+/// have left commit markers under the node. Those clients must keep working afterward.
 #[tokio::test]
 async fn curator_609_delete_succeeds_regardless_of_node_data() {
     let fixture = fixture("delete").await;
@@ -158,13 +158,13 @@ async fn next_value<T: Debug + Send + Sync>(
     with_timeout(changes.next()).await.unwrap()
 }
 
-/// Skips changes until the value equals `expected`.
+/// Consumes changes until the configuration's value equals `expected`.
 async fn wait_for_value(changes: &mut ConfigurationChanges<Range>, expected: &Range) {
     while *next_value(changes).await.unwrap() != *expected {}
 }
 
-/// CURATOR-675: if there is no valid value, a caller that is waiting for one must receive the error
-/// that explains why.
+/// CURATOR-675: if the configuration has no valid value, callers must receive an error that
+/// explains why, instead of continuing to wait.
 #[tokio::test]
 async fn curator_675_invalid_key_is_reported_and_last_good_value_is_kept() {
     let fixture = fixture("bad-value").await;
@@ -205,7 +205,7 @@ async fn curator_675_invalid_key_is_reported_and_last_good_value_is_kept() {
     assert_eq!(*next_value(&mut changes).await.unwrap(), range(1, 9));
     assert!(config.last_error().is_none() && config.state().is_live());
 
-    // Add a key that this version of the program does not know.
+    // Add a key that this version of the program does not recognize.
     other.create(format!("{path}/newer"), "x").await.unwrap();
     // The `to` node still has a commit marker from a live client.
     let now = with_timeout(config.update(|range| {
@@ -311,8 +311,8 @@ async fn fetch_latest_never_returns_partial_transaction() {
     with_timeout(writing).await.unwrap();
 }
 
-/// Each client reads the key that the other writes. If both updates committed, `from` would exceed
-/// `to`.
+/// Two clients update a range concurrently. One sets `from` based on `to`, and the other sets `to`
+/// based on `from`. If both committed using the original values, `from` would exceed `to`.
 #[tokio::test]
 async fn concurrent_updates_do_not_cause_write_skew() {
     let fixture = fixture("skew").await;
@@ -360,7 +360,8 @@ async fn fs_r17_configuration_survives_session_expiry() {
     assert!(error.is_closed(), "{error}");
 }
 
-/// Nothing may leak even if some updates were cancelled while in flight.
+/// Dropping a `Configuration` must remove its watches and commit markers, even if some updates were
+/// canceled while in flight.
 #[tokio::test]
 async fn dropped_configuration_leaks_no_watch_or_commit_marker() {
     let fixture = fixture("dropped").await;
@@ -382,8 +383,8 @@ async fn dropped_configuration_leaks_no_watch_or_commit_marker() {
     .await;
 }
 
-/// `Configuration` ignores nodes that the client is not allowed to read. An update that tries to
-/// create a key at such a node's path must fail instead of retrying forever.
+/// `Configuration` ignores nodes that the client is not allowed to read. If an update tries to
+/// create a key where such a node already exists, the update must fail instead of retrying forever.
 #[tokio::test]
 async fn update_fails_when_key_is_unreadable_or_ephemeral() {
     let fixture = fixture("hidden").await;
@@ -440,8 +441,8 @@ async fn create_unreadable(client: &Client, path: &str) {
     create.await.unwrap();
 }
 
-/// GitHub 1246, GitHub 1256: the initial value must include the keys at every depth, nested the
-/// same way as their nodes.
+/// GitHub 1246, GitHub 1256: the initial value must include nested keys at any depth, and its
+/// structure must match the node hierarchy.
 #[tokio::test]
 async fn github_1246_initial_value_includes_nested_keys() {
     let fixture = fixture("deep").await;
@@ -468,7 +469,8 @@ struct Settings {
     colour: String,
 }
 
-/// Storing a value that cannot be deserialized again would make every later update fail.
+/// A value that cannot be deserialized must not be stored, because every later update would then
+/// fail.
 #[tokio::test]
 async fn value_that_does_not_round_trip_is_not_written() {
     let fixture = fixture("unreadable").await;

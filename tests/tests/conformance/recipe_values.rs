@@ -72,8 +72,9 @@ async fn curator_329_stored_value_takes_precedence_over_seed() {
     assert_eq!(with_timeout(changes.next()).await.unwrap().unwrap(), "lost");
 }
 
-/// Uses Curator's examples: the long 5 is `0000000000000005` and the integer -5 is `fffffffb`. A
-/// missing or empty node reads as zero, and trailing bytes are ignored.
+/// Checks the encoding against examples from Curator: the 64-bit value 5 is stored as
+/// `0000000000000005`, and the 32-bit value -5 as `fffffffb`. A missing or empty node reads as
+/// zero, and trailing bytes are ignored.
 #[tokio::test]
 async fn atomic_number_encoding_matches_curator() {
     let fixture = fixture("bytes").await;
@@ -140,8 +141,8 @@ async fn atomic_value_creates_missing_or_deleted_node() {
     assert_eq!(value.get().await.unwrap().as_deref(), Some(&b"made"[..]));
 }
 
-/// Whether the request or the reply is lost, `increment` must return the value produced by its own
-/// increment.
+/// If either the request or its reply is lost, `increment` must still apply exactly once and return
+/// the resulting value.
 #[tokio::test]
 async fn fs_r18_increment_applies_once_despite_connection_loss() {
     let fixture = fixture("lost-reply").await;
@@ -227,7 +228,8 @@ async fn fs_r18_increment_succeeds_or_reports_unknown_outcome_after_expiry() {
     }
 }
 
-/// A cancelled increment also must not block later increments or leak nodes.
+/// A canceled increment must be applied at most once. It must not block later increments or leak
+/// nodes.
 #[tokio::test]
 async fn cancelled_increment_applies_at_most_once() {
     let fixture = fixture("dropped").await;
@@ -236,7 +238,7 @@ async fn cancelled_increment_applies_at_most_once() {
     for drop_point in drop_points(12) {
         let counter = atomic_long(&fixture, &client);
         let added = with_timeout(drop_at(counter.increment(), drop_point)).await;
-        // This uses the same connection, so it is ordered after anything the cancelled call sent.
+        // This uses the same connection, so it is ordered after anything the canceled call sent.
         let after = with_timeout(counter.increment()).await.unwrap() - 1;
         let possible = match added {
             Some(sum) => sum.unwrap()..=before + 1,
@@ -251,8 +253,8 @@ async fn cancelled_increment_applies_at_most_once() {
     fixture.wait_clean(&client).await;
 }
 
-/// After three failed optimistic attempts, the client acquires the lock, and releases it once the
-/// write succeeds.
+/// After three failed optimistic attempts, the client falls back to acquiring the lock. It releases
+/// the lock once the write succeeds.
 #[tokio::test]
 async fn contended_update_falls_back_to_locking() {
     let fixture = fixture("promoted").await;
@@ -349,7 +351,8 @@ async fn curator_688_updates_stay_safe_across_version_overflow() {
     assert_eq!(counter.increment().await.unwrap(), 9);
 }
 
-/// Reserving a block of numbers must take only one write.
+/// Cached atomics that share a counter must never return the same number twice. Reserving a block
+/// of numbers must take only one write.
 #[tokio::test]
 async fn cached_atomics_return_each_number_once() {
     const BLOCK: NonZeroU32 = NonZeroU32::new(10).unwrap();
@@ -375,8 +378,8 @@ async fn cached_atomics_return_each_number_once() {
     assert_eq!(requests.filter(|op| *op == OpCode::MULTI).count(), 10);
 }
 
-/// `next` returns every number in the last block that fits in the integer type. It then fails
-/// instead of wrapping around and reusing numbers.
+/// `next` keeps returning numbers as long as a whole block fits in the integer type. When the next
+/// block would overflow, it fails instead of wrapping around and reusing numbers.
 #[tokio::test]
 async fn cached_atomic_fails_when_next_block_would_overflow() {
     const BLOCK: NonZeroU16 = NonZeroU16::new(3).unwrap();

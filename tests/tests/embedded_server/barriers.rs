@@ -25,14 +25,14 @@ use testkit::seed;
 
 const PATH: &str = "/barriers/a";
 const TIMEOUT: Duration = Duration::from_secs(9);
-/// The time limit for a single barrier operation, including any outages that delay it.
+/// The timeout for a single barrier operation. It is long enough to allow for outages.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 const MEMBERS: u32 = 3;
 
-/// The outcomes that the members of a cyclic barrier observed, by generation.
+/// Records what the members of a cyclic barrier observed in each generation.
 #[derive(Debug, Default)]
 struct Generations {
-    /// The indices of the members that have started waiting, by generation.
+    /// Maps each generation to the indices of the members that have started waiting in it.
     arrived: BTreeMap<u64, BTreeSet<usize>>,
     passed: BTreeSet<u64>,
     broken: BTreeSet<u64>,
@@ -262,8 +262,8 @@ async fn double_barrier_makes_progress_under_chaos() {
     println!("{entered} entered");
     assert!(entered > scaled(10, 100), "{entered}; seed {seed}");
     // As in Curator, the `ready` node is left behind if the last member in the barrier lost its
-    // session or was canceled. The next member must delete the stale node rather than enter because
-    // of it.
+    // session or was canceled. The next member must delete this stale node, and must not treat it
+    // as a signal to enter.
     wait_until_empty(&server, PATH, &["ready"]).await;
     let client = server.proxy().client(TIMEOUT).await;
     let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();

@@ -2,23 +2,27 @@
 //!
 //! The engine's replies and events must match the captured ones byte for byte.
 //!
-//! The capture contains only selected frames. What happened between them (new sessions, nodes
-//! created by other clients, one session expiry) was inferred from zxids and Stats, and
-//! `Replay::prepare` reproduces it based on the name of the next frame. The wall clock follows the
-//! captured Stats, and the engine starts from the same session id, so zxids, session ids, ephemeral
-//! owners and timestamps are compared too.
+//! The capture contains only selected frames. Between those frames, sessions were opened, other
+//! clients created nodes, and one session expired. We inferred this activity from the zxids and
+//! Stats in the capture. `Replay::prepare` reproduces it, using the name of the next frame to
+//! decide what to do.
+//!
+//! The engine uses the captured timestamps as its wall clock, and starts from the same session id
+//! as the capture. This lets the tests compare zxids, session ids, ephemeral owners and timestamps
+//! too.
 //!
 //! The following are not compared:
 //!
-//! * Session passwords. Apache derives them from the session id, while ours are keyed with a secret
-//!   (fault scenario M6).
+//! * Session passwords. Apache derives them from the session id, while our server also uses a
+//!   secret key (fault scenario M6).
 //! * The order of children, ephemerals and identities ([`ANY_ORDER`]), which Apache returns in hash
 //!   table order.
 //! * The zxid of events from 3.8.0, which is always -1. Both 3.9 and our server send the
 //!   transaction's zxid.
-//! * The order of an event relative to the reply to its request, because the capture always lists
-//!   replies first.
-//! * The frames in [`KNOWN_DIFFERENCES`] and [`SKIPPED`], each listed with a reason.
+//! * Whether an event arrives before or after the reply to the request that triggered it. The
+//!   capture always lists replies first.
+//! * The frames in [`KNOWN_DIFFERENCES`] and [`SKIPPED`]. Those lists give the reason for each
+//!   frame.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -36,7 +40,8 @@ use zk_server_lite::time::Time;
 
 const FRAMES: &str = include_str!("../../../zk-proto/tests/data/golden-frames.jsonl");
 
-/// Cases whose captured reply lists names in Java's hash table order.
+/// Test cases whose replies are compared without regard to order, because Apache returns the names
+/// in hash table order.
 const ANY_ORDER: &[&str] = &[
     "getChildren/ok",
     "getChildren2/ok",
@@ -145,7 +150,7 @@ impl Capture {
     }
 }
 
-/// A connection and the frames that it has received but not yet consumed.
+/// A client connection, with queues of the replies and events that the test has not read yet.
 struct Client {
     conn: ConnId,
     session: SessionId,
@@ -198,8 +203,10 @@ impl<'a> Replay<'a> {
         self.engine.tree().last_zxid().0
     }
 
-    /// Returns the wall-clock time to use for the next transaction: its captured timestamp if
-    /// known, or otherwise the latest captured timestamp before it.
+    /// Returns the wall-clock time to use for the next transaction.
+    ///
+    /// This is the transaction's timestamp in the capture. If the capture has none, the most recent
+    /// earlier timestamp is used.
     fn wall_clock(&self) -> i64 {
         let next = self.zxid() + 1;
         let known = self
@@ -350,7 +357,8 @@ impl<'a> Replay<'a> {
         assert_eq!(self.zxid(), zxid);
     }
 
-    /// Reproduces the uncaptured activity that preceded `row`.
+    /// Reproduces the requests that were sent before `row` but are missing from the capture, along
+    /// with any session changes.
     fn prepare(&mut self, row: &CapturedFrame) {
         let is_38 = row.version == "3.8.0";
         let expire_short_session = |replay: &mut Self| {
@@ -454,7 +462,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Returns the name of the client that a case belongs to.
+    /// Returns the name of the client that sends the requests for the given test case.
     fn client_for(case: &'static str) -> &'static str {
         match case {
             "connect/new" => "main",
@@ -576,11 +584,13 @@ fn normalize(row: &CapturedFrame, frame: &Bytes) -> Bytes {
     bytes.freeze()
 }
 
-/// Counts of the server frames in one capture, by comparison result.
+/// The results of comparing one capture's server frames with ours, as the number of frames with
+/// each outcome.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Counts {
     equal: usize,
-    /// The number of frames that differ as listed in [`KNOWN_DIFFERENCES`].
+    /// The number of frames that were expected to differ because they are listed in
+    /// [`KNOWN_DIFFERENCES`].
     different: usize,
     /// The number of frames that were not replayed because they are listed in [`SKIPPED`].
     skipped: usize,

@@ -172,7 +172,8 @@ async fn session_and_ephemerals_survive_member_failover() {
     }
 }
 
-/// Covers an explicit close as well as session expiry, which is triggered on each member in turn.
+/// A session's ephemeral nodes must be deleted on all members when the session is closed or
+/// expires. The test triggers expiry from each member in turn.
 #[tokio::test]
 async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();
@@ -213,8 +214,8 @@ async fn ephemerals_are_deleted_on_all_members_when_session_ends() {
     }
 }
 
-/// The client disconnects without waiting for the reply to `closeSession`, so the member that it
-/// was connected to must resend the request to the new leader.
+/// The client sends `closeSession` during a leader change and disconnects without waiting for the
+/// reply. The client's server must resend the request to the new leader.
 #[tokio::test]
 async fn close_session_takes_effect_despite_leader_change() {
     let ensemble =
@@ -223,7 +224,7 @@ async fn close_session_takes_effect_despite_leader_change() {
     let old = with_timeout(ensemble.wait_for_leader()).await;
     let others: Vec<_> = (0..3).filter(|member| *member != old).collect();
     let home = ensemble.member(others[0]).unwrap();
-    // The session timeout is too long for the session to expire during the test.
+    // Use a long timeout so that the session cannot expire during the test.
     let (mut closing, _) = RawConnection::session(home.addr().unwrap(), 600_000).unwrap();
     assert_eq!(closing.create("/mine", b"", 1), ErrorCode::OK);
     let reader = retrying(&Client::connect(home.connect_string()).await.unwrap());
@@ -459,7 +460,7 @@ async fn faults_on_one_member_do_not_affect_clients_of_other_members() {
             assert_eq!(client.session_id(), session);
         }
 
-        // Disconnect a network that only one client uses.
+        // Give one client its own network, then disconnect that network.
         let network = server.network();
         let isolated = Client::builder(server.connect_string()).unwrap();
         let isolated = isolated
@@ -590,7 +591,8 @@ async fn start_fails_if_members_share_data_log_dir() {
     assert!(error.contains("data_dir"), "{error}");
 }
 
-/// Monitoring scripts expect the output to match Apache ZooKeeper's.
+/// `srvr` and `mntr` must report each member's role in the same format as Apache ZooKeeper, because
+/// monitoring scripts parse the output.
 #[tokio::test]
 async fn four_letter_words_report_member_roles() {
     let mut ensemble = ZkEnsemble::builder().observers(1).start().await.unwrap();

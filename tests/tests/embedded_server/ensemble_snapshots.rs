@@ -57,8 +57,8 @@ async fn frequently_restarted_member_still_takes_snapshots() {
     let client = Client::connect(ensemble.connect_string()).await.unwrap();
     let mut starts = 0;
     while snapshot_count(dir.path(), 0) < 2 {
-        // Write fewer than `snapCount / 2` transactions, which is the minimum that can trigger a
-        // snapshot.
+        // Write too few transactions to trigger a snapshot on their own. A snapshot requires at
+        // least `snapCount / 2`.
         for write in 0..20 {
             client
                 .create(format!("/{starts}-{write}"), "")

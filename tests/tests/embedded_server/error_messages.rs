@@ -17,8 +17,10 @@ async fn start() -> (ZkServer, Client) {
     (server, client)
 }
 
-/// Returns the error's message. Asserts that the error has no `source()`, so the message is all
-/// that a user would see.
+/// Returns the error's message.
+///
+/// Panics if the error has a `source()`. This ensures that the message is everything a user would
+/// see.
 fn message(error: impl StdError) -> String {
     assert!(error.source().is_none(), "{error}");
     error.to_string()
@@ -215,8 +217,8 @@ async fn read_only_server_error_suggests_retry() {
     );
 }
 
-/// Errors from recipes must mention the missing chroot too. `exists` does not fail, and returns
-/// `None`.
+/// If the chroot does not exist, errors from both the client and the recipes must say so. `exists`
+/// returns `None` instead of failing.
 #[tokio::test]
 async fn every_error_mentions_missing_chroot() {
     let (server, client) = start().await;

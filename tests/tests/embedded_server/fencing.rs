@@ -1,4 +1,4 @@
-//! Request ordering when a session moves between the members of an ensemble.
+//! Tests for request ordering when a session moves from one ensemble member to another.
 
 use testkit::raw::{self, RawConnection};
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
@@ -44,8 +44,9 @@ async fn stale_write_is_rejected_when_two_handshakes_race_on_one_member() {
     fencing::delayed_handshake_overtaken_at_one_member(&ensemble).await;
 }
 
-/// The session moves away from a partitioned member. That member does not learn of the move, and
-/// still has the session's requests buffered when it rejoins.
+/// A client reconnects to another member while its original member is partitioned. The original
+/// member is unaware of this, and still has the client's requests buffered when it rejoins. Those
+/// requests must not commit.
 #[tokio::test]
 async fn requests_sent_to_partitioned_member_do_not_commit_after_session_moves() {
     let ensemble = ZkEnsemble::start(3).await.unwrap();

@@ -1,6 +1,8 @@
-//! Lock and election recipes on an ensemble whose leader is repeatedly killed and restarted.
+//! Tests the lock and election recipes on an ensemble whose leader is repeatedly killed and
+//! restarted.
 //!
-//! Each recipe must respect its limit on concurrent holders, starve no contender and leak no nodes.
+//! Each recipe must respect its limit on concurrent holders, and must not starve contenders or leak
+//! nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

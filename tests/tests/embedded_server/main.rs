@@ -1,4 +1,5 @@
-//! Tests that require `zk-server-lite` for its engine, simulated time or fault injection.
+//! Tests that run only against `zk-server-lite`, because they need simulated time, fault injection
+//! or direct access to the server's engine.
 
 #![allow(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 

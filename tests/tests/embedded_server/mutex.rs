@@ -61,8 +61,8 @@ async fn wait_until_clean(client: &Client) {
     .await;
 }
 
-/// The create commits but its reply is lost, and the connection either closes or goes silent
-/// (fs C2, R3).
+/// The server creates the lock node, but the reply is lost. The connection then either closes or
+/// stops responding. The client must not create a second node (fs C2, R3).
 #[tokio::test(start_paused = true)]
 async fn fs_c2_lost_reply_does_not_create_duplicate_node() {
     let server = server().await;
@@ -124,8 +124,8 @@ async fn watcher_still_reports_lost_lock_after_guard_is_dropped() {
     assert_eq!(watcher.state(), HoldState::Lost(LossReason::SessionEnded));
 }
 
-/// Blocking work cannot be canceled, so its result must be discarded if another holder may have run
-/// in the meantime.
+/// Blocking work cannot be canceled. If another client may have acquired the lock while the work
+/// was running, `run` must discard the result and return an error.
 #[tokio::test(start_paused = true)]
 async fn run_fails_if_work_blocks_past_session_timeout() {
     let server = server().await;
@@ -209,8 +209,8 @@ async fn uncontended_acquire_and_release_send_four_requests() {
     assert_eq!(requests, expected.repeat(20));
 }
 
-/// Tests cancellation (fs R6) at a finer granularity. Replies are delayed so that they arrive one
-/// at a time, which lets the test drop the future between any two of them.
+/// Checks that canceling `acquire` between two replies does not leak a node (fs R6). Replies are
+/// delayed so that they arrive one at a time, which lets the test drop the future after each one.
 #[tokio::test]
 async fn curator_79_no_node_is_leaked_if_acquire_is_canceled_between_replies() {
     let server = server().await;
@@ -252,9 +252,9 @@ struct History {
     losses: usize,
 }
 
-/// Clients contend for the lock while sessions expire, connections drop and replies are lost. A
-/// client may acquire the lock before the previous holder releases it only if the server has
-/// already expired that holder's session (T10).
+/// Clients contend for the lock while sessions expire, connections drop and replies are lost. No
+/// client may acquire the lock until the previous holder has released it or the server has expired
+/// that holder's session (T10).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
     let seed = seed();

@@ -27,8 +27,7 @@ use zk_recipes::{
 
 pub(super) const PATH: &str = "/locks/a";
 pub(super) const TIMEOUT: Duration = Duration::from_secs(9);
-/// The time limit for a single lock operation, including time spent waiting for other holders or
-/// for an outage to end.
+/// The timeout for a single lock operation. It is long enough to allow for contention and outages.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The number of permits used to model a read-write lock as a semaphore. A reader takes one permit
@@ -62,7 +61,8 @@ impl History {
     }
 }
 
-/// Holds permits in the [`History`] until the work completes or is canceled.
+/// A guard that marks permits as in use in the [`History`]. The permits are returned when the guard
+/// is dropped.
 pub(super) struct CriticalSection(u32, Arc<Mutex<History>>);
 
 impl CriticalSection {
@@ -151,7 +151,7 @@ async fn revoke_randomly<R: TimedRecipe>(client: Client, mut rng: fastrand::Rng)
 }
 
 /// Acquires the lock using a randomly chosen method. Returns the guard and the number of permits
-/// that it represents.
+/// acquired.
 async fn acquire_randomly<R: TimedRecipe>(
     recipe: &R,
     share: u32,
@@ -185,8 +185,8 @@ async fn acquire_randomly<R: TimedRecipe>(
 
 struct Contender<R> {
     recipe: R,
-    /// The number of permits, out of the total [capacity](History::capacity), that this contender
-    /// takes while it holds the lock.
+    /// The number of permits that this contender takes while it holds the lock. The total number of
+    /// permits is [`History::capacity`].
     share: u32,
     history: Arc<Mutex<History>>,
     rng: fastrand::Rng,

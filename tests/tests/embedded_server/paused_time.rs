@@ -61,7 +61,8 @@ async fn paused_session_expires_after_its_timeout() {
     wait_state(&one, SessionState::is_connected).await;
 }
 
-/// The result must not depend on whether the clock advances in one jump or in small steps.
+/// A session that stops sending requests and pings must expire on time, whether the clock advances
+/// in one jump or in small steps.
 #[tokio::test(start_paused = true)]
 async fn silent_session_expires_within_one_tick_of_its_timeout() {
     let tick = Duration::from_millis(500);
@@ -114,8 +115,8 @@ async fn tcp_connect_error_suggests_in_process_connector() {
     Client::connect(server.connect_string()).await.unwrap();
 }
 
-/// The barrier treats a read-only connection like being disconnected. `enter` and `leave` must wait
-/// for a read-write server, and must not leak nodes.
+/// The barrier treats a read-only connection the same as a disconnection. `enter` and `leave` must
+/// wait for a read-write server, and must not leak nodes.
 #[tokio::test(start_paused = true)]
 async fn double_barrier_waits_for_read_write_server() {
     let server = SimulatedServer::start(Duration::from_millis(100));

@@ -1,4 +1,4 @@
-//! Ensembles whose members run as separate processes and communicate over TCP.
+//! Tests for ensembles whose members run as separate processes and communicate over TCP.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -66,8 +66,8 @@ async fn fs_m9_garbage_on_peer_ports_does_not_disrupt_ensemble() {
     assert!(client.state().is_connected());
 }
 
-/// The new members start empty and only one has an `initialize` file, so they cannot form a quorum
-/// until the member with the data joins.
+/// Adds two empty members to a standalone server. Only one of them has an `initialize` file, so
+/// they cannot form a quorum until the original server joins with its data.
 #[tokio::test]
 async fn converting_standalone_server_to_ensemble_preserves_data() {
     let mut ensemble = MixedEnsemble::prepare("", None, 3, 0);

@@ -25,7 +25,7 @@ use testkit::seed;
 const PATH: &str = "/queues/a";
 const CLIENTS: u64 = 3;
 
-/// The outcomes of one producer's puts.
+/// Records which of a producer's items were enqueued, and which have an unknown outcome.
 #[derive(Debug, Default)]
 struct PutOutcomes {
     /// Items that were definitely enqueued.
@@ -35,7 +35,7 @@ struct PutOutcomes {
     unknown: BTreeSet<String>,
 }
 
-/// Puts unique items until the run ends.
+/// Enqueues unique items until the run ends.
 async fn produce(queue: DistributedQueue, index: u64, mut rng: fastrand::Rng) -> PutOutcomes {
     let started = Instant::now();
     let mut puts = PutOutcomes::default();
@@ -206,7 +206,8 @@ fn leave_read_only(proxy: &Proxy, client: &Client) {
 }
 
 /// The request to release a claimed item is lost, and the client reconnects to a read-only server.
-/// There, the client can neither find out whether the request was applied nor retry it.
+/// The client cannot check the outcome or retry in read-only mode, so it must do so once it reaches
+/// a read-write server.
 #[tokio::test(start_paused = true)]
 async fn lost_release_request_is_retried_after_read_only_period() {
     let (server, proxy, client) = setup().await;
@@ -304,7 +305,7 @@ async fn consumer_dropped_during_outage_leaks_no_tasks() {
     assert_eq!(
         leaked,
         [0, 0],
-        "tasks were leaked (left: counts without and with a consumer)"
+        "tasks were leaked; the first count is without a consumer and the second is with one"
     );
 }
 

@@ -1,4 +1,5 @@
-//! Tests for the safety deadline: the time until which no other client can acquire a held lock.
+//! Tests for the safety deadline. Until that deadline, the client is guaranteed that no other
+//! client can acquire its locks.
 //!
 //! Only a quorum can extend the deadline. Replies from a single server are not enough.
 
@@ -74,8 +75,8 @@ async fn leases_share_one_heartbeat_until_all_are_released() {
     assert_eq!(heartbeats(&proxy), sent);
 }
 
-/// A queue item and leadership are each granted after a wait that outlasts the session's safety
-/// deadline. Work must still be able to run in both cases.
+/// A consumer waits for an item, and a latch waits for leadership. Both wait so long that the
+/// session's safety deadline passes. They must still be able to run work afterward.
 #[tokio::test(start_paused = true)]
 async fn consumer_and_leader_can_run_work_after_long_wait() {
     let server = SimulatedServer::start(Duration::from_millis(100));

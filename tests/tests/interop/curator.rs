@@ -160,7 +160,8 @@ fn curator_leaves_no_lock_node_when_acquire_times_out() {
     });
 }
 
-/// Uses only Curator clients, so this tests the server and not `zk-recipes`.
+/// All clients in this test are Curator clients, so it exercises the server rather than
+/// `zk-recipes`.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn curator_recipes_are_mutually_exclusive_on_both_servers() {

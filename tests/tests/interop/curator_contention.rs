@@ -29,8 +29,8 @@ use zk_recipes::{
 
 use super::curator::{client, on_both_servers};
 
-/// The test scenarios. Each lists the recipe that each contender uses, in queue order. Contenders
-/// at even indices are Curator clients.
+/// The test scenarios. A scenario lists one recipe per contender, in the order that the contenders
+/// join the queue. Contenders at even indices are Curator clients.
 const LINEUPS: [[Recipe; 6]; 7] = [
     [Recipe::Mutex; 6],
     [
@@ -58,7 +58,7 @@ fn recipe_path(recipe: Recipe) -> String {
     }
 }
 
-/// A lock or leadership term held through `zk-recipes`.
+/// A lock or leadership term that was acquired with `zk-recipes`.
 enum RustHold {
     Guard(Guard),
     Selector(SelectorTerm),
@@ -118,7 +118,7 @@ enum ContenderClient {
     Ours(Client),
 }
 
-/// A client with its own session that repeatedly acquires one recipe.
+/// A client that repeatedly acquires a lock or leadership. Each contender has its own session.
 struct Contender {
     /// The recipe name followed by the contender's index.
     name: String,
@@ -127,7 +127,7 @@ struct Contender {
     path: String,
 }
 
-/// A lock or leadership term held by a contender of either library.
+/// A lock or leadership term that was acquired with either Curator or `zk-recipes`.
 struct Held {
     ours: Option<RustHold>,
     /// The czxid of the contender's node.
@@ -138,11 +138,13 @@ impl Contender {
     async fn acquire(&self) -> Held {
         self.acquire_timeout(WAIT_TIMEOUT)
             .await
-            .expect("the contender acquires before the timeout")
+            .expect("the contender should acquire the lock before the timeout")
     }
 
-    /// Acquires the recipe, or returns `None` after `timeout`. Curator enforces the timeout itself,
-    /// while a `zk-recipes` acquire is canceled by dropping its future.
+    /// Acquires the lock or leadership, or returns `None` after `timeout`.
+    ///
+    /// A Curator contender enforces the timeout itself. A `zk-recipes` contender is canceled by
+    /// dropping its future.
     async fn acquire_timeout(&self, timeout: Duration) -> Option<Held> {
         match &self.client {
             ContenderClient::Curator(curator) => {
@@ -167,7 +169,7 @@ impl Contender {
                 curator.release(self.recipe, &self.path).await
             }
             (ContenderClient::Ours(_), Some(ours)) => ours.release().await.unwrap(),
-            _ => unreachable!("the hold belongs to the other library"),
+            _ => unreachable!("the lock was acquired with the other library"),
         }
     }
 }
@@ -196,8 +198,8 @@ async fn connect_contenders(
     contenders
 }
 
-/// Returns whether a contender may acquire `recipe` while `holders` hold the lock. Each holder's
-/// name starts with the name of its recipe.
+/// Returns whether a contender may acquire `recipe` while the lock is held by `holders`. Each entry
+/// in `holders` must start with the name of that holder's recipe.
 fn can_hold_with(holders: &[String], recipe: Recipe) -> bool {
     match recipe {
         Recipe::ReadLock => holders.iter().all(|holder| holder.starts_with("read")),
@@ -413,8 +415,8 @@ fn mutual_exclusion_survives_timeouts_and_disconnects() {
     });
 }
 
-/// Each library asks a lock holder from the other library to give up its lock. The holder must be
-/// notified, and then releases the lock.
+/// A client of one library sends a revocation request to a lock holder that uses the other library.
+/// The holder must receive the request and then release the lock.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn revocation_works_in_both_directions() {
@@ -475,11 +477,11 @@ fn revocation_works_in_both_directions() {
 
 /// The environment variable that passes the server address to the child process.
 const VICTIM_ADDR_ENV: &str = "ZK_TEST_VICTIM";
-/// Session timeout of the process to be killed. Long enough not to expire early on a loaded
-/// machine.
+/// The session timeout of the process that the test kills. It is long enough that the session does
+/// not expire early on a loaded machine.
 const VICTIM_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The acquire timeout for clients that wait for the killed process's locks. It allows time for all
-/// of them to queue and for the killed process's session to expire.
+/// How long clients wait for the locks held by the killed process. This allows time for all clients
+/// to join the queue and for the process's session to expire.
 const SURVIVOR_TIMEOUT: Duration = WAIT_TIMEOUT.saturating_mul(4);
 
 /// The test cases, as `(recipe held by the killed process, recipe that another client waits for)`.
@@ -505,8 +507,10 @@ fn victim_path(owner: &str, recipe: Recipe) -> String {
     }
 }
 
-/// The entry point of the child process. It holds every recipe in one session and waits for the
-/// same recipes in a second session, until it is killed.
+/// The entry point of the child process, which runs until it is killed.
+///
+/// The process acquires every kind of lock in one session, and waits for the same locks in a second
+/// session.
 fn run_victim(addr: &str) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {

@@ -22,8 +22,8 @@ async fn kill_our_session(addr: SocketAddr, client: &Client) {
     killed.await.unwrap();
 }
 
-/// Expires Curator's session and waits until Curator has a new one. A Curator leader selector that
-/// starts before then would give up.
+/// Expires Curator's session and waits until Curator has established a new one. The wait is needed
+/// because a Curator leader selector gives up if it is started before the new session exists.
 async fn kill_curator_session(addr: SocketAddr, curator: &CuratorClient) {
     let (session, password) = curator.session().await;
     let killed = blocking(move || kill_session(addr, session, &password));

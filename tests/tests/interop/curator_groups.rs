@@ -79,8 +79,9 @@ fn members_from_both_libraries_enter_and_leave_double_barrier_together() {
 /// One `zk-recipes` member retries `enter_timeout` with very short timeouts until it enters the
 /// barrier.
 ///
-/// No member leaves before the Curator member has entered, and none reenters before all have left.
-/// Otherwise the Curator member could hang, as in the next test.
+/// The test waits for the Curator member to enter before any member leaves. It also waits for all
+/// members to leave before starting the next round. Otherwise the Curator member could hang, as
+/// described in the next test.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn member_that_times_out_entering_barrier_does_not_block_others() {
@@ -127,9 +128,9 @@ fn member_that_times_out_entering_barrier_does_not_block_others() {
 
 /// Our members must be able to leave the barrier even if a Curator member hangs.
 ///
-/// A Curator 5.4.0 member first checks for the `ready` node and then lists the members. If its
-/// watch on `ready` fires between those two steps, and the list then has too few members, it hangs
-/// and ignores its timeout.
+/// A Curator 5.4.0 member first checks for the `ready` node and then lists the members. Its watch
+/// on `ready` can fire between those two steps. If the list then has too few members, the Curator
+/// member hangs and ignores its timeout.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn leave_timeout_returns_when_curator_member_hangs() {

@@ -11,10 +11,11 @@ use zk_recipes::{DistributedBarrier, Group, PersistentNode, PersistentTtlNode};
 
 use super::curator::{client, on_both_servers};
 
-/// How long a test waits on a barrier before concluding that the barrier is set.
+/// How long to wait on a barrier before assuming that it is blocking the caller.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The libraries must not keep replacing each other's node in an endless loop.
+/// Both libraries maintain a persistent node at the same path. They must not keep replacing each
+/// other's node in an endless loop.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn shared_persistent_node_exists_until_both_libraries_close() {
@@ -31,7 +32,7 @@ fn shared_persistent_node_exists_until_both_libraries_close() {
         let wait_node_stable = async || {
             eventually("the node exists", WAIT_TIMEOUT, czxid).await;
             let node = wait_stable("the node's czxid", czxid).await;
-            node.expect("one of the libraries should keep the node in existence");
+            node.expect("the node should exist while either library maintains it");
         };
         for ours_first in [false, true] {
             for ours_leaves_first in [false, true] {

@@ -149,7 +149,8 @@ fn items_from_put_multi_can_be_acknowledged_individually() {
     });
 }
 
-/// Both libraries use the same lock path to claim items.
+/// Curator and `zk-recipes` consumers claim items under the same lock path, so each item must be
+/// delivered only once.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn consumers_from_both_libraries_receive_each_item_once() {
@@ -211,8 +212,8 @@ fn consumers_from_both_libraries_receive_each_item_once() {
     });
 }
 
-/// When Curator requeues an item that failed, it keeps the item's id but drops its priority or due
-/// time.
+/// Curator requeues an item if processing fails. The requeued item keeps its id but loses its
+/// priority or due time, and our consumer must still be able to read it.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn items_requeued_by_curator_can_be_consumed() {

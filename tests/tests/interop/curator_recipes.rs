@@ -98,7 +98,8 @@ fn semaphore_counts_leases_from_both_libraries() {
     });
 }
 
-/// The lease limit is stored in a `SharedCount`, which Curator increases while we wait.
+/// The lease limit is stored in a `SharedCount`. Curator raises the limit while our client is
+/// waiting for a lease.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn waiter_acquires_lease_when_curator_raises_limit() {
@@ -224,8 +225,8 @@ fn latches_from_both_libraries_elect_single_leader() {
     });
 }
 
-/// A handover moves every latch that is ahead of the successor to the back of the queue, but
-/// Curator's latch cannot be moved reliably.
+/// During a handover, all latches ahead of the successor are moved to the back of the queue. A
+/// Curator latch cannot be moved reliably.
 ///
 /// The handover must therefore fail if Curator's latch is ahead of the successor. It succeeds if
 /// Curator's latch is queued after the successor or is the successor itself.
@@ -291,7 +292,8 @@ fn handover_never_requeues_curator_latch() {
     });
 }
 
-/// Each library waits for the other's term to end, and Curator sees both participant ids.
+/// A leader selector from one library must wait until the other library's selector gives up
+/// leadership. Curator must see both participant ids.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn leader_selectors_from_both_libraries_take_turns() {

@@ -63,7 +63,8 @@ fn no_updates_are_lost_when_both_libraries_add_concurrently() {
     });
 }
 
-/// Covers empty data, a short string, and data that compresses more than 100-fold.
+/// Each library must be able to read data compressed by the other. The inputs are an empty string,
+/// a short string, and data with a compression ratio above 100:1.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn gzip_compression_is_compatible_with_curator() {

@@ -2,8 +2,11 @@
 //!
 //! The servers open the same data directory in turn, and each must serve what the other wrote. The
 //! tests compare every node's data, ACL and full `Stat` (including timestamps) through the client
-//! protocol. A session that was open at shutdown survives, as its ephemeral node shows, but a
-//! client cannot resume it on the other server because the session passwords differ.
+//! protocol.
+//!
+//! A session that was open at shutdown is restored, which the tests verify by checking its
+//! ephemeral node. However, a client cannot resume that session on the other server, because the
+//! servers generate different session passwords.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -50,8 +53,8 @@ fn create<'a>(path: &'a str, data: &'static [u8], acl: Vec<Acl>, flags: i32) -> 
     }
 }
 
-/// Creates every kind of node under `/<name>`, using every kind of transaction. Returns the open
-/// connection whose session owns the ephemeral nodes.
+/// Creates every kind of node under `/<name>`, using every kind of transaction. Returns the
+/// connection, which is left open because its session owns the ephemeral nodes.
 fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
     let (mut conn, _) = RawConnection::session(addr, 600_000).unwrap();
     let open = || vec![Acl::open_unsafe()];
@@ -215,8 +218,8 @@ fn write_all_kinds(addr: SocketAddr, name: &str) -> RawConnection {
     conn
 }
 
-/// Makes our server log the largest transaction it accepts, which is also the largest that Apache
-/// can read.
+/// Writes the largest transaction that our server accepts. This is also the largest transaction
+/// that Apache ZooKeeper can read.
 ///
 /// The transaction is a multi of several create operations. Their `auth` ACLs expand to a long
 /// identity, and the last node is padded with as much data as fits.
@@ -373,8 +376,8 @@ fn every_fuzzy_apache_snapshot_replays_to_the_same_tree() {
     assert_eq!(digests.len(), 1);
 }
 
-/// Both servers must be able to replay each ensemble member's log, and Apache ZooKeeper must find
-/// that every transaction digest matches its own tree.
+/// Both servers must be able to replay the log of each ensemble member. The digests in the log must
+/// match the ones that Apache ZooKeeper computes.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn ensemble_member_logs_have_digests_that_apache_accepts() {
@@ -502,8 +505,8 @@ fn fuzzy_snapshot_without_log_is_portable_between_servers() {
     }
 }
 
-/// A standalone server keeps incrementing the zxid past the point where a leader's 32-bit counter
-/// would be exhausted.
+/// A standalone server keeps incrementing the zxid when the lower 32 bits overflow. Both servers
+/// must be able to read data that was written across that boundary.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn data_is_portable_between_servers_after_zxid_counter_overflows() {
@@ -529,9 +532,9 @@ fn data_is_portable_between_servers_after_zxid_counter_overflows() {
     }
 }
 
-/// A snapshot writes its ACL table before its nodes, so an ACL that is set in between is missing
-/// from the table. The affected node must not end up with an open ACL when either server recovers
-/// from the snapshot.
+/// The server writes a snapshot's ACL table before it writes the nodes. If an ACL is set between
+/// those steps, it is missing from the table. The affected node must not end up with an open ACL
+/// when either server recovers from the snapshot.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn acls_set_during_snapshot_survive_recovery() {

@@ -1,7 +1,8 @@
 //! Interoperability tests against Curator and Apache ZooKeeper.
 //!
-//! Curator and `zk-recipes` share znodes on both server implementations. Apache ZooKeeper and
-//! `zk-server` share data directories and ensembles.
+//! The tests check that Curator and `zk-recipes` can use the same znodes, on either server
+//! implementation. They also check that Apache ZooKeeper and `zk-server` can read each other's data
+//! directories and run in the same ensemble.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,4 +1,5 @@
-//! Mixed ensembles of `zk-server` and Apache ZooKeeper 3.8.0 members, over real sockets.
+//! Tests for ensembles that mix `zk-server` and Apache ZooKeeper 3.8.0 members and communicate over
+//! real sockets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,8 +35,8 @@ async fn check_mixed_ensemble_serves(kinds: &[Kind], observers: usize) {
         for watch in watches {
             with_timeout(watch).await;
         }
-        // `zk-client` sends a create in a multi as create2, which Apache 3.8.0 cannot replay as
-        // such.
+        // `zk-client` uses create2 inside a multi. Apache 3.8.0 cannot apply a create2 transaction
+        // there, so the leader must log it as a plain create.
         let in_multi = format!("/multi-{index}");
         let mut multi = client.multi();
         let created = multi.create(&in_multi, "z").handle();
@@ -225,8 +226,8 @@ async fn assert_trees_equal(ensemble: &MixedEnsemble) {
     }
 }
 
-/// Checks that the first member catches up after downtime, once with its data intact and once with
-/// an empty disk. The last member is the leader.
+/// Checks that the first member catches up with the leader after a restart. The check runs twice:
+/// once with the member's data intact, and once with its disk wiped. The last member is the leader.
 async fn check_learner_catches_up(learner: Kind, others: Kind) {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::start(Some(&apache), &[learner, others, others], 0).await;
@@ -279,7 +280,8 @@ async fn apache_learner_catches_up_from_our_leader() {
     check_learner_catches_up(Apache, Ours).await;
 }
 
-/// Our leader has purged the logs that follow the learner's last zxid, so it cannot send a DIFF.
+/// Our leader has purged the transactions that the learner is missing, so it must send a snapshot
+/// instead of a DIFF.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn our_leader_sends_snapshot_to_apache_learner_after_log_purge() {
@@ -410,8 +412,8 @@ async fn write_until_stopped(client: Client, stop: Arc<AtomicBool>) -> BTreeMap<
     written
 }
 
-/// Replaces each Apache member with ours on the same data directory, then switches back, while a
-/// client keeps writing.
+/// Migrates the ensemble from Apache ZooKeeper to `zk-server` one member at a time, and then
+/// migrates it back. Each member keeps its data directory, and a client keeps writing throughout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Apache ZooKeeper"]
 async fn rolling_migration_from_apache_and_back_loses_no_writes() {
@@ -494,9 +496,9 @@ async fn out_of_order_error_replies_do_not_break_connection() {
     }
 }
 
-/// An Apache leader does not log a transaction when a session moves to another member. Our follower
-/// must therefore close a connection if it cannot verify that the connection still owns its
-/// session.
+/// An Apache leader does not log a transaction when a session moves to another member. If our
+/// follower cannot verify that a session still belongs to a connection, it must therefore close
+/// that connection.
 #[tokio::test]
 #[ignore = "needs Apache ZooKeeper"]
 async fn stale_connections_are_fenced_when_leader_is_apache() {

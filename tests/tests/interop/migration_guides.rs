@@ -1,8 +1,11 @@
 //! Checks that the migration guides cover the entire public APIs of Curator and kazoo.
 //!
-//! A class is covered if a heading names it and each of its methods is listed under that heading,
-//! or if the first column of a table names the class as a whole. A package name covers all of its
-//! classes. Only names in backticks count.
+//! A guide can cover a class in two ways:
+//!
+//! * A heading names the class, and all of its methods are listed under that heading.
+//! * The first column of a table names the class. Its methods do not need to be listed.
+//!
+//! Naming a package covers all of its classes. Only names in backticks count.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,8 +14,8 @@ use testkit::{java, python};
 
 /// The API names that a migration guide mentions.
 struct Page {
-    /// The guide's sections, one per heading. Each holds the names from the heading and from the
-    /// first column of its tables.
+    /// The guide's sections, one per heading. A section contains the API names found in its heading
+    /// and in the first column of its tables.
     sections: Vec<Section>,
 }
 
@@ -47,8 +50,8 @@ impl Page {
         Self { sections }
     }
 
-    /// Returns the names that the guide is missing for `class`: the class itself if it is not
-    /// mentioned at all, or otherwise any of its members that are not listed.
+    /// Returns the members of `class` that are missing from the guide. If the guide does not
+    /// mention the class at all, returns the class name instead.
     fn find_missing(&self, package: &str, class: &str, members: &[String]) -> Vec<String> {
         let names_class =
             |codes: &[String]| codes.iter().any(|code| code == class || code == package);

@@ -15,8 +15,8 @@ const CORES: [&str; 7] = [
     "zk-server-lite/src/time.rs",
 ];
 
-/// Patterns that must not appear in a sans-I/O core, each paired with the side effect that it
-/// indicates.
+/// Patterns that must not appear in a sans-I/O core, as
+/// `(pattern, description of the side effect)`.
 const FORBIDDEN_IN_CORES: [(&str, &str); 18] = [
     ("tokio", "a runtime"),
     ("std::net::Tcp", "I/O"),
@@ -106,7 +106,8 @@ fn cores_do_not_iterate_over_hash_tables() {
 /// preceding line, along with a justification.
 const ANY_ORDER_MARKER: &str = "tidy: any order";
 
-/// Finds the lines that iterate over a hash map, set or table declared in the same source.
+/// Returns the lines in `code` that iterate over a hash map, set or table. Only collections that
+/// are declared in `code` are detected.
 fn find_hash_iterations(code: &str) -> Vec<(usize, String)> {
     const ITERATION_METHODS: [&str; 7] = [
         ".iter()",
@@ -185,10 +186,10 @@ fn find_hash_iterations(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Returns whether `line` contains `text`, which must start with `name`.
+/// Returns whether `line` contains `text`. `text` must start with `name`.
 ///
-/// If `name` is a variable, matches that directly follow an identifier character or a `.` are
-/// ignored, because they refer to a different name.
+/// If `name` is a variable, a match is ignored when it is preceded by a `.` or an identifier
+/// character. Such a match is a field access or part of a longer name.
 fn contains_use(line: &str, name: &str, text: &str) -> bool {
     line.match_indices(text).any(|(index, _)| {
         name.starts_with('.')

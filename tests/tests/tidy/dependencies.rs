@@ -20,7 +20,7 @@ const BANNED_CRATES: [&str; 7] = [
     "rustls-pemfile",
 ];
 
-/// Returns `true` for a banned version.
+/// A function that returns `true` if the given version is banned.
 type VersionPredicate = fn(Version) -> bool;
 
 /// Crates for which only some versions are banned, as `(name, predicate, reason)`.
@@ -42,7 +42,8 @@ const BANNED_VERSIONS: [(&str, VersionPredicate, &str); 3] = [
     ),
 ];
 
-/// The workspace crates that each crate may depend on, including as dev-dependencies.
+/// The allowed dependencies between workspace crates, as `(crate, dependencies)`. These limits also
+/// apply to dev-dependencies.
 const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 5] = [
     ("zk-proto", &[]),
     ("zk-zab", &["zk-proto"]),
@@ -162,8 +163,8 @@ fn members_inherit_workspace_versions_and_lints() {
     );
 }
 
-/// Checks the workspace's release profile, which is used to build `zk-server`. Applications that
-/// embed the library use their own profile.
+/// Checks that the workspace's release profile enables overflow checks. This profile is used to
+/// build `zk-server`. Applications that embed the library use their own profile.
 #[test]
 fn fs_m16_overflow_checks_are_enabled_in_release_builds() {
     let manifest = read("Cargo.toml");
@@ -247,8 +248,8 @@ fn cargo_tree(options: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Uses `cargo tree` because the lockfile also lists the dependencies of features that are never
-/// enabled.
+/// Checks for duplicate crate versions. This uses `cargo tree` rather than the lockfile, because
+/// the lockfile also lists optional dependencies that are never compiled.
 #[test]
 fn dependency_tree_has_no_duplicate_crate_versions() {
     let tree = cargo_tree(&["--workspace", "-e", "normal,build,dev"]);

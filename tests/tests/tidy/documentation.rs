@@ -1,17 +1,18 @@
-//! Checks that references in the documentation and in comments resolve.
+//! Checks for broken links and references in the documentation and in comments.
 
 use std::collections::BTreeSet;
 
 use super::{assert_no_violations, find_files, read, workspace_members, workspace_root};
 
-/// Citations have the form `client-protocol, 6.2`, `disk-formats, 5` or `(fs C18)`.
+/// Checks that every citation in the source code points to an existing entry in `docs/reference`.
+/// Examples of citations are `client-protocol, 6.2`, `disk-formats, 5` and `(fs C18)`.
 #[test]
 fn citations_resolve_to_reference_docs() {
     let pages = ["client-protocol", "disk-formats", "quorum-protocol"]
         .map(|name| (name, read(&format!("docs/reference/{name}.md"))));
     let faults = read("docs/reference/faults.md");
-    // For each occurrence of `marker` in `line`, returns the `allowed` characters that directly
-    // follow it.
+    // Returns the text that follows each occurrence of `marker` in `line`, up to the first
+    // character that is not `allowed`.
     let cited = |line: &str, marker: &str, allowed: fn(char) -> bool| -> Vec<String> {
         line.split(marker)
             .skip(1)
@@ -107,7 +108,8 @@ fn markdown_links_resolve() {
     );
 }
 
-/// Checks paths such as `Client::state` in Markdown files, which rustdoc does not verify.
+/// Checks that methods mentioned in Markdown files, such as `Client::state`, exist. Rustdoc does
+/// not verify these references.
 #[test]
 fn methods_mentioned_in_markdown_exist() {
     let sources = workspace_members()
@@ -175,7 +177,8 @@ const EXTERNAL_NAMES: [&str; 10] = [
     "zk",
 ];
 
-/// Functions, fields, types and variants are matched by name only, not by their full path.
+/// Checks that every API item mentioned in a migration guide exists. Functions, fields, types and
+/// variants are matched by name only, not by their full path.
 #[test]
 fn items_mentioned_in_migration_guides_exist() {
     let crates = ["zk-proto", "zk-client", "zk-recipes", "zk-server-lite"];
@@ -247,7 +250,7 @@ fn is_java_name(name: &str) -> bool {
 }
 
 /// In a migration guide, each program listing is preceded by a link to its source file. The listing
-/// must match that file, which is run by a test.
+/// must match that file, so that the guide shows only tested code.
 #[test]
 fn migration_guide_listings_match_tested_programs() {
     let (mut shown, mut violations) = (BTreeSet::new(), Vec::new());

@@ -2,7 +2,7 @@
 
 use super::{assert_no_violations, find_files, read};
 
-/// Covers session faults and client-side clock faults.
+/// Checks that there is a test for every session fault and client-side clock fault.
 #[test]
 fn every_session_fault_scenario_is_tested() {
     let scenarios = (1..=18)
@@ -11,8 +11,8 @@ fn every_session_fault_scenario_is_tested() {
     assert_scenarios_have_tests(&["zk-client", "zk-recipes", "tests"], scenarios);
 }
 
-/// Covers disk faults, server-side clock faults and malicious clients. Scenarios that involve peers
-/// or an admin port are out of scope.
+/// Checks that there is a test for every scenario that involves disk faults, server-side clock
+/// faults or malicious clients. Scenarios that involve peers or an admin port are out of scope.
 #[test]
 fn every_standalone_server_fault_scenario_is_tested() {
     let disk = (1..=13).map(|number| format!("d{number}"));

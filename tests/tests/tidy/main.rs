@@ -2,24 +2,24 @@
 //!
 //! The checks read the sources as text and need neither a server nor a network.
 //!
-//! * The sans-I/O cores use no I/O, clocks, tasks or locks, and never iterate over a hash table, so
-//!   that they are deterministic.
+//! * The sans-I/O cores must be deterministic. They use no I/O, clocks, tasks or locks, and never
+//!   iterate over a hash table.
 //! * The client and the recipes never read the wall clock, because sessions must be unaffected by
 //!   clock jumps.
-//! * Every source file starts with module documentation and is part of the module tree, so that a
-//!   new reader can navigate by the file tree.
+//! * Every source file starts with module documentation and is part of the module tree, so that the
+//!   code is easy to navigate.
 //! * Dependencies between workspace crates go in one direction. Otherwise, the client and the
-//!   server could share a misreading of the protocol and still pass the tests.
+//!   server could share the same protocol bug and still pass the tests.
 //! * Every declared dependency is used.
-//! * Versions and lints are set in the workspace manifest, and no banned crate is used. Users
-//!   should have to compile only a few crates, none of which has a security advisory.
+//! * Versions and lints are set in the workspace manifest, and no banned crate is used. This keeps
+//!   the dependency tree small and free of security advisories.
 //! * No file contains a machine-specific path, so that a clone works anywhere.
-//! * Citations in comments resolve to `docs/reference`.
-//! * The files and methods that the documentation refers to exist.
+//! * Citations in comments point to existing sections in `docs/reference`.
+//! * All files and methods mentioned in the documentation exist.
 //! * The programs in the migration guides are identical to the ones that the tests run.
-//! * Every quorum protocol rule's tag appears both where the rule is implemented and in the name of
-//!   a test.
-//! * Every session and standalone server scenario in the fault catalog has a test.
+//! * Each quorum protocol rule has a tag. The tag appears both in the code that implements the rule
+//!   and in the name of a test.
+//! * The fault catalog's scenarios for sessions and standalone servers all have tests.
 
 #![expect(
     clippy::unwrap_used,

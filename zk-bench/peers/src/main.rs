@@ -1,8 +1,8 @@
 //! Benchmarks a third-party ZooKeeper client library.
 //!
 //! `zk-bench-peers CLIENT HOST:PORT WINDOW SECONDS` keeps `WINDOW` requests in flight and prints
-//! the results as one line of JSON. The workload comes from the same source file that
-//! `zk-bench client` uses for `zk-client`.
+//! the results as one line of JSON. It runs the same workload that `zk-bench client` uses to
+//! measure `zk-client`. The two programs share the workload's source file.
 
 use std::error::Error;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The ephemeral cleanup workload: many sessions that own ephemeral nodes are closed at once.
+//! The ephemeral cleanup workload, which closes many sessions at once. Each session owns several
+//! ephemeral nodes.
 //!
 //! Latency is the time from the first closeSession request to the last reply. By then, the server
 //! must have deleted all the ephemeral nodes. The rate is the number of sessions closed per second.

@@ -1,4 +1,5 @@
-//! The watch fan-out workload: many sessions watch one node, and another session changes its data.
+//! The watch fan-out workload, in which many sessions watch one node and another session updates
+//! that node.
 //!
 //! Latency is the time from the setData request to the last notification. The rate is the number of
 //! notifications per second.
@@ -72,7 +73,7 @@ pub(super) fn run(
         pool.flush(setter)?;
         let mut notified = vec![false; watchers];
         let mut last_notified = sent;
-        // The round also waits for the setData reply, which does not count toward the latency.
+        // Also wait for the setData reply, but do not include it in the measured latency.
         pool.poll_until(
             "watch notifications",
             |remaining, slot, event, _| {

@@ -1,12 +1,13 @@
-//! The lock workload: ZooKeeper's lock recipe, implemented with raw ZooKeeper operations.
+//! The lock workload, which implements ZooKeeper's lock recipe with raw operations.
 //!
-//! A contender creates an ephemeral sequential node, lists the children and watches its
-//! predecessor. On acquiring the lock, it releases the lock immediately and queues again, so there
-//! is always a waiter.
+//! Each contender creates an ephemeral sequential node, lists the children and watches its
+//! predecessor. When a contender acquires the lock, it releases it immediately and rejoins the
+//! queue, so there is always a waiter.
 //!
-//! Latency is the handoff time: from when the holder sends its delete request until a getChildren
-//! reply shows the next contender that its node is first. The workload checks that the lock is
-//! granted in sequence number order and never has two holders.
+//! The reported latency is the handoff time. A handoff starts when the holder sends its delete
+//! request. It ends when the next contender receives a getChildren reply in which its own node is
+//! first. The workload checks that the lock is granted in sequence number order and never has two
+//! holders.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -21,11 +22,11 @@ use crate::wire::{self, Cursor};
 enum State {
     Create,
     Children,
-    /// The reply to `exists` on the predecessor.
+    /// Waiting for the reply to the `exists` request for the predecessor node.
     Exists,
-    /// The watch event for the predecessor's deletion.
+    /// Waiting for the notification that the predecessor node was deleted.
     Event,
-    /// The reply to `exists`, when the watch event has already arrived.
+    /// Waiting for the reply to the `exists` request. The watch event has already arrived.
     ExistsAfterEvent,
     Delete,
 }
@@ -53,7 +54,8 @@ struct SharedState {
     children_request: Vec<u8>,
     /// Sequence number of the most recent holder's node. Each new holder must have a higher number.
     last_granted: Option<u64>,
-    /// When the previous holder sent its delete request. The handoff is timed from this instant.
+    /// The time at which the previous holder sent its delete request. This marks the start of the
+    /// handoff.
     last_release: Option<Instant>,
     meter: Meter,
     grants: u64,
@@ -145,7 +147,7 @@ impl SharedState {
                 State::Exists => contender.state = State::ExistsAfterEvent,
                 _ => {
                     return Err(BenchError::Validation(
-                        "received NodeDeleted without a pending watch".into(),
+                        "received a NodeDeleted event, but no watch was set".into(),
                     ));
                 }
             }
@@ -224,7 +226,7 @@ impl SharedState {
                 // The node existed when `exists` set the watch, so the reply must precede the
                 // deletion event.
                 return Err(BenchError::Validation(
-                    "the watch event arrived before the reply to the exists request that set the \
+                    "received a watch event before the reply to the exists request that set the \
                      watch"
                         .into(),
                 ));
@@ -260,8 +262,8 @@ fn sequence_number(name: &str) -> BenchResult<u64> {
         .ok_or_else(|| BenchError::Validation(format!("{name} has no sequence number")))
 }
 
-/// Returns the child that immediately precedes `own_name` in an unordered getChildren reply, or
-/// `None` if `own_name` is first.
+/// Finds the predecessor of `own_name` in a getChildren reply, which may be unsorted. Returns
+/// `None` if `own_name` has the lowest sequence number.
 fn find_predecessor(body: &mut Cursor<'_>, own_name: &str) -> BenchResult<Option<String>> {
     let own_number = sequence_number(own_name)?;
     let mut before: Option<(u64, String)> = None;

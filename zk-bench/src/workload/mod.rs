@@ -1,8 +1,8 @@
-//! The named workloads and the code that sets them up and runs them.
+//! Workload definitions, and the code that sets up and runs each workload.
 //!
 //! A workload needs only a server's address, so it works with any server implementation. Each run
-//! works under its own root node, so runs against the same server do not interfere.
-//! [`Workload::run`] leaves its nodes in place; [`Run::clean_up`] deletes them.
+//! uses its own subtree, so runs against the same server do not interfere with each other.
+//! [`Workload::run`] leaves its nodes on the server; call [`Run::clean_up`] to delete them.
 
 mod ephemerals;
 mod fanout;
@@ -27,17 +27,21 @@ use crate::wire;
 /// Number of nodes that getData and setData requests are spread over.
 const DATA_NODE_COUNT: usize = 1000;
 
-/// A workload. In workload names, `CxW` means C connections with W requests in flight on each.
+/// A benchmark workload.
+///
+/// In a workload's name, a `CxW` suffix means C connections with W requests in flight on each. For
+/// example, `get-4x64` uses 4 connections with 64 requests each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Workload {
-    /// Reads and writes of 1 KiB, where `sets_per_ten` out of every ten requests are writes.
+    /// Reads and writes nodes that hold 1 KiB of data. `sets_per_ten` is the number of writes in
+    /// every ten requests.
     Data {
         sets_per_ten: usize,
         conns: usize,
         window: usize,
     },
-    /// Create requests for 100-byte nodes. If `per_request` is greater than one, that many creates
-    /// are batched into each multi.
+    /// Creates 100-byte nodes. If `per_request` is greater than one, the creates are sent in multi
+    /// requests of that size.
     Create {
         per_request: usize,
         conns: usize,
@@ -83,41 +87,54 @@ pub(crate) const ALL: [(&str, Workload, &str); 15] = [
     (
         "get-1x1",
         data(0, 1, 1),
-        "getData 1 KiB over 1000 nodes, closed loop",
+        "getData on 1000 nodes of 1 KiB each, one request at a time",
     ),
-    ("get-4x64", data(0, 4, 64), "getData 1 KiB over 1000 nodes"),
+    (
+        "get-4x64",
+        data(0, 4, 64),
+        "getData on 1000 nodes of 1 KiB each",
+    ),
     (
         "get-1x256",
         data(0, 1, 256),
-        "getData 1 KiB over 1000 nodes",
+        "getData on 1000 nodes of 1 KiB each",
     ),
     (
         "mixed-4x64",
         data(1, 4, 64),
-        "90% getData, 10% setData, 1 KiB over 1000 nodes",
+        "90% getData and 10% setData on 1000 nodes of 1 KiB each",
     ),
     (
         "set-1x1",
         data(10, 1, 1),
-        "setData 1 KiB over 1000 nodes, closed loop",
+        "setData on 1000 nodes of 1 KiB each, one request at a time",
     ),
-    ("set-4x64", data(10, 4, 64), "setData 1 KiB over 1000 nodes"),
-    ("create-1x1", create(1, 1, 1), "create 100 B, closed loop"),
-    ("create-4x64", create(1, 4, 64), "create 100 B"),
+    (
+        "set-4x64",
+        data(10, 4, 64),
+        "setData on 1000 nodes of 1 KiB each",
+    ),
+    (
+        "create-1x1",
+        create(1, 1, 1),
+        "create 100-byte nodes, one request at a time",
+    ),
+    ("create-4x64", create(1, 4, 64), "create 100-byte nodes"),
     (
         "multi-4x16",
         create(MULTI_LEN, 4, 16),
-        "multi requests that each create 10 nodes of 100 B (rate: multi requests)",
+        "create 100-byte nodes, 10 per multi request; reports multi requests per second",
     ),
     (
         "sessions-8",
         Workload::Sessions { concurrency: 8 },
-        "open and close sessions, 8 at a time (latency: session open)",
+        "open and close sessions, 8 at a time; latency is the time to open a session",
     ),
     (
         "fanout-1000",
         Workload::Fanout { watchers: 1000 },
-        "watch fan-out (rate: notifications; latency: last notification)",
+        "notify 1000 watchers of a change; reports notifications per second and the time until the \
+         last one arrives",
     ),
     (
         "ephemerals-200x10",
@@ -125,23 +142,23 @@ pub(crate) const ALL: [(&str, Workload, &str); 15] = [
             sessions: 200,
             nodes_per_session: 10,
         },
-        "close 200 sessions at once, each with 10 ephemeral nodes (rate: sessions; latency: last \
-         close)",
+        "close 200 sessions at once, each with 10 ephemeral nodes; reports sessions closed per \
+         second and the time to close them all",
     ),
     (
         "lock-2",
         Workload::Lock { contenders: 2 },
-        "lock using raw operations, 2 contenders (latency: handoff)",
+        "2 clients contend for a lock using raw operations; reports handoff latency",
     ),
     (
         "lock-8",
         Workload::Lock { contenders: 8 },
-        "lock using raw operations, 8 contenders (latency: handoff)",
+        "8 clients contend for a lock using raw operations; reports handoff latency",
     ),
     (
         "lock-32",
         Workload::Lock { contenders: 32 },
-        "lock using raw operations, 32 contenders (latency: handoff)",
+        "32 clients contend for a lock using raw operations; reports handoff latency",
     ),
 ];
 
@@ -155,14 +172,14 @@ pub(crate) fn by_name(name: &str) -> Option<Workload> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Target {
     pub(crate) addr: SocketAddr,
-    /// The server's PID if it is a local process, used to measure its CPU time.
+    /// The server's PID, if it runs on this machine. Used to measure the server's CPU time.
     pub(crate) pid: Option<u32>,
-    /// Whether the server stores data. `false` for the null server, whose replies are canned, so
-    /// their versions and data cannot be verified.
+    /// Whether the server stores data. This is `false` for the null server, which sends canned
+    /// replies. In that case, the versions and data in replies are not verified.
     pub(crate) has_data_tree: bool,
 }
 
-/// A completed run, whose nodes are still on the server.
+/// A completed workload run. Its nodes stay on the server until [`Self::clean_up`] is called.
 pub(crate) struct Run {
     pub(crate) sample: Sample,
     root: String,
@@ -188,7 +205,7 @@ impl Workload {
             .map_or("custom", |(name, ..)| name)
     }
 
-    /// Returns `true` if the workload writes and is therefore affected by fsync.
+    /// Returns `true` if the workload performs writes and is therefore affected by fsync.
     pub(crate) fn writes(self) -> bool {
         !matches!(
             self,
@@ -206,7 +223,7 @@ impl Workload {
         )
     }
 
-    /// Creates the nodes that the workload needs and runs it, verifying every reply.
+    /// Sets up the required nodes and runs the workload, verifying every reply.
     pub(crate) fn run(self, target: Target, span: Span) -> BenchResult<Run> {
         let root = format!("/zk-bench-{:016x}", fastrand::u64(..));
         if target.has_data_tree {
@@ -278,7 +295,7 @@ impl Workload {
     }
 }
 
-/// Creates the nodes for [`Workload::Data`] and returns their paths, which all have the same
+/// Creates the nodes for [`Workload::Data`] and returns their paths. All paths have the same
 /// length.
 fn create_data_nodes(target: Target, root: &str) -> BenchResult<Vec<String>> {
     let paths: Vec<String> = (0..DATA_NODE_COUNT)
@@ -294,9 +311,9 @@ fn create_data_nodes(target: Target, root: &str) -> BenchResult<Vec<String>> {
     Ok(paths)
 }
 
-/// The result of [`fill`], which spreads its nodes over four parents under `root`.
+/// The result of [`fill`]. The created nodes are divided among four parent nodes under `root`.
 pub(crate) struct FillResult {
-    /// The last node created on the first connection.
+    /// The path of the last node that the first connection created.
     pub(crate) last_path: String,
     pub(crate) root: String,
     pub(crate) nodes: usize,

@@ -1,8 +1,9 @@
-//! The driver for pipelined workloads: C connections with W requests in flight on each.
+//! The driver for pipelined workloads, which keep a fixed number of requests in flight on each
+//! connection.
 //!
-//! The driver runs on one thread. Each reply immediately triggers a new request, and the requests
-//! from one readiness event are written together. The clock is read once per poll, so latencies are
-//! accurate to within the time taken to process one batch of events.
+//! The driver runs on one thread. It queues a new request as soon as a reply arrives, and writes
+//! the queued requests once per readiness event. It reads the clock only once per poll, so a
+//! latency can be off by up to the time taken to process one batch of events.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -16,7 +17,7 @@ use crate::procfs;
 use crate::sample::{Latency, Sample};
 use crate::wire::Cursor;
 
-/// A source of requests for one connection. It also verifies the replies.
+/// Generates the requests for one connection and verifies the replies.
 pub(super) trait RequestSource {
     /// Appends the next request, using the given xid.
     fn put_request(&mut self, xid: i32, out: &mut Vec<u8>);
@@ -28,10 +29,10 @@ pub(super) trait RequestSource {
     fn check_reply(&mut self, body: Cursor<'_>) -> BenchResult<()>;
 }
 
-/// The duration of a run.
+/// The warm-up and measurement durations of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Span {
-    /// Initial period that is excluded from the measurement.
+    /// How long the workload runs before measurement starts.
     pub(crate) warm_up: Duration,
     /// The measurement period, which follows the warm-up.
     pub(crate) measure: Duration,
@@ -41,14 +42,16 @@ pub(crate) struct Span {
 struct InFlight {
     next_xid: i32,
     expected_xid: i32,
-    /// The send time (in nanoseconds) and number of outstanding requests of each batch, oldest
-    /// batch first.
+    /// The batches of outstanding requests, oldest first. Each entry holds the batch's send time in
+    /// nanoseconds and the number of its requests that are still awaiting a reply.
     sent: VecDeque<(u64, u32)>,
-    /// The zxid of the last reply, which must never decrease on a connection.
+    /// The zxid of the most recent reply. Used to check that zxids never decrease on this
+    /// connection.
     last_zxid: i64,
 }
 
-/// Runs each source on its own connection, keeping `window` requests in flight on each.
+/// Runs a pipelined workload. Opens one connection per request source and keeps `window` requests
+/// in flight on each.
 pub(super) fn drive<S: RequestSource>(
     addr: SocketAddr,
     pid: Option<u32>,
@@ -166,12 +169,12 @@ fn nanos(elapsed: Duration) -> u64 {
     u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A recorder of latencies, elapsed time and CPU time, used by all workloads.
+/// Records latencies, elapsed time and CPU time for a workload.
 pub(super) struct Meter {
     pid: Option<u32>,
     histogram: Histogram<u64>,
-    /// The most recent latency and how many times in a row it occurred. Equal values are added to
-    /// the histogram in a single update.
+    /// The most recent latency and its repeat count. Consecutive equal latencies are batched into a
+    /// single histogram update.
     pending: (u64, u64),
     pub(super) running: bool,
     started: Option<(Instant, Option<Duration>, Duration)>,
@@ -237,19 +240,20 @@ impl Meter {
 
     /// Returns the number of recorded latencies.
     ///
-    /// Workloads keep running past their deadline until they have recorded at least one latency, so
-    /// that a stalled machine yields a low rate instead of an error.
+    /// A workload keeps running past its deadline until it has recorded at least one latency. If
+    /// the machine stalls, the run then reports a low rate instead of failing.
     pub(super) fn recorded(&self) -> u64 {
         self.histogram.len() + self.pending.1
     }
 
-    /// Builds the sample, counting one operation per recorded latency.
+    /// Converts the measurements into a [`Sample`]. The operation count is the number of recorded
+    /// latencies.
     pub(super) fn into_sample(self) -> BenchResult<Sample> {
         let ops = self.recorded();
         self.into_sample_with_ops(ops)
     }
 
-    /// Builds the sample for `ops` operations, regardless of how many latencies were recorded.
+    /// Like [`Self::into_sample`], but uses `ops` as the operation count.
     #[expect(
         clippy::cast_precision_loss,
         reason = "the operation count of a short run is far below 2^52"

@@ -1,8 +1,8 @@
 //! Request generation and reply verification for the pipelined workloads.
 //!
-//! No two connections use the same node and replies arrive in order, so each connection can predict
-//! the version, path and data of every reply. Versions and data are not verified for the null
-//! server, which has no data tree.
+//! Each connection uses its own set of nodes and receives its replies in order. It can therefore
+//! predict the version, path and data in every reply. Versions and data are not verified for the
+//! null server, which has no data tree.
 
 use std::rc::Rc;
 
@@ -17,8 +17,8 @@ const CREATE_DATA_LEN: usize = 100;
 /// Number of creates per multi.
 pub(crate) const MULTI_LEN: usize = 10;
 
-/// Returns the data that a node should hold at the given version: the node number and the version,
-/// followed by filler bytes.
+/// Returns the expected data of a node at the given version. The data consists of the node number,
+/// the version and filler bytes.
 pub(crate) fn content(node: u32, version: u32) -> Vec<u8> {
     let mut data = vec![b'z'; DATA_LEN];
     data[..4].copy_from_slice(&node.to_be_bytes());
@@ -33,14 +33,15 @@ pub(super) struct DataRequests {
     /// the version number embedded in its data is updated.
     sets: Vec<Vec<u8>>,
     content_offset: usize,
-    /// This connection uses nodes `first`, `first + step`, and so on.
+    /// The index of this connection's first node. The connection uses nodes `first`,
+    /// `first + step`, and so on.
     first: usize,
     step: usize,
-    /// Each node's version as of the last request sent.
+    /// The version that each node will have once all requests sent so far are applied.
     sent_versions: Vec<u32>,
-    /// Each node's version as of the last reply received.
+    /// The version of each node, according to the replies received so far.
     acked_versions: Vec<u32>,
-    /// Number of setData requests out of every ten.
+    /// How many of every ten requests are setData requests.
     sets_per_ten: usize,
     sent_count: usize,
     checked_count: usize,
@@ -48,9 +49,10 @@ pub(super) struct DataRequests {
 }
 
 impl DataRequests {
-    /// Creates a source that uses every `step`-th node in `paths`, starting at `first`.
+    /// Creates a request source that uses every `step`-th node in `paths`, starting at index
+    /// `first`.
     ///
-    /// The nodes must already exist with the [`content`] for version 0.
+    /// The nodes must already exist and hold the data that [`content`] returns for version 0.
     pub(super) fn new(
         paths: &[String],
         gets: &Rc<Vec<Vec<u8>>>,
@@ -89,8 +91,8 @@ impl DataRequests {
 
     /// Returns the index of the node that the `n`-th request uses.
     ///
-    /// `n` is hashed because a round-robin order could send reads and writes to disjoint sets of
-    /// nodes.
+    /// The index is derived from a hash of `n`. With a round-robin order, some nodes might only be
+    /// read and others only written.
     fn node_index(&self, n: usize) -> usize {
         let scattered = (n as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
         usize::try_from(scattered).expect("a 32-bit value fits in a usize")
@@ -176,13 +178,16 @@ pub(super) struct CreateRequests {
     checked_count: u64,
 }
 
-/// Placeholder for the numeric suffix in a template, located with [`wire::find_offsets`].
+/// Placeholder for the numeric path suffix in a request template. [`wire::find_offsets`] is used to
+/// locate it.
 const DIGITS_PLACEHOLDER: &str = "##########";
 
 impl CreateRequests {
-    /// Creates a source for nodes numbered from `parent/0000000000`.
+    /// Creates a request source that creates consecutively numbered nodes, starting with
+    /// `parent/0000000000`.
     ///
-    /// Each request is a multi of `per_request` creates, or a plain create if `per_request` is 1.
+    /// Each request is a multi with `per_request` create operations, or a plain create if
+    /// `per_request` is 1.
     pub(super) fn new(parent: &str, per_request: usize) -> Self {
         let path = format!("{parent}/{DIGITS_PLACEHOLDER}");
         let template = if per_request == 1 {

@@ -1,4 +1,5 @@
-//! The session churn workload: repeatedly opens and closes sessions, a fixed number at a time.
+//! The session churn workload, which repeatedly opens and closes sessions with a fixed level of
+//! concurrency.
 //!
 //! Latency is the time to open a session. The rate is the number of sessions opened and closed per
 //! second.
@@ -87,7 +88,7 @@ pub(super) fn run(
         }
         if last_progress.elapsed() > REPLY_TIMEOUT {
             return Err(BenchError::TimedOut(
-                "no session finished closing within 60 s".into(),
+                "no session was closed within 60 s".into(),
             ));
         }
     }

@@ -22,7 +22,7 @@ const OPTION_HINTS: [(&str, &str); 4] = [
     ("--endpoints", "use --servers to specify the servers"),
 ];
 
-/// The maximum edit distance at which an argument counts as a typo.
+/// The maximum edit distance between a mistyped argument and a suggested correction.
 const MAX_EDITS: usize = 2;
 
 /// Returns a hint for the unknown command `arg`.
@@ -39,12 +39,12 @@ pub(super) fn for_command(arg: &str, definition: &Command) -> String {
     }
 }
 
-/// Returns the command that `arg` is a misspelling of, if any.
+/// Returns the name of the command that is most similar to `arg`, if there is a close match.
 pub(super) fn nearest_command<'a>(arg: &str, definition: &'a Command) -> Option<&'a str> {
     nearest(arg, definition.get_subcommands().map(Command::get_name))
 }
 
-/// Suggests the long option that `arg` is a misspelling of, if any.
+/// Returns a hint for the unknown option `arg`, such as a long option with a similar name.
 pub(super) fn for_flag(arg: &str, command: Option<&Command>, root: &Command) -> Option<String> {
     if let Some((_, hint)) = OPTION_HINTS.iter().find(|(foreign, _)| *foreign == arg) {
         return Some((*hint).to_owned());
@@ -57,17 +57,17 @@ pub(super) fn for_flag(arg: &str, command: Option<&Command>, root: &Command) -> 
     Some(format!("did you mean `--{flag}`?"))
 }
 
-/// Suggests the valid value that `arg` is a misspelling of, if any.
+/// Returns a "did you mean" hint if `arg` is similar to one of the `valid` values.
 pub(super) fn for_value(arg: &str, valid: &[String]) -> Option<String> {
     let value = nearest(arg, valid.iter().map(String::as_str))?;
     Some(format!("did you mean `{value}`?"))
 }
 
-/// Returns the candidate closest to `arg`, provided that fewer than half of the candidate's
-/// characters differ.
+/// Returns the candidate that is most similar to `arg`, or `None` if there is no close match.
 ///
-/// This is stricter than clap's suggestions, because an argument with a match is assumed not to be
-/// a password and is shown in the error.
+/// In a close match, fewer than half of the candidate's characters differ. This is stricter than
+/// clap's own suggestions to avoid leaking passwords, because an argument with a close match is
+/// shown in the error message.
 fn nearest<'a>(arg: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     candidates
         .filter(|name| name.len().abs_diff(arg.len()) <= MAX_EDITS)
@@ -82,7 +82,7 @@ fn nearest<'a>(arg: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&
         .map(|(_, name)| name)
 }
 
-/// Returns a hint for an argument that `command` does not accept, if one applies.
+/// Returns a hint for an unexpected argument to `command`, or `None` if there is no suitable hint.
 pub(super) fn for_argument(arg: &str, command: Option<&Command>) -> Option<String> {
     let command = command?;
     let suggestion = match (command.get_name(), arg) {

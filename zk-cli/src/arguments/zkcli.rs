@@ -12,17 +12,19 @@ const GLOBAL_FLAG_ALIASES: [(&str, &str); 3] = [
     ("-r", "--read-only"),
 ];
 const CLIENT_CONFIG_FLAG: &str = "-client-configuration";
-/// The `zkCli.sh` session timeout option, whose value is in milliseconds without a unit suffix.
+/// The `zkCli.sh` option that sets the session timeout. Its value is a plain number of
+/// milliseconds.
 const TIMEOUT_FLAG: &str = "-timeout";
 /// A `zkCli.sh` option that is accepted but ignored, because `zk` always waits for a connection.
 const WAIT_FOR_CONNECTION_FLAG: &str = "-waitforconnection";
-/// The `zkCli.sh` options of `reconfig`, which are translated by adding a second hyphen.
+/// The single-hyphen options of `reconfig` in `zkCli.sh`. The native options have the same names
+/// but start with two hyphens.
 const RECONFIG_FLAGS: [&str; 4] = ["-add", "-remove", "-members", "-file"];
 
 /// Trailing arguments that request a watch in the legacy syntax, as in `get /a true`.
 ///
-/// Only these values are accepted. `zkCli.sh` sets a watch for any extra argument, even one passed
-/// by mistake.
+/// `zkCli.sh` sets a watch for any extra argument, even one passed by mistake. `zk` accepts only
+/// the values listed here.
 const LEGACY_WATCH_ARGS: [&str; 3] = ["true", "watch", "1"];
 
 /// Translates a full command line, excluding the program name, into native syntax.

@@ -73,7 +73,7 @@ pub(crate) struct SetAcl {
     path: String,
     /// Comma-separated scheme:id:perms entries
     acl: String,
-    /// Fail unless the ACL version matches (not checked for descendants)
+    /// Expected ACL version of the node (not checked for descendants)
     #[arg(short, value_name = "VERSION", allow_negative_numbers = true)]
     version: Option<i32>,
     /// Also set the ACL of all descendants

@@ -1,4 +1,4 @@
-//! The `barrier` command, which blocks waiters until a barrier node is removed.
+//! The `barrier` command, which makes clients wait until a barrier node is removed.
 
 use std::time::Duration;
 
@@ -27,13 +27,13 @@ pub(crate) struct Barrier {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Set the barrier, blocking waiters until it is removed
+    /// Set the barrier, so that clients wait until it is removed
     #[command(after_help = "Example: zk barrier /app/migration set")]
     Set,
     /// Remove the barrier, releasing all waiters
     #[command(after_help = "Example: zk barrier /app/migration remove")]
     Remove,
-    /// Wait until the barrier is not set
+    /// Wait until the barrier is removed, if it is set
     #[command(after_help = "Example: zk barrier /app/migration wait --timeout 2m")]
     Wait {
         /// Maximum time to wait, such as 5s; exit with status 75 on timeout

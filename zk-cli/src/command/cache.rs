@@ -20,7 +20,7 @@ use crate::session::Session;
 pub(crate) struct Cache {
     /// Root of the subtree (need not exist)
     path: String,
-    /// Descend at most this many levels (0 is the node itself)
+    /// Maximum depth to descend to (0 means only the node itself)
     #[arg(long, value_name = "LEVELS")]
     depth: Option<usize>,
 }
@@ -37,7 +37,7 @@ impl Cache {
             let change = tokio::select! {
                 biased;
                 change = changes.next() => change,
-                // Exit on errors that the recipe would keep retrying.
+                // Exit on a read error, because the recipe would retry forever.
                 Err(error) = cache.wait_live() => return Err(error.into()),
             };
             let Some(change) = change else {

@@ -8,16 +8,17 @@ use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Get, set or watch a shared 32-bit count
+/// Get, set or watch a shared 32-bit counter
 ///
-/// A typical use is the number of leases of a semaphore. Compatible with Curator's SharedCount.
+/// A typical use is to store the number of leases for a semaphore. Compatible with Curator's
+/// SharedCount.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
     after_help = "Example: zk count /app/uploads-limit set 5"
 )]
 pub(crate) struct Count {
-    /// Path of the count
+    /// Path of the counter
     path: String,
     #[command(subcommand)]
     action: CountAction,
@@ -25,17 +26,17 @@ pub(crate) struct Count {
 
 #[derive(Debug, Subcommand)]
 enum CountAction {
-    /// Print the count
+    /// Print the current value
     #[command(after_help = "Example: zk count /app/uploads-limit get")]
     Get,
-    /// Set the count, creating the node if needed
+    /// Set the value, creating the node if needed
     #[command(after_help = "Example: zk count /app/uploads-limit set 5")]
     Set {
         /// New value
         #[arg(allow_negative_numbers = true)]
         number: i32,
     },
-    /// Print the count, then each new value
+    /// Print the current value, then print each change
     #[command(after_help = "Example: zk count /app/uploads-limit watch")]
     Watch,
 }

@@ -1,6 +1,6 @@
 //! The `diff` command, which compares two subtrees.
 //!
-//! Both trees are walked in lockstep in the same order, so neither has to fit in memory.
+//! The two trees are traversed in lockstep, so neither has to fit in memory.
 
 use std::cmp::Ordering;
 
@@ -30,7 +30,7 @@ use crate::session::Session;
 pub(crate) struct Diff {
     /// Root of the first subtree
     first: String,
-    /// Root of the second subtree [default with --to: same as FIRST]
+    /// Root of the second subtree (defaults to FIRST if --to is given)
     #[arg(required_unless_present = "others")]
     second: Option<String>,
     #[command(flatten)]
@@ -166,8 +166,9 @@ impl<'a> Side<'a> {
         })
     }
 
-    /// Syncs with the leader, because a lagging server would show spurious differences, for example
-    /// right after a copy.
+    /// Waits for the server to catch up with the leader.
+    ///
+    /// A lagging server could show spurious differences, for example right after a copy.
     async fn sync(&self) -> Result<(), Failure> {
         match self.client.sync(self.root).await {
             // A read-only server cannot sync, and the user accepted stale reads with `--read-only`.
@@ -213,14 +214,14 @@ impl<'a> Side<'a> {
 
 /// The next item in the merged traversal of both trees.
 enum Step {
-    /// A node that exists only on the side with the given index.
+    /// A node that exists in only one tree. The index is 0 for the first tree and 1 for the second.
     Only(usize, Node),
     Both([Node; 2]),
 }
 
 struct PairedWalk<'a> {
     sides: [Side<'a>; 2],
-    /// The next node on each side that has been fetched but not yet compared.
+    /// The next node of each tree, if it has been fetched but not yet compared.
     peeked: [Option<Node>; 2],
     include_ephemeral: bool,
 }
@@ -242,8 +243,7 @@ impl PairedWalk<'_> {
             [None, None] => return Ok(None),
             [Some(left), None] => (0, left),
             [None, Some(right)] => (1, right),
-            // Comparing by segment matches the walk's pre-order: a node, its children, then its
-            // next sibling.
+            // Compare paths segment by segment, which matches the pre-order of the traversal.
             [Some(left), Some(right)] => {
                 match first.path_segments(&left).cmp(second.path_segments(&right)) {
                     Ordering::Equal => return Ok(Some(Step::Both([left, right]))),

@@ -58,10 +58,11 @@ impl Discover {
     }
 }
 
-/// Register an instance while a command runs, or until stdin closes
+/// Register an instance until a command exits or stdin closes
 ///
 /// Prints "present PATH/NAME/ID" once clients can discover the instance, then a line for each state
-/// change (see persistent-node). If two instances use the same ID, the later one takes over.
+/// change (see persistent-node). If two instances use the same ID, the newer one replaces the older
+/// one.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -87,7 +88,7 @@ struct Register {
     /// JSON payload to publish with the instance
     #[arg(long, value_name = "JSON", value_parser = parse_json, allow_hyphen_values = true)]
     payload: Option<Value>,
-    /// Command to run while registered [default: wait until stdin closes]
+    /// Command to run after registering [default: wait until stdin closes]
     #[arg(last = true, value_name = "CMD")]
     command: Vec<OsString>,
 }
@@ -111,9 +112,9 @@ impl Register {
 
 /// List the instances of a service
 ///
-/// Prints one line per instance with the tab-separated fields ID, address, port, TLS port and
-/// payload. Missing fields are shown as "-". Instances that clients should not use are followed by
-/// "disabled".
+/// Prints one line per instance, with these tab-separated fields: ID, address, port, TLS port and
+/// payload. Missing fields are shown as "-". The line ends with "disabled" if clients should not
+/// use the instance.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -166,7 +167,7 @@ impl Watch {
             let change = tokio::select! {
                 biased;
                 change = changes.next() => change,
-                // Exit on errors that the recipe would keep retrying.
+                // Exit on a read error, because the recipe would retry forever.
                 Err(error) = cache.wait_live() => return Err(error.into()),
             };
             let Some(change) = change.transpose()? else {

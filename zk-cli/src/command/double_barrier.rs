@@ -14,7 +14,7 @@ use crate::hold::{
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Start and finish a command together with other processes
+/// Synchronize the start and end of a command across processes
 ///
 /// Waits for all members to arrive at the barrier, then prints "entered PATH" (to stderr if a
 /// command is given). After the command exits, waits for all other members to finish. Without a
@@ -94,8 +94,8 @@ async fn leave(
     status: u8,
     signals: &mut Signals,
 ) -> Result<u8, Failure> {
-    // A signal that was received earlier and made the child command exit also counts as an
-    // interruption.
+    // Also treat an earlier shutdown signal as an interruption, such as one that terminated the
+    // child command.
     let interrupted = async {
         match signals.shutdown_signal() {
             Some(signal) => signal,

@@ -19,7 +19,7 @@ pub(crate) struct Du {
     /// Root of the subtree
     #[arg(default_value = "/")]
     path: String,
-    /// List subtrees down to this depth (0 is the node itself)
+    /// Maximum depth of the subtrees to list (0 means only the node itself)
     ///
     /// The totals always include all descendants.
     #[arg(long, value_name = "LEVELS", default_value = "1")]

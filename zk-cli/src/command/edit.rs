@@ -114,8 +114,8 @@ impl Edit {
     }
 }
 
-/// Quotes `path` for a suggested command line. Node names are untrusted and could inject shell
-/// commands.
+/// Quotes `path` for use in a shell command. This prevents command injection through untrusted node
+/// names.
 fn shell_quote(path: &str) -> String {
     let is_plain = |ch: char| ch.is_alphanumeric() || "/._:-".contains(ch);
     match path.chars().all(is_plain) {
@@ -154,7 +154,8 @@ fn draft_suffix(path: &str, data: &[u8]) -> String {
     }
 }
 
-/// Runs the editor on `file` without blocking the runtime, and fails unless it exits successfully.
+/// Opens `file` in the user's editor and waits for the editor to exit, without blocking the
+/// runtime. Returns an error if the editor fails.
 async fn run_editor(file: &Path) -> Result<(), Failure> {
     let variables = ["VISUAL", "EDITOR"].iter().filter_map(std::env::var_os);
     let editor = variables.into_iter().find(|editor| !editor.is_empty());
@@ -166,7 +167,7 @@ async fn run_editor(file: &Path) -> Result<(), Failure> {
     // leave the editor running.
     let signal_handlers = [SignalKind::interrupt(), SignalKind::quit()].map(signal);
     // Run the editor through `sh`, because the setting may include arguments ("code --wait") and
-    // leading variable assignments. `exec` replaces the shell, which Ctrl-C would otherwise kill.
+    // leading variable assignments. Use `exec`, so that Ctrl-C does not kill an intermediate shell.
     let result = Command::new("sh")
         .args(["-c", &format!("exec env {editor} \"$@\""), &editor])
         .arg(file)

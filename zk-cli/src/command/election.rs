@@ -21,17 +21,18 @@ use crate::hold::{
 use crate::output::{Output, View, view};
 use crate::session::Session;
 
-/// Delay before requeueing after the child command fails, so that other candidates can go first.
+/// How long to wait before rejoining the election after the child command fails. The delay gives
+/// other candidates a chance to become leader.
 const REQUEUE_DELAY_AFTER_FAILURE: Duration = Duration::from_secs(1);
 /// Delay before retrying a request after a connection loss.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Hold leadership while a command runs, or until stdin closes
+/// Hold leadership until a command exits or stdin closes
 ///
-/// Candidates are elected in order of arrival. Once elected, prints "leader PATH id=ID token=N" (to
-/// stderr if a command is given) and passes the fencing token to the command in ZK_FENCING_TOKEN.
-/// If leadership is lost, stops the command and its child processes before another candidate can
-/// take over, and prints "lost PATH reason=WHY".
+/// Candidates are elected in order of arrival. Once elected, zk prints "leader PATH id=ID token=N"
+/// (to stderr if a command is given) and passes the fencing token to the command in
+/// ZK_FENCING_TOKEN. If leadership is lost, zk stops the command and its child processes before
+/// another candidate can take over, and prints "lost PATH reason=WHY".
 ///
 /// Exit status: the command's own status, 69 if no server responded, 75 if leadership was not
 /// acquired, or 76 if it was lost.
@@ -62,8 +63,9 @@ impl Latch {
             acquire_interruptibly(&self.hold, client, path, &mut signals, async |wait_mode| {
                 acquire_exclusive(client, &[path], RecipeKind::LeaderLatch, async || {
                     let latch = LeaderLatch::builder(client, path).id(&self.id).start()?;
-                    // The latch is dropped at the end of this closure and only the guard holds
-                    // leadership, so the process does not rejoin the election after a loss.
+                    // The latch is dropped at the end of this closure, and the guard keeps the
+                    // leadership. Without the latch, the process does not rejoin the election if
+                    // leadership is lost.
                     Ok(match wait_mode {
                         WaitMode::Forever => Some(latch.leadership().await?),
                         WaitMode::Timeout(timeout) => latch.leadership_timeout(timeout).await?,
@@ -92,11 +94,12 @@ impl Latch {
 
 /// Hold leadership for one term, or repeatedly with --auto-requeue
 ///
-/// A term lasts while the command runs, or until stdin closes. Output, loss handling and exit
-/// status are the same as for latch, with two differences:
+/// A term lasts until the command exits or, without a command, until stdin closes. The output, the
+/// exit status and the behavior when leadership is lost are the same as for latch. There are two
+/// differences:
 ///
-/// * It is compatible with Curator's LeaderSelector instead of LeaderLatch.
-/// * With --auto-requeue, it rejoins the election after each term, whether the command exited or
+/// * elect is compatible with Curator's LeaderSelector instead of LeaderLatch.
+/// * With --auto-requeue, elect rejoins the election after each term, whether the command exited or
 ///   leadership was lost.
 #[derive(Debug, Args)]
 #[command(

@@ -44,13 +44,13 @@ pub(crate) struct Find {
     /// Match nodes whose data is larger than this size, such as 500 or 100k
     #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     larger: Option<usize>,
-    /// Match nodes whose data is older than this (uses the local clock)
+    /// Match nodes last modified more than DURATION ago (local clock)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older: Option<Duration>,
-    /// Match nodes whose data is newer than this (uses the local clock)
+    /// Match nodes last modified less than DURATION ago (local clock)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     newer: Option<Duration>,
-    /// Descend at most this many levels (0 is the node itself)
+    /// Maximum depth to descend to (0 means only the node itself)
     #[arg(long, value_name = "LEVELS")]
     depth: Option<usize>,
 }
@@ -112,7 +112,7 @@ fn parse_glob(pattern: &str) -> Result<Regex, String> {
     Regex::new(&expression).map_err(|_| "invalid character class in the pattern".to_owned())
 }
 
-/// Translates a glob character class into regex syntax, consuming `rest` through the closing `]`.
+/// Translates a glob character class into regex syntax. Advances `rest` past the closing `]`.
 fn parse_char_class(rest: &mut Chars<'_>) -> Result<String, String> {
     let mut class = String::from("[");
     if rest.as_str().starts_with(['!', '^']) {

@@ -1,5 +1,6 @@
-//! The `4lw` command, which sends a four-letter word to each server's client port without a
-//! session.
+//! The `4lw` command, which sends a four-letter word to each server's client port.
+//!
+//! The command does not create a session.
 
 use std::io;
 use std::time::Duration;
@@ -12,9 +13,9 @@ use crate::failure::Failure;
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Timeout for each server, including the time to connect.
+/// How long to wait for each server's reply, including the time to connect.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The text with which a server rejects a four-letter word that is not whitelisted.
+/// The error text that a server sends if a four-letter word is not whitelisted.
 const NOT_WHITELISTED_MESSAGE: &[u8] = b"is not executed because it is not in the whitelist";
 
 /// Send a four-letter word (srvr, ruok, mntr, ...) to every server

@@ -49,10 +49,11 @@ impl Group {
     }
 }
 
-/// Join the group while a command runs, or until stdin closes
+/// Join the group until a command exits or stdin closes
 ///
 /// Prints "present PATH/ID" once the member is visible to other clients, then a line for each state
-/// change (see persistent-node). If two members use the same ID, the later one takes over.
+/// change (see persistent-node). If two members use the same ID, the newer one replaces the older
+/// one.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,

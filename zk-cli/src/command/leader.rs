@@ -1,4 +1,6 @@
-//! The `leader` command, which observes an election or picks its next leader without joining it.
+//! The `leader` command, which shows the current leader of an election or chooses the next one.
+//!
+//! The command does not take part in the election.
 
 use clap::Args;
 use zk_recipes::{LeaderObserver, Participant};

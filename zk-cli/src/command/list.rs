@@ -24,7 +24,7 @@ pub(crate) struct Ls {
     /// Also print the node's stat
     #[arg(short)]
     stat: bool,
-    /// Report the next change to the children (with -R, to the subtree)
+    /// Report the next change to the children (or the subtree, with -R)
     #[arg(short)]
     watch: bool,
 }
@@ -95,10 +95,11 @@ impl TreeCommand {
     }
 }
 
-/// Reads the subtree at `root`, skipping nodes that are deleted during the walk.
+/// Reads the subtree at `root`, skipping nodes that are deleted during the traversal.
 ///
-/// Nodes that the client may not read are reported on stderr and skipped. The tree is then paired
-/// with a silent [`Failure`], which the caller should return after printing the tree.
+/// Nodes that the client is not allowed to read are reported on stderr and skipped. In that case,
+/// the second element of the returned tuple is a silent [`Failure`]. The caller should print the
+/// tree and then return that failure.
 async fn read_tree(client: &Client, root: &str) -> Result<(Tree, Result<(), Failure>), Failure> {
     let mut walk = Walk::new(client, root).skip_unreadable();
     // The nodes on the path from the root to the last visited node.

@@ -1,6 +1,6 @@
 //! Commands that hold locks or semaphore leases while a child command runs.
 //!
-//! See [`hold`](crate::hold) for how long they are held and what happens when they are lost.
+//! See [`hold`](crate::hold) for how long a lock or lease is held and what happens when it is lost.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -23,13 +23,13 @@ use crate::session::Session;
 /// Options that identify a lock holder or waiter to other clients.
 #[derive(Debug, Args)]
 struct OwnerArguments {
-    /// Owner shown to other clients [default: address, hostname and PID]
+    /// Description of the lock owner [default: address, hostname and PID]
     #[arg(long, value_name = "TEXT")]
     data: Option<OsString>,
 }
 
 impl OwnerArguments {
-    /// Returns a client that stores the owner description in the lock nodes it creates.
+    /// Returns a client that writes the owner description to every lock node that it creates.
     fn client(&self, hold: &HoldArguments, session: &Session) -> Result<Client, Failure> {
         let client = hold.client(session)?;
         let data = match &self.data {
@@ -48,11 +48,11 @@ impl OwnerArguments {
     }
 }
 
-/// Hold a lock while a command runs, or until stdin closes
+/// Hold a lock until a command exits or stdin closes
 ///
-/// Once the lock is acquired, prints "acquired PATH token=N" (to stderr if a command is given) and
-/// passes the fencing token to the command in ZK_FENCING_TOKEN. If the lock is lost, stops the
-/// command and its child processes before another client can acquire it.
+/// Once the lock is acquired, zk prints "acquired PATH token=N" (to stderr if a command is given)
+/// and passes the fencing token to the command in ZK_FENCING_TOKEN. If the lock is lost, zk stops
+/// the command and its child processes before another client can acquire the lock.
 ///
 /// Exit status: the command's own status, 69 if no server responded, 75 if the lock was not
 /// acquired, or 76 if it was lost.
@@ -112,10 +112,10 @@ impl Lock {
     }
 }
 
-/// Hold semaphore leases while a command runs, or until stdin closes
+/// Hold semaphore leases until a command exits or stdin closes
 ///
-/// Output, loss handling and exit status are the same as for lock. All clients of a semaphore must
-/// use the same value for --leases.
+/// The output, the exit status and the behavior when a lease is lost are the same as for the lock
+/// command. All clients of a semaphore must use the same value for --leases.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -168,8 +168,9 @@ impl Semaphore {
 
 /// Hold a lock compatible with Curator's InterProcessSemaphoreMutex
 ///
-/// Output, loss handling and exit status are the same as for lock. Prefer lock, which is faster,
-/// unless Java clients use InterProcessSemaphoreMutex on the same path.
+/// The output, the exit status and the behavior when the lock is lost are the same as for the lock
+/// command. The lock command is faster, so prefer it unless Java clients use
+/// InterProcessSemaphoreMutex on the same path.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -200,13 +201,14 @@ impl SemaphoreMutex {
     }
 }
 
-/// Hold several locks while a command runs, or until stdin closes
+/// Hold several locks until a command exits or stdin closes
 ///
-/// Each path is an ordinary lock that other clients can also acquire on its own. The locks are
+/// Each path is an ordinary lock that other clients can also acquire individually. The locks are
 /// always acquired in sorted path order, so two multilock commands cannot deadlock.
 ///
-/// Output, loss handling and exit status are the same as for lock. The fencing tokens are passed to
-/// the command in ZK_FENCING_TOKENS, as one "TOKEN PATH" line per lock.
+/// The output, the exit status and the behavior when a lock is lost are the same as for the lock
+/// command. The fencing tokens are passed to the command in ZK_FENCING_TOKENS, as one "TOKEN PATH"
+/// line per lock.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -290,8 +292,8 @@ where
                     _ => "",
                 };
                 let message = format!(
-                    "{path}: not acquired because the path is in use by a {other}, which a {kind} \
-                     does not exclude; choose another path{hint}"
+                    "{path}: not acquired because the path is in use by a {other}, which is \
+                     incompatible with a {kind}; choose another path{hint}"
                 );
                 return Err(Failure::with_status(EXIT_NOT_ACQUIRED, message));
             }

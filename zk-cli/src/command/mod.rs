@@ -1,7 +1,7 @@
 //! The `zk` subcommands and their arguments.
 //!
-//! Each command's `run` method executes it in a [`Session`] and passes the results to an
-//! [`Output`]. Commands are independent of both command-line parsing and output formatting.
+//! Each command has a `run` method that uses a [`Session`] and passes its results to an [`Output`].
+//! Commands do not parse the command line or format their own output.
 
 mod acl;
 mod barrier;

@@ -69,7 +69,7 @@ impl Get {
     }
 }
 
-/// The data to store in a node, given inline or as a file.
+/// Arguments that specify a node's data, either directly or in a file.
 #[derive(Debug, Args)]
 struct DataArguments {
     /// Data to store in the node
@@ -85,10 +85,9 @@ impl DataArguments {
         self.file.as_deref() == Some(Path::new(STDIO_PATH))
     }
 
-    /// Returns the data, if any was given.
+    /// Returns the data, or `None` if no data was given.
     ///
-    /// Reads the file with blocking I/O, which is harmless because the command has no other work
-    /// yet.
+    /// The file is read with blocking I/O. This is harmless, because no other work has started yet.
     fn read(self) -> Result<Option<Bytes>, Failure> {
         let Some(file) = self.file else {
             return Ok(self.data.map(|data| data.into_vec().into()));
@@ -115,7 +114,7 @@ pub(crate) struct Set {
     path: String,
     #[command(flatten)]
     data: DataArguments,
-    /// Fail unless the node's data version matches
+    /// Expected data version; fail if the node has a different version
     #[arg(short, value_name = "VERSION", allow_negative_numbers = true)]
     version: Option<i32>,
     /// Print the node's stat after the update
@@ -166,8 +165,8 @@ fn decode_base64(text: &[u8]) -> Result<Bytes, Failure> {
 
 /// Create a node and print its path
 ///
-/// An ephemeral node only lives as long as its session, so with -e, zk keeps running until stdin
-/// closes or it is interrupted. If a command follows --, the node exists for as long as that
+/// An ephemeral node (-e) is deleted when its session ends, so zk keeps running until you close
+/// stdin or interrupt zk. If you give a command after --, the node exists for as long as that
 /// command runs. In zk shell, the node exists until the shell exits.
 #[derive(Debug, Args)]
 #[command(
@@ -182,7 +181,7 @@ pub(crate) struct Create {
     /// ACL of the node, in setAcl format [default: world:anyone:cdrwa]
     #[arg(value_name = "ACL")]
     acl: Option<String>,
-    /// Same as the ACL argument; use this form together with --file
+    /// ACL of the node; replaces the ACL argument when --file is used
     #[arg(long = "acl", value_name = "ACL", conflicts_with = "acl")]
     acl_option: Option<String>,
     /// Create missing parent nodes
@@ -199,7 +198,7 @@ pub(crate) struct Create {
     /// The server eventually deletes the node after its last child is removed.
     #[arg(short)]
     container: bool,
-    /// Create a TTL node with this TTL, in milliseconds
+    /// Create a node with this time to live (TTL), in milliseconds
     ///
     /// The node expires if it has no children and is not modified within the TTL.
     #[arg(short, value_name = "MS", value_parser = parse_ttl, conflicts_with_all = ["ephemeral", "container"])]
@@ -289,7 +288,7 @@ impl Create {
 pub(crate) struct Delete {
     /// Path of the node
     path: String,
-    /// Fail unless the node's data version matches
+    /// Expected data version; fail if the node has a different version
     #[arg(short, value_name = "VERSION", allow_negative_numbers = true)]
     version: Option<i32>,
 }
@@ -361,8 +360,8 @@ impl StatCommand {
 
 /// Wait for the connected server to catch up with the leader
 ///
-/// Later zk commands may connect to a different server. In a script, pass the same single server to
-/// sync and to the reads that follow it.
+/// Later zk commands may connect to a different server. In a script, specify exactly one server,
+/// and use it for both the sync and the reads that follow.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk sync /app")]
 pub(crate) struct Sync {

@@ -1,5 +1,6 @@
-//! The `participants` and `explain` commands, which inspect zk-recipes, Curator and kazoo lock
-//! queues.
+//! The `participants` and `explain` commands, which show the holders and waiters of a lock.
+//!
+//! They recognize locks created by zk-recipes, Curator and kazoo.
 
 use clap::Args;
 use zk_recipes::Contenders;

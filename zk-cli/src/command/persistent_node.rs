@@ -1,7 +1,8 @@
-//! The `persistent-node` command. `group` and `discover` reuse its node supervision.
+//! The `persistent-node` command, and the node monitoring code that it shares with `group` and
+//! `discover`.
 //!
-//! Unlike losing a lock, losing the node does not let another client take over a resource. The
-//! child command therefore keeps running, and the node is recreated.
+//! The node does not protect a resource the way a lock does. If the node is lost, it is recreated
+//! and the child command keeps running.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -17,7 +18,7 @@ use crate::hold::{Held, Signals, report_status, run_while_held};
 use crate::output::{Output, view};
 use crate::session::Session;
 
-/// Options for the data and lifetime of a managed ephemeral node.
+/// Arguments that specify an ephemeral node's data and the command to run while the node exists.
 #[derive(Debug, Args)]
 pub(super) struct NodeArguments {
     /// Data to store in the node [default: this host's address]
@@ -39,7 +40,7 @@ impl NodeArguments {
     }
 }
 
-/// Keep an ephemeral node while a command runs, or until stdin closes
+/// Maintain an ephemeral node until a command exits or stdin closes
 ///
 /// Unlike create -e, this recreates the node if it is deleted or the session expires. Prints
 /// "present PATH" once the node is visible to other clients, then a line for each state change:
@@ -149,14 +150,16 @@ pub(super) async fn supervise_node(
     outcome.into_exit_status(path)
 }
 
-/// A [`Held`] that is never lost, because the recipe recreates the node as needed.
+/// A [`Held`] implementation for a node that the recipe recreates as needed. The node is never
+/// reported as lost.
 struct ManagedNodeHold {
     path: String,
     since: Zxid,
 }
 
 impl Held for ManagedNodeHold {
-    /// Uses the node's zxid as the token, so a later owner of the same path has a greater token.
+    /// Returns the node's zxid as the fencing token. A later owner of the same path always gets a
+    /// higher token.
     fn tokens(&self) -> Vec<(String, u64)> {
         vec![(self.path.clone(), self.since.0.cast_unsigned())]
     }

@@ -14,7 +14,7 @@ use crate::session::Session;
 
 /// The subtree reserved for ZooKeeper's own nodes.
 const SYSTEM_PATH: &str = "/zookeeper";
-/// Maximum number of attempts to update a quota that other clients are modifying concurrently.
+/// The maximum number of attempts to update a quota when other clients modify it concurrently.
 const MAX_UPDATE_ATTEMPTS: usize = 10;
 
 /// Limit the node count or data size of a subtree
@@ -28,13 +28,13 @@ const MAX_UPDATE_ATTEMPTS: usize = 10;
     after_help = "Example: zk setquota -n 1000 /app"
 )]
 pub(crate) struct SetQuota {
-    /// Soft limit on the number of nodes, including this one
+    /// Soft limit on the number of nodes, including the subtree's root
     #[arg(short = 'n', allow_negative_numbers = true, value_parser = limit_parser())]
     nodes: Option<i64>,
     /// Soft limit on the total data size, in bytes
     #[arg(short = 'b', allow_negative_numbers = true, value_parser = limit_parser())]
     bytes: Option<i64>,
-    /// Hard limit on the number of nodes, including this one
+    /// Hard limit on the number of nodes, including the subtree's root
     #[arg(short = 'N', value_name = "NODES", allow_negative_numbers = true, value_parser = limit_parser())]
     hard_nodes: Option<i64>,
     /// Hard limit on the total data size, in bytes
@@ -44,7 +44,7 @@ pub(crate) struct SetQuota {
     path: String,
 }
 
-/// Returns the group that makes the four limit options mutually exclusive.
+/// Returns the clap argument group that makes the four limit options mutually exclusive.
 fn limit_group() -> ArgGroup {
     ArgGroup::new("limit").args(["nodes", "bytes", "hard_nodes", "hard_bytes"])
 }
@@ -186,8 +186,9 @@ impl<'a> QuotaTarget<'a> {
         quota_node_path(&self.full_path, name)
     }
 
-    /// Returns the contents and version of the limits or stats node, or `None` if it does not
-    /// exist.
+    /// Reads the quota node called `name`, which is either the limits node or the stats node.
+    ///
+    /// Returns its contents and version, or `None` if it does not exist.
     async fn read(&self, name: &str) -> Result<Option<(StatsTrack, i32)>, Failure> {
         match self.client.get_data(self.quota_node_path(name)).await {
             Ok(node) => Ok(Some((StatsTrack::parse(&node.data), node.stat.version))),
@@ -196,9 +197,9 @@ impl<'a> QuotaTarget<'a> {
         }
     }
 
-    /// Applies `update` to the limits, retrying on concurrent modification.
+    /// Applies `update` to the quota limits, retrying on concurrent modification.
     ///
-    /// If the node has no quota, creates one when `create_if_missing` is set, and fails otherwise.
+    /// If the node has no quota, this method fails unless `create_if_missing` is set.
     async fn update(
         &self,
         update: impl Fn(StatsTrack) -> StatsTrack,
@@ -240,7 +241,8 @@ impl<'a> QuotaTarget<'a> {
         Err(Failure::new(format!("{}: {message}", self.path)))
     }
 
-    /// Deletes the limits and stats nodes, and any ancestors in the quota tree that become empty.
+    /// Deletes the quota's limits and stats nodes. Also deletes their ancestors in the quota tree
+    /// if those become empty.
     async fn remove(&self) -> Result<(), Failure> {
         for name in [LIMITS_NODE, STATS_NODE] {
             self.client

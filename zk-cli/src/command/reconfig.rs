@@ -23,7 +23,7 @@ use crate::session::Session;
     after_help = "Example: zk --auth digest:super:secret reconfig --add '4=zk4:2888:3888;2181'"
 )]
 pub(crate) struct Reconfig {
-    /// Servers to add, or existing servers with new addresses
+    /// Servers to add, or new addresses for existing servers
     #[arg(long, value_name = "ID=ADDRESSES", value_delimiter = ',')]
     add: Vec<String>,
     /// IDs of the servers to remove
@@ -35,7 +35,7 @@ pub(crate) struct Reconfig {
     /// Replace the membership with the servers in a file (zoo.cfg.dynamic)
     #[arg(long, value_name = "FILE", conflicts_with_all = ["add", "remove"])]
     file: Option<PathBuf>,
-    /// Fail unless the configuration version, as printed by config, matches
+    /// Expected configuration version, as printed by the config command
     #[arg(short, value_name = "VERSION", value_parser = parse_version)]
     version: Option<i64>,
     /// Also print the stat of the configuration node

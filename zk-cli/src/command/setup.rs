@@ -20,8 +20,8 @@ enum Shell {
 
 /// Print a shell completion script
 ///
-/// The script completes commands, options and node paths. Paths are looked up on the servers in -s
-/// or ZK_SERVERS. To install it:
+/// The script completes commands, options and node paths. Paths are looked up on the servers given
+/// by -s or ZK_SERVERS. To install the script:
 ///
 /// * bash: add "source <(zk completion bash)" to ~/.bashrc
 /// * zsh: add "source <(zk completion zsh)" to ~/.zshrc, after compinit

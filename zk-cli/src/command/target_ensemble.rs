@@ -9,20 +9,20 @@ use crate::session::Session;
 
 #[derive(Debug, Args)]
 pub(super) struct TargetEnsemble {
-    /// Connect string of the second ensemble, in the format of --servers
+    /// Connect string of the second ensemble (same format as --servers)
     #[arg(id = "others", long = "to", value_name = "SERVERS")]
     servers: Option<String>,
     /// Credentials for the --to ensemble [default: $ZK_TO_AUTH]
     ///
     /// Repeat the option to add more credentials, or put one entry per line in ZK_TO_AUTH.
     ///
-    /// If neither is set, both ensembles use the same credentials.
+    /// Without --to-auth or ZK_TO_AUTH, both ensembles use the same credentials.
     #[arg(long, value_name = "SCHEME:CREDENTIALS", requires = "others")]
     to_auth: Vec<SecretString>,
 }
 
 impl TargetEnsemble {
-    /// Returns a new session with the target ensemble, or `None` if `--to` was not given.
+    /// Returns a new session for the target ensemble, or `None` if `--to` was not given.
     pub(super) fn session(&self, session: &Session) -> Result<Option<Session>, Failure> {
         let Some(servers) = &self.servers else {
             return Ok(None);

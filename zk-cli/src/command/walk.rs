@@ -1,7 +1,7 @@
 //! Streaming pre-order traversal of a subtree, with siblings sorted by name.
 //!
-//! To support trees of any size, the walk keeps only prefetched nodes and the paths still to be
-//! fetched in memory. Nodes deleted during the walk are skipped.
+//! The traversal supports trees of any size, because it only stores prefetched nodes and the paths
+//! that it has yet to fetch. Nodes that are deleted during the traversal are skipped.
 
 use futures_util::future::join_all;
 use zk_client::{Client, Error, ErrorCode, Stat};
@@ -13,16 +13,17 @@ const MAX_CONCURRENT_REQUESTS: usize = 256;
 /// Maximum number of nodes per batch. This also limits concurrent reads in callers that fetch the
 /// data of a whole batch at once.
 pub(super) const MAX_BATCH_NODES: usize = 64;
-/// Maximum total data size of a batch. A single node may exceed it.
+/// The maximum total data size of a batch. A node that exceeds this limit is returned in a batch of
+/// its own.
 pub(super) const MAX_BATCH_BYTES: usize = 4 << 20;
-/// The subtree reserved for ZooKeeper's own nodes, which are specific to each ensemble.
+/// The subtree reserved for ZooKeeper's internal nodes. Its contents differ between ensembles.
 const SYSTEM_PATH: &str = "/zookeeper";
 
 /// A node visited by a [`Walk`].
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) path: String,
-    /// The number of levels below the root of the walk.
+    /// The node's depth relative to the root of the subtree. The root has depth 0.
     pub(super) depth: usize,
     pub(super) stat: Stat,
 }
@@ -43,7 +44,7 @@ enum Pending {
     Fetched(Node),
 }
 
-/// A traversal that fetches nodes on demand.
+/// A subtree traversal that fetches nodes on demand.
 pub(super) struct Walk<'a> {
     client: &'a Client,
     max_depth: usize,
@@ -51,7 +52,7 @@ pub(super) struct Walk<'a> {
     skips_unreadable: bool,
     /// Whether any node was skipped for lack of read permission.
     pub(super) has_skipped: bool,
-    /// The nodes still to visit, with the next one on top.
+    /// A stack of the nodes that remain to be visited. The next node is on top.
     stack: Vec<Pending>,
 }
 
@@ -74,14 +75,15 @@ impl<'a> Walk<'a> {
         self
     }
 
-    /// Skips `/zookeeper`, except under a chroot, where that path is an ordinary node.
+    /// Skips the `/zookeeper` subtree. Has no effect under a chroot, where `/zookeeper` is an
+    /// ordinary node.
     pub(super) fn skip_system_nodes(mut self, chroot: Option<&str>) -> Self {
         self.excluded_path = chroot.is_none().then_some(SYSTEM_PATH);
         self
     }
 
-    /// Reports nodes that fail with `NoAuth` on stderr and skips their subtrees, instead of
-    /// failing.
+    /// Makes the traversal skip unreadable subtrees instead of failing. Each `NoAuth` error is
+    /// reported on stderr.
     pub(super) fn skip_unreadable(mut self) -> Self {
         self.skips_unreadable = true;
         self

@@ -11,8 +11,8 @@ use crate::output::{Output, view};
 use crate::session::Session;
 use crate::watches::{WatchKind, event_view};
 
-/// Maximum number of events to buffer while the output is read slowly. An overflow is reported as a
-/// `gap` event.
+/// The maximum number of events to buffer when the consumer of the output is slow. If the buffer
+/// overflows, a `gap` event is printed.
 const MAX_BUFFERED_EVENTS: usize = 100_000;
 
 /// Watch a node and print a line for each change
@@ -66,7 +66,7 @@ pub(crate) async fn add_persistent_watch(
     Ok(watch.await?)
 }
 
-/// The watch mode, named as in `zkCli.sh`.
+/// The watch mode. The names match those in `zkCli.sh`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Mode {
     /// Watch the node and its list of children
@@ -81,7 +81,7 @@ enum Mode {
 /// Add a persistent watch to a node
 ///
 /// In zk shell, events are printed in the background while you run other commands. Outside the
-/// shell, this is "zk watch" with the options of zkCli.sh.
+/// shell, this command behaves like "zk watch" but takes the same options as in zkCli.sh.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,

@@ -5,16 +5,18 @@ use std::time::Duration;
 use zk_client::{Client, QuorumHeartbeat, SessionId, StateChanges};
 use zk_recipes::{Guard, HoldState, HoldStateChanges, LossReason};
 
-/// The time limit for a release. Anything still held is released when the session closes at exit.
+/// How long to wait for a lock or lease to be released.
+///
+/// If the release times out, the resource is released when `zk` closes the session at exit.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A held resource, such as a recipe guard or an ephemeral node.
 pub(crate) trait Held {
-    /// Returns each path with its fencing token, in acquisition order. Empty if the resource has no
-    /// tokens.
+    /// Returns the path and fencing token of each held resource, in acquisition order. The list is
+    /// empty if the resource does not use fencing tokens.
     fn tokens(&self) -> Vec<(String, u64)>;
-    /// Returns the ID of the session that holds the resource, or `None` if the resource is not one
-    /// that clients queue for.
+    /// Returns the ID of the session that holds the resource, for use in deadlock detection.
+    /// Returns `None` if clients cannot wait for this kind of resource.
     fn contender_session(&self) -> Option<SessionId> {
         None
     }
@@ -34,7 +36,8 @@ pub(crate) struct GuardHold {
 }
 
 impl GuardHold {
-    /// Wraps a guard that covers all of `paths`, which must be in acquisition order.
+    /// Wraps a guard that holds the resources at `paths`. The paths must be listed in acquisition
+    /// order.
     pub(crate) fn new(guard: Guard, paths: &[&str]) -> Self {
         Self {
             paths: paths.iter().map(|path| (*path).to_owned()).collect(),
@@ -85,10 +88,11 @@ impl Held for GuardHold {
     }
 }
 
-/// A resource that is held for as long as the session lives.
+/// A resource that is held for as long as the session is alive.
 ///
-/// Only the session is monitored. If the resource is removed in another way, such as by deleting
-/// its node, the removal is assumed to be deliberate and does not count as a loss.
+/// Only the session is monitored. If the resource is removed in another way, for example because
+/// its node is deleted, the removal is assumed to be deliberate and the resource is not reported as
+/// lost.
 pub(crate) struct SessionHold {
     client: Client,
     changes: StateChanges,

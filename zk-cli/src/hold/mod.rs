@@ -1,6 +1,7 @@
-//! The shared lifecycle of commands that hold a resource, such as a lock, leases or a multi-lock.
+//! The common lifecycle of commands that hold a resource, such as a lock, semaphore leases or a
+//! multi-lock.
 //!
-//! A *hold* is the period from acquiring the resource until it is released or lost. CMD is the
+//! A *hold* starts when the resource is acquired and ends when it is released or lost. CMD is the
 //! optional child command that runs during that time.
 //!
 //! ```text
@@ -13,25 +14,25 @@
 //!  exit 75    release, exit with CMD's status      exit 76              exit 76
 //! ```
 //!
-//! * The acquisition is announced on stdout. With CMD, it is announced on stderr, so that stdout
-//!   carries only CMD's output.
+//! * `zk` prints a message to stdout when it acquires the resource. With CMD, the message goes to
+//!   stderr, so that stdout contains only CMD's output.
 //! * With CMD, the hold lasts until CMD exits. CMD inherits stdin, runs in a separate process group
 //!   and receives its fencing tokens in the environment. Signals are forwarded to the whole group.
 //! * Without CMD, the hold lasts until stdin is closed or `zk` receives SIGINT, SIGTERM or SIGHUP.
 //! * If the servers stop responding, another client may acquire the resource once
-//!   [`safe_for`](zk_client::Client::safe_for) has elapsed. The group receives SIGTERM one sixth of
-//!   the session timeout before that deadline, and SIGKILL just before it. Without CMD, `zk` exits
-//!   when it would have sent SIGTERM, which gives its caller the same time to react.
-//! * Once SIGTERM has been sent, the resource counts as lost even if the connection recovers in
-//!   time, because the work was interrupted.
+//!   [`safe_for`](zk_client::Client::safe_for) has elapsed. `zk` sends SIGTERM to the group when
+//!   one sixth of the session timeout is left, and SIGKILL just before the deadline. Without CMD,
+//!   `zk` exits instead of sending SIGTERM, so its caller has the same amount of time to react.
+//! * Once SIGTERM has been sent, the work has been interrupted. The resource then counts as lost
+//!   even if the connection recovers in time.
 //!
 //! The submodules are:
 //!
 //! * [`held`] defines a common trait for held resources, and [`term`] implements it for a leader
 //!   selector.
-//! * [`phase`] decides when to stop the work, without touching clocks or processes.
-//! * [`process_group`] manages CMD and its children, [`terminal`] hands them the terminal, and
-//!   [`watchdog`] kills them if `zk` is killed.
+//! * [`phase`] decides when to stop the work. It does not access clocks or processes.
+//! * [`process_group`] manages CMD and its children, [`terminal`] gives them access to the
+//!   terminal, and [`watchdog`] kills them if `zk` is killed.
 //! * [`wait_progress`] reports which holder `zk` is waiting for.
 //! * [`nested`] detects when a nested `zk` would deadlock with its parent.
 
@@ -71,7 +72,8 @@ pub(crate) use term::LeaderTerm;
 const TOKEN_ENV_VAR: &str = "ZK_FENCING_TOKEN";
 /// The environment variable that passes all fencing tokens, as one `TOKEN PATH` line per path.
 const TOKENS_ENV_VAR: &str = "ZK_FENCING_TOKENS";
-/// The time allowed for connecting and for replies when `--try` is given without `--timeout`.
+/// How long to wait for the servers to accept a connection and respond when `--try` is given
+/// without `--timeout`.
 const DEFAULT_TRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to keep waiting after the timeout, so that a pending request can fail with a more
 /// specific connection error.
@@ -79,7 +81,7 @@ const ERROR_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// Arguments shared by all commands that hold a resource.
 #[derive(Debug, Args)]
 pub(crate) struct HoldArguments {
-    /// Maximum total time to wait, including connecting (500ms, 5s, 2m)
+    /// Maximum time to wait, such as 5s; includes the time to connect
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     timeout: Option<Duration>,
     /// Fail instead of waiting for other clients
@@ -87,7 +89,7 @@ pub(crate) struct HoldArguments {
     /// Still waits up to 5s, or --timeout if given, for the servers to respond.
     #[arg(long = "try")]
     at_once: bool,
-    /// Command to run once acquired [default: wait until stdin closes]
+    /// Command to run after acquiring [default: wait until stdin closes]
     #[arg(last = true, value_name = "CMD")]
     command: Vec<OsString>,
 }
@@ -99,8 +101,8 @@ impl HoldArguments {
     }
 }
 
-/// Prints a status change of the held resource. Uses stderr if there is a child command, and stdout
-/// otherwise.
+/// Prints a status message about the held resource. The message goes to stderr if there is a child
+/// command, and to stdout otherwise.
 ///
 /// Write errors are ignored, so the resource stays held even if the output is closed.
 pub(crate) async fn report_status(command: &[OsString], output: &mut Output, view: &dyn View) {
@@ -119,7 +121,8 @@ pub(crate) enum WaitMode {
     NoWait,
 }
 
-/// Acquires any lock-like type, calling the method that corresponds to the given [`WaitMode`].
+/// Acquires a lock or similar recipe by calling the acquire method that matches the given
+/// [`WaitMode`].
 macro_rules! acquire {
     ($lock:expr, $wait_mode:expr) => {
         match $wait_mode {
@@ -132,8 +135,8 @@ macro_rules! acquire {
 pub(crate) use acquire;
 
 impl HoldArguments {
-    /// Returns the client to use for the acquisition. Its connection timeout is the acquire
-    /// timeout, if there is one.
+    /// Returns the client to use for acquiring the resource. If an acquire timeout is set, the
+    /// client uses it as its connection timeout.
     pub(crate) fn client(&self, session: &Session) -> Result<Client, Failure> {
         let client = match self.acquire_timeout() {
             Some(timeout) => session.client_with_timeout(timeout)?,
@@ -142,7 +145,7 @@ impl HoldArguments {
         Ok(client.clone())
     }
 
-    /// Returns the error for a resource that was not acquired because another client holds it.
+    /// Returns the error to report when another client holds the resource.
     pub(crate) fn not_acquired_failure(&self, path: &str) -> Failure {
         let cause = if self.at_once {
             "held by another client; use `explain` to see the holder"
@@ -153,7 +156,7 @@ impl HoldArguments {
         Failure::with_status(EXIT_NOT_ACQUIRED, format!("{path}: {cause}, or {hint}"))
     }
 
-    /// Returns a suggestion for how to wait longer.
+    /// Returns a hint that tells the user how to make `zk` wait longer.
     pub(crate) fn wait_longer_hint(&self) -> &'static str {
         if self.at_once {
             "omit --try to wait"
@@ -162,7 +165,7 @@ impl HoldArguments {
         }
     }
 
-    /// Returns the time limit for the whole acquisition, including connecting.
+    /// Returns the overall timeout for acquiring the resource, including the time to connect.
     fn acquire_timeout(&self) -> Option<Duration> {
         self.timeout
             .or_else(|| self.at_once.then_some(DEFAULT_TRY_TIMEOUT))
@@ -177,9 +180,10 @@ impl HoldArguments {
     }
 }
 
-/// Acquires a resource, holds it as the [module documentation](self) describes, and releases it.
+/// Acquires a resource, holds it and then releases it. Returns the exit status.
 ///
-/// `client` must come from [`HoldArguments::client`]. Returns the exit status.
+/// `client` must come from [`HoldArguments::client`]. See the [module documentation](self) for
+/// details.
 pub(crate) async fn hold<A>(
     arguments: &HoldArguments,
     client: &Client,
@@ -213,8 +217,8 @@ where
 
 /// Runs `acquire` until it completes, times out or is interrupted by a shutdown signal.
 ///
-/// `client` must come from [`HoldArguments::client`]. Returns `None` if other clients held the
-/// resource for longer than the user was willing to wait.
+/// `client` must come from [`HoldArguments::client`]. Returns `None` if another client still holds
+/// the resource when the wait ends.
 pub(crate) async fn acquire_interruptibly<T, A>(
     arguments: &HoldArguments,
     client: &Client,
@@ -233,8 +237,8 @@ where
         if let Ok(result) = tokio::time::timeout(timeout, &mut attempt).await {
             return result;
         }
-        // Report that another client holds the resource only if this client is connected and was
-        // allowed to wait. Otherwise, the servers caused the timeout.
+        // If this client is connected and `--try` was not given, the timeout means that another
+        // client holds the resource. Otherwise, it means that the servers did not respond.
         if client.state().is_connected() && !arguments.at_once {
             return Ok(None);
         }
@@ -271,7 +275,7 @@ pub(crate) enum HoldOutcome {
 }
 
 impl HoldOutcome {
-    /// Converts the outcome to the process's exit status, treating a loss as a failure.
+    /// Converts the outcome to an exit status. Returns an error if the resource was lost.
     pub(crate) fn into_exit_status(self, path: &str) -> Result<u8, Failure> {
         let (reason, had_command) = match self {
             Self::Completed(status) => return Ok(status),
@@ -296,7 +300,9 @@ impl HoldOutcome {
     }
 }
 
-/// Holds an acquired resource as the [module documentation](self) describes, then releases it.
+/// Holds an acquired resource until the work finishes, then releases it.
+///
+/// See the [module documentation](self) for details.
 pub(crate) async fn run_while_held(
     session_timeout: Duration,
     held: impl Held,
@@ -338,7 +344,7 @@ pub(crate) async fn run_while_held(
     .await
 }
 
-/// The activity that determines how long the resource is held.
+/// The work that runs while the resource is held. The resource is released when the work finishes.
 enum Work {
     Command(Box<ProcessGroup>),
     /// Waiting for EOF on stdin.
@@ -404,14 +410,14 @@ async fn supervise(
             } => {}
         }
     };
-    // Work that finished on its own counts as completed only if the resource was not lost in the
-    // meantime.
+    // Check the state once more. If the resource was lost in the meantime, the work does not count
+    // as completed.
     let (final_phase, action, _) = tracker.update_from(&held);
     let is_completed = phase == Phase::Held && final_phase != Phase::Lost;
     if let (false, Some(action)) = (is_completed, action) {
         work.stop(action);
     }
-    // Dropping `work` also takes back the terminal.
+    // Dropping `work` also returns control of the terminal to `zk`.
     let had_command = matches!(work, Work::Command(_));
     drop(work);
     if is_completed {
@@ -463,8 +469,7 @@ fn stdin_eof() -> Result<watch::Receiver<()>, Failure> {
     match reader {
         Ok(_) => Ok(EOF.get_or_init(|| eof).clone()),
         Err(error) => Err(Failure::new(format!(
-            "failed to spawn a thread to read standard input: {error}; stop some processes and try \
-             again"
+            "failed to spawn a thread to read standard input: {error}; check the process limit"
         ))),
     }
 }

@@ -1,7 +1,9 @@
-//! Deadlock detection for a `zk` that requests a resource held by an ancestor `zk` process.
+//! Deadlock detection for nested `zk` processes.
 //!
-//! Each `zk` appends its session ID to [`SESSIONS_ENV_VAR`] for its child command. Comparing paths
-//! and connect strings would not work, because the same lock can be addressed in many ways.
+//! A `zk` process would deadlock if it waited for a resource held by an ancestor process. To detect
+//! this, each `zk` appends its session ID to [`SESSIONS_ENV_VAR`] before it starts the child
+//! command. Comparing paths and connect strings would not work, because the same lock can be
+//! addressed in many ways.
 
 use zk_client::{Client, SessionId};
 use zk_recipes::{Contenders, Participant};
@@ -12,21 +14,21 @@ use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 /// spaces.
 pub(super) const SESSIONS_ENV_VAR: &str = "ZK_HOLDING_SESSIONS";
 
-/// The kind of access requested.
+/// The kind of access that a command requests to a lock or semaphore.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Claim {
     Exclusive,
-    /// Shared access, which queues behind any waiting writer.
+    /// A read lock, which has to wait for any writer that is already queued.
     Shared,
-    /// `count` of a semaphore's `total` leases.
+    /// A request for `count` leases from a semaphore that has `total` leases.
     Leases {
         count: u32,
         total: u32,
     },
 }
 
-/// Returns the value of [`SESSIONS_ENV_VAR`] for a child command: the inherited list, followed by
-/// `session_id`.
+/// Returns the value of [`SESSIONS_ENV_VAR`] to pass to a child command. The value is the inherited
+/// list with `session_id` appended.
 pub(super) fn sessions_env_value(session_id: SessionId) -> String {
     let ancestor_sessions = std::env::var(SESSIONS_ENV_VAR).unwrap_or_default();
     format!("{ancestor_sessions} {session_id}")

@@ -11,33 +11,33 @@ use std::time::Duration;
 
 use zk_recipes::HoldState;
 
-/// The divisor that sets the SIGTERM margin.
+/// Determines how long before session expiry the command receives SIGTERM.
 ///
-/// The command gets SIGTERM when `session_timeout / TERMINATE_TIMEOUT_DIVISOR` is left. By then,
-/// the client has given up on an unresponsive server and tried another one.
+/// SIGTERM is sent `session_timeout / TERMINATE_TIMEOUT_DIVISOR` before the session can expire. By
+/// then, the client has given up on an unresponsive server and tried another one.
 const TERMINATE_TIMEOUT_DIVISOR: u32 = 6;
-/// The divisor that sets the SIGKILL margin.
+/// Determines how long before session expiry the command receives SIGKILL.
 ///
-/// The command gets SIGKILL when `session_timeout / KILL_TIMEOUT_DIVISOR` is left, which gives
-/// large processes time to exit.
+/// SIGKILL is sent `session_timeout / KILL_TIMEOUT_DIVISOR` before the session can expire. This
+/// gives large processes time to exit.
 const KILL_TIMEOUT_DIVISOR: u32 = 50;
 /// The minimum time between SIGKILL and the earliest possible session expiry, to allow for timers
 /// that fire late.
 const MIN_KILL_MARGIN: Duration = Duration::from_millis(20);
 
-/// The phases of an acquired resource, in order.
+/// The phases that a resource goes through after it is acquired, in chronological order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
-    /// The resource is safely held.
+    /// The resource is held and is not about to be lost.
     #[default]
     Held,
     /// The resource may soon be lost, so the work has been signaled to terminate.
     Terminating,
-    /// Another client may acquire the resource.
+    /// The resource is considered lost, and another client may acquire it.
     Lost,
 }
 
-/// A way to stop the work.
+/// An action that stops the running work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StopAction {
     /// Request a graceful exit (SIGTERM).
@@ -62,8 +62,8 @@ impl PhaseTracker {
         }
     }
 
-    /// Advances the phase, given the resource's state and the time for which it is guaranteed to
-    /// stay held.
+    /// Updates the phase from the resource's current `state`. `safe_for` is how much longer the
+    /// resource is guaranteed to be held.
     ///
     /// Returns the new phase, the stop action to take now (if any), and how soon to call this
     /// method again if the state does not change.

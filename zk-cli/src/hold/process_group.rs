@@ -18,8 +18,8 @@ use super::terminal::ForegroundGuard;
 use super::watchdog::{self, Watchdog};
 use crate::failure::{EXIT_FAILURE, EXIT_SIGNAL_BASE, Failure};
 
-/// How long the command's children may keep running after the command exits, when the group is
-/// being terminated.
+/// How long to wait for the command's children to exit when the process group is being terminated.
+/// The period starts when the command itself exits.
 const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How often to check whether the command's children have exited. `zk` is not their parent, so it
 /// gets no SIGCHLD for them.
@@ -35,7 +35,7 @@ pub(super) struct ProcessGroup {
     /// Fires when a child process stops or exits.
     sigchld: unix::Signal,
     foreground: Option<ForegroundGuard>,
-    /// Kept so that the watchdog lives exactly as long as this value.
+    /// The watchdog process, which is stopped when this value is dropped.
     _watchdog: Watchdog,
     /// Whether the command is stopped, waiting for the terminal.
     wants_terminal: bool,
@@ -70,14 +70,15 @@ impl ProcessGroup {
     pub(super) fn signal(&self, signal: Signal) {
         // This fails only if the group no longer exists.
         let _no_such_group = killpg(self.pgid, signal);
-        // A group that is stopped waiting for the terminal must resume to handle the signal.
+        // The group may be stopped because it is waiting for the terminal. Resume it, so that it
+        // can handle the signal.
         let _no_such_group = killpg(self.pgid, Signal::SIGCONT);
     }
 
-    /// Waits for the command to exit and returns its exit status as a shell would report it.
+    /// Waits for the command to exit and returns its exit status, following shell conventions.
     ///
-    /// If `with_children` is set, also waits for the rest of the group, killing it after
-    /// [`ORPHAN_GRACE_PERIOD`].
+    /// If `with_children` is set, also waits for the other processes in the group. Any that are
+    /// still running after [`ORPHAN_GRACE_PERIOD`] are killed.
     ///
     /// # Cancellation
     ///
@@ -134,8 +135,8 @@ impl ProcessGroup {
         }
     }
 
-    /// Gives the terminal to the group and resumes it. Like any job, the group stays stopped while
-    /// another job has the terminal.
+    /// Moves the process group to the foreground and resumes it. If another job is using the
+    /// terminal, the group stays stopped.
     fn move_to_foreground(&mut self) {
         self.foreground = None;
         match ForegroundGuard::new(self.pgid) {

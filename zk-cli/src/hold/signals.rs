@@ -1,4 +1,6 @@
-//! Signal handling for commands that hold a resource, from before acquisition until exit.
+//! Signal handling for commands that hold a resource.
+//!
+//! The handlers are installed before the resource is acquired and stay active until exit.
 
 use std::ffi::OsString;
 use std::io;
@@ -11,7 +13,7 @@ use crate::failure::Failure;
 
 /// Signals that request a shutdown.
 const SHUTDOWN_SIGNALS: [Signal; 3] = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP];
-/// Other signals that are forwarded to the child command.
+/// Signals that are forwarded to the child command, in addition to the shutdown signals.
 ///
 /// SIGTSTP is included because it would otherwise stop `zk` and let the session expire. If the
 /// forwarded signal stops the command, `zk` resumes it.
@@ -23,7 +25,7 @@ const FORWARDED_SIGNALS: [Signal; 5] = [
     Signal::SIGCONT,
 ];
 
-/// Installed signal handlers, which replace the default action of terminating the process.
+/// A set of signal handlers. Once they are installed, the signals no longer terminate the process.
 pub(crate) struct Signals {
     handled: Vec<(Signal, unix::Signal)>,
     /// The most recent shutdown signal received.
@@ -33,9 +35,11 @@ pub(crate) struct Signals {
 impl Signals {
     /// Installs the signal handlers. `command` is the child command, or empty if there is none.
     ///
-    /// Keep the same `Signals` from acquisition through release, so that no signal is lost in
-    /// between. Signals that were ignored at startup stay ignored for both `zk` and `command`, so
-    /// work started with `nohup` or in the background of a script keeps running.
+    /// Use the same `Signals` value from acquisition until release, so that no signal is lost in
+    /// between.
+    ///
+    /// Signals that were ignored at startup stay ignored for both `zk` and `command`. This keeps
+    /// the work running if it was started with `nohup` or as a background job in a script.
     pub(crate) fn install(command: &[OsString]) -> Result<Self, Failure> {
         let signals = if command.is_empty() {
             SHUTDOWN_SIGNALS.to_vec()
@@ -83,7 +87,7 @@ impl Signals {
         }
     }
 
-    /// Waits for the next handled signal.
+    /// Waits for any of the handled signals to arrive.
     ///
     /// # Cancellation
     ///
@@ -104,7 +108,8 @@ impl Signals {
     }
 }
 
-/// Returns the bitmask of signals that this process inherited as ignored. Bit 0 is signal 1.
+/// Returns a bitmask of the signals that were ignored when this process started. Bit 0 corresponds
+/// to signal 1.
 #[cfg(target_os = "linux")]
 fn ignored_signal_mask() -> u64 {
     // Without `/proc`, assume that no signal is ignored.

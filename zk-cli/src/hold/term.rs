@@ -1,9 +1,9 @@
 //! An adapter that exposes a leader selector's term as a held resource.
 //!
 //! The selector runs a placeholder future that only waits for the term to be released. The selector
-//! itself is not polled during the term. Otherwise, on losing leadership, it would drop the
-//! placeholder and let another participant lead while the command is still shutting down. The
-//! [parent module](super) stops the command instead, as it does for locks.
+//! itself is not polled during the term. If it were, it would drop the placeholder as soon as
+//! leadership is lost. Another participant could then become leader while the command is still
+//! shutting down. Instead, the [parent module](super) stops the command, as it does for locks.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -21,22 +21,22 @@ pub(crate) struct LeaderTerm {
     path: String,
     watcher: GuardWatcher,
     changes: HoldStateChanges,
-    /// Dropping this sender completes the future that the selector runs, which ends the term.
+    /// Dropping this sender ends the term by completing the future that the selector runs.
     release_tx: oneshot::Sender<Infallible>,
-    /// The selector's future, or `None` if it already completed because the term was lost
-    /// immediately.
+    /// The future that runs the selector. `None` if leadership was lost immediately and the future
+    /// has already completed.
     run: Option<SelectorRun>,
 }
 
 type SelectorRun = Pin<Box<dyn Future<Output = Result<Option<Result<(), Infallible>>, Error>>>>;
 
 impl LeaderTerm {
-    /// Waits until the selector becomes leader. Returns `None` if that takes longer than
-    /// `wait_mode` allows.
+    /// Waits until the selector becomes leader. Returns `None` if leadership is not acquired within
+    /// the time limit set by `wait_mode`.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. On drop, the selector leaves the election in the background.
+    /// Cancel safe. If the future is dropped, the selector leaves the election in the background.
     pub(crate) async fn acquire(
         selector: LeaderSelector,
         wait_mode: WaitMode,

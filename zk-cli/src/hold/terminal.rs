@@ -1,16 +1,17 @@
-//! Terminal handover to a command that runs in a separate process group.
+//! Gives control of the terminal to a command that runs in a separate process group.
 //!
 //! The kernel stops a background process group that reads from the terminal or changes its
 //! settings. The command's group is moved to the foreground only after it has been stopped in this
-//! way. Moving it earlier would take the terminal away from `less` in
-//! `zk lock /a -- ./report | less`.
+//! way. Moving it earlier would break pipelines such as `zk lock /a -- ./report | less`, where
+//! `less` needs the terminal.
 
 use std::fs::File;
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{self, Pid};
 
-/// A guard that keeps another process group in the foreground. Takes back the terminal on drop.
+/// A guard that keeps another process group in the foreground. The original foreground group is
+/// restored on drop.
 #[derive(Debug)]
 pub(super) struct ForegroundGuard {
     terminal: File,

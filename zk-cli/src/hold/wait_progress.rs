@@ -10,10 +10,12 @@ use zk_recipes::{Contenders, DistributedDoubleBarrier, Participant};
 
 use crate::output::{Output, view};
 
-/// The polling interval. It also delays the first report, so short waits print nothing.
+/// How often to poll the status. The first report is delayed by one interval, so nothing is printed
+/// for short waits.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Awaits `acquisition` while reporting which client holds `paths`.
+/// Waits for `acquisition` to complete. In the meantime, reports which client holds the resources
+/// at `paths`.
 pub(crate) async fn report_while_acquiring<T>(
     client: &Client,
     paths: &[&str],
@@ -26,7 +28,8 @@ pub(crate) async fn report_while_acquiring<T>(
     }
 }
 
-/// Awaits `entry` while reporting how many of the double barrier's `members` have arrived.
+/// Waits for the `entry` future to complete. In the meantime, reports how many members have arrived
+/// at the double barrier.
 pub(crate) async fn report_while_entering<T>(
     barrier: &DistributedDoubleBarrier,
     members: u32,
@@ -53,7 +56,7 @@ async fn report_member_count(
     let mut last_reported = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        // Ignore errors, because the operation being awaited runs into the same ones.
+        // Ignore errors here, because entering the barrier fails with the same errors.
         let Ok(participants) = barrier.participants().await else {
             continue;
         };
@@ -76,7 +79,7 @@ async fn report_holder(client: &Client, paths: &[&str], output: &Output) -> Infa
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         for path in paths {
-            // Ignore errors, because the operation being awaited runs into the same ones.
+            // Ignore errors here, because the acquisition fails with the same errors.
             let Ok(contenders) = Contenders::read(client, *path).await else {
                 continue;
             };
@@ -100,10 +103,10 @@ async fn report_holder(client: &Client, paths: &[&str], output: &Output) -> Infa
     }
 }
 
-/// Returns a holder that `session` is waiting for, and how many other participants are ahead of
-/// `session` in the queue.
+/// Finds a holder that is blocking `session`.
 ///
-/// Returns `None` if `session` is not waiting in `queue`.
+/// Returns the holder and the number of other participants ahead of `session` in the queue, or
+/// `None` if `session` is not waiting in `queue`.
 fn find_blocker(queue: &[Participant], session: SessionId) -> Option<(&Participant, usize)> {
     let position = queue
         .iter()

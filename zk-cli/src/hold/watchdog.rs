@@ -26,9 +26,10 @@ use nix::unistd::{self, Pid};
 
 use crate::failure::{EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, Failure};
 
-/// The watchdog's name in process listings. It differs from `zk` so that `killall zk` spares it.
+/// The watchdog's process name. It differs from `zk`, so that `killall zk` does not kill the
+/// watchdog.
 const WATCHDOG_ARG0: &str = "zk-watchdog";
-/// The launcher's process name until it execs the command.
+/// The process name that the launcher uses before it execs the command.
 const LAUNCHER_ARG0: &str = "zk-launcher";
 
 /// A handle to the watchdog process. Dropping it kills the watchdog without affecting the command.
@@ -41,9 +42,9 @@ impl Watchdog {
     pub(super) fn start() -> io::Result<Self> {
         let mut process = Command::new(self_exe()?)
             .arg0(WATCHDOG_ARG0)
-            // Use a separate process group, so that signals sent to `zk`'s group (for example by
-            // the terminal) miss the watchdog. It also must not keep `zk`'s working directory or
-            // output pipes open.
+            // Use a separate process group, so that the watchdog does not receive signals sent to
+            // `zk`'s group (for example by the terminal). The watchdog also must not keep `zk`'s
+            // working directory or output pipes open.
             .process_group(0)
             .current_dir("/")
             .stdin(Stdio::piped())
@@ -57,10 +58,11 @@ impl Watchdog {
         Ok(Self { process, lifeline })
     }
 
-    /// Spawns `command` with `env` added, in a new process group that cannot outlive this process.
+    /// Spawns `command` in a new process group, with `env` added to its environment. The watchdog
+    /// kills the group if this process dies.
     ///
-    /// If the exec fails, the launcher prints the error and exits with the status a shell would
-    /// use.
+    /// If the command cannot be executed, the launcher prints the error and exits with the same
+    /// status as a shell would.
     pub(super) fn launch(
         &self,
         command: &[OsString],
@@ -95,7 +97,8 @@ fn self_exe() -> io::Result<PathBuf> {
     std::env::current_exe()
 }
 
-/// Runs the watchdog or launcher if `argv[0]` selects one, and returns its exit status.
+/// Runs this process as the watchdog or the launcher, depending on `argv[0]`, and returns the exit
+/// status. Returns `None` for a normal `zk` invocation.
 pub(crate) fn run_if_helper() -> Option<u8> {
     let mut arguments = std::env::args_os();
     let name = arguments.next()?;
@@ -161,7 +164,8 @@ fn run_launcher(mut arguments: ArgsOs) -> Failure {
     Failure::with_status(status, message)
 }
 
-/// Returns the error for a failed watchdog setup. The command is never started without a watchdog.
+/// Returns the error to report when the watchdog cannot be set up. The command is never started
+/// without a watchdog.
 pub(super) fn watchdog_failure(name: &str, error: &io::Error) -> Failure {
     let message = format!(
         "{name} was not started because its watchdog could not be set up: {error}; zk must be able \

@@ -31,7 +31,7 @@ pub(crate) trait View: Debug {
     /// Renders the view as text. The result ends with a newline unless it is raw node data.
     fn text(&self) -> Vec<u8>;
 
-    /// Renders the view as text, with color where it helps.
+    /// Renders the view as text with color highlighting, if the view supports it.
     fn colored(&self) -> Vec<u8> {
         self.text()
     }
@@ -44,13 +44,14 @@ pub(crate) trait View: Debug {
 #[derive(Clone, Debug)]
 pub(crate) struct Output {
     format: Format,
-    /// Whether stdout is a terminal that supports color and the user has not disabled it.
+    /// Whether to use color. This is `true` if stdout is a terminal that supports color and the
+    /// user has not disabled color.
     use_color: bool,
-    /// The widths of the lines that the last [`refresh`](Self::refresh) left on the screen.
+    /// The width of each line drawn by the last call to [`refresh`](Self::refresh).
     frame_line_widths: Option<Vec<usize>>,
     /// Whether status lines are suppressed.
     pub(crate) quiet: bool,
-    /// Whether to add a trailing newline even to raw node data, because more output will follow.
+    /// Whether to end raw node data with a newline. This is set when more output will follow.
     pub(crate) ensure_newline: bool,
 }
 
@@ -67,7 +68,7 @@ impl Output {
         }
     }
 
-    /// Applies the `--output` and `--quiet` options of a shell line.
+    /// Applies the `--output` and `--quiet` options given on a line in `zk shell`.
     pub(crate) fn with_overrides(mut self, format: Option<Format>, quiet: bool) -> Self {
         self.format = format.unwrap_or(self.format);
         self.quiet |= quiet;
@@ -85,7 +86,8 @@ impl Output {
         args
     }
 
-    /// Returns whether the output is text on a terminal that can be redrawn.
+    /// Returns whether the output can be redrawn in place. This requires the text format and a
+    /// capable terminal.
     pub(crate) fn can_refresh_in_place(&self) -> bool {
         self.format == Format::Text && Term::stdout().is_term() && !console::is_dumb()
     }
@@ -191,7 +193,8 @@ impl Output {
         drop(tokio::time::timeout(STDERR_WRITE_TIMEOUT, write).await);
     }
 
-    /// Renders `view` without printing it, for display above the shell's prompt.
+    /// Renders `view` to bytes without printing it. The shell uses this to display events above the
+    /// prompt.
     pub(crate) fn render(&self, view: &dyn View) -> Vec<u8> {
         self.render_with_color(view, self.use_color)
     }

@@ -69,8 +69,8 @@ impl Editor {
             load_history(&mut editor, file);
         }
         let printer = editor.create_external_printer().map_err(to_failure)?;
-        // Print on a dedicated thread: the editor accepts one event at a time, and the session must
-        // not block on it.
+        // Print events on a dedicated thread, because the editor accepts only one event at a time
+        // and would block the session.
         std::thread::spawn(move || print_events(events, printer));
         let (requests, request_rx) = blocking::channel::<ReadRequest>();
         let runtime = Handle::current();
@@ -191,8 +191,8 @@ impl Completer for ShellCompleter {
             .iter()
             .map(|candidate| tokenizer::quote(candidate))
             .collect();
-        // rustyline inserts the common prefix of the candidates. Quoting only some of them would
-        // remove that prefix, so quote them only if they all need it.
+        // rustyline inserts the common prefix of the candidates. A mix of quoted and unquoted
+        // candidates has no common prefix, so use quotes only if every candidate needs them.
         let are_quoted = candidates
             .iter()
             .zip(&quoted)

@@ -1,4 +1,4 @@
-//! Parsing of shell lines, which accept every `zk` command plus a few shell built-ins.
+//! Parsing of lines entered in `zk shell`. A line can contain any `zk` command or a shell built-in.
 
 use std::ffi::OsString;
 
@@ -82,7 +82,7 @@ pub(super) fn is_blank_or_comment(text: &str) -> bool {
     text.is_empty() || text.starts_with('#')
 }
 
-/// Parses a line, and returns it along with the output settings that apply to it.
+/// Parses a line. Returns the parsed command and the output settings to run it with.
 pub(super) fn parse(text: &str, output: &Output) -> Result<(Line, Output), Failure> {
     let mut args = tokenizer::split(text).map_err(Failure::usage)?;
     if args.len() > 1 && args[0] == "zk" {

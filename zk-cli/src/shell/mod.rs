@@ -1,8 +1,9 @@
 //! `zk shell`, which runs commands line by line in a single session.
 //!
-//! Lines come from the [`editor`] on a terminal, and from stdin otherwise. The [`tokenizer`] splits
-//! them as `zkCli.sh` does, and [`mod@line`] parses them. The session persists between lines, along
-//! with its ephemeral nodes and its [`Watches`], whose events are printed as they arrive.
+//! On a terminal, lines are read with the [`editor`]. Otherwise, they are read from stdin. The
+//! [`tokenizer`] splits them as `zkCli.sh` does, and [`mod@line`] parses them. The session persists
+//! between lines, along with its ephemeral nodes and [`Watches`]. Watch events are printed as they
+//! arrive.
 //!
 //! Commands that need exclusive use of signals or stdin run in a `zk` subprocess with a separate
 //! session. Their locks and nodes are released when the subprocess exits, and Ctrl-C stops the
@@ -56,8 +57,8 @@ const EXIT_BROKEN_PIPE: u8 = EXIT_SIGNAL_BASE + 13;
 ///
 /// Accepts any zk command, without the leading "zk". All lines share one session, so ephemeral
 /// nodes last until the shell exits and watch events are printed as they arrive. On a terminal, Tab
-/// completes commands and paths. If standard input is not a terminal, it is run as a script, and
-/// the first line that fails determines the exit status.
+/// completes commands and paths. If standard input is not a terminal, the shell reads a script from
+/// it, and the first line that fails determines the exit status.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk shell < script")]
 pub(crate) struct Shell {
@@ -240,7 +241,8 @@ impl Repl {
         result
     }
 
-    /// Starts a session if there is no usable one, and reports its state changes from then on.
+    /// Returns the client, starting a new session if the current one is unusable. Also starts the
+    /// task that reports session state changes.
     async fn ensure_session(&mut self) -> Result<Client, Failure> {
         let mut client = self.session.client()?.clone();
         if let SessionState::AuthFailed | SessionState::Closed = client.state() {
@@ -371,8 +373,8 @@ impl Repl {
         Ok(LineOutcome::Continue(status))
     }
 
-    /// Connects to `servers` in a new session. The credentials are discarded, because they were
-    /// meant for the previous servers.
+    /// Starts a new session that connects to `servers`. Existing credentials are discarded, because
+    /// they were meant for the previous servers.
     async fn connect(&mut self, servers: String) -> Result<(), Failure> {
         let settings = Settings {
             servers: Some(servers),
@@ -421,10 +423,11 @@ impl Repl {
         }
     }
 
-    /// Runs history line `number` in a `zk` subprocess and returns its exit status.
+    /// Runs the command with history number `number` in a `zk` subprocess and returns its exit
+    /// status.
     async fn run_in_subprocess(&mut self, number: usize, output: &Output) -> Result<u8, Failure> {
-        // Destructure the settings, so that a new field causes a compile error until it is passed
-        // to the subprocess.
+        // Destructure the settings, so that adding a field causes a compile error here. Every
+        // setting must be passed to the subprocess.
         let Settings {
             servers,
             session_timeout,
@@ -470,7 +473,7 @@ impl Repl {
     }
 }
 
-/// Writes an event or newline directly to stdout and flushes it.
+/// Writes `text` directly to stdout and flushes it.
 fn write_stdout(text: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text)?;

@@ -1,4 +1,4 @@
-//! Saving and restoring of the terminal settings around the shell.
+//! Saves the terminal settings when the shell starts and restores them when it exits.
 //!
 //! While a line is being edited, the terminal is in raw mode with echo disabled. If a signal ended
 //! the shell at that point without restoring the settings, later input would be invisible.
@@ -17,7 +17,7 @@ pub(super) struct TerminalGuard {
     saved: Termios,
 }
 
-/// Returns whether stdin and stdout are a terminal that supports line editing.
+/// Returns whether stdin and stdout are connected to a terminal that supports line editing.
 pub(super) fn can_edit() -> bool {
     let is_unsupported =
         std::env::var("TERM").is_ok_and(|terminal| UNSUPPORTED_TERMS.contains(&&*terminal));
@@ -27,7 +27,7 @@ pub(super) fn can_edit() -> bool {
 impl TerminalGuard {
     /// Saves the terminal settings and disables Ctrl-Z.
     ///
-    /// A suspended shell would let its session expire and lose its ephemeral nodes.
+    /// Ctrl-Z is disabled because a suspended shell would lose its session and ephemeral nodes.
     pub(super) fn new() -> io::Result<Self> {
         let stdin = io::stdin();
         let saved = tcgetattr(&stdin)?;

@@ -1,10 +1,11 @@
-//! Splitting of shell lines into arguments, following the rules of `zkCli.sh`.
+//! Splits shell lines into arguments, following the rules of `zkCli.sh`.
 //!
 //! Only ASCII whitespace separates tokens. A token that starts with `"` or `'` extends to the
-//! matching quote and may contain spaces. Quotes elsewhere in a token are literal, and so is `\`,
-//! so `set /a {"x":1}` writes exactly that JSON.
+//! matching quote and may contain spaces. Backslashes and quotes inside a token have no special
+//! meaning. For example, `set /a {"x":1}` writes the JSON unchanged.
 
-/// A token and its byte offset in the line. The offset includes the opening quote, if any.
+/// A token and its byte offset in the line. For a quoted token, the offset points to the opening
+/// quote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Token<'a> {
     start: usize,
@@ -58,10 +59,10 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
     Ok(tokens.iter().map(|token| token.text.to_owned()).collect())
 }
 
-/// Splits the text before the cursor for completion.
+/// Tokenizes the text before the cursor for tab completion.
 ///
-/// Returns the offset of the last token, followed by all tokens. The last token is the one to
-/// complete and may be empty.
+/// Returns `(start, tokens)`, where `start` is the byte offset of the last token. The last token is
+/// the one being completed and may be empty.
 pub(super) fn split_partial(line: &str) -> (usize, Vec<String>) {
     let mut tokens = tokenize(line);
     let starts_new_token = tokens

@@ -62,7 +62,7 @@ fn bash_completes_commands_and_paths() {
     assert_completes_command_and_path(&mut bash);
 }
 
-/// Node names are untrusted input, so the shell must never execute them.
+/// Node names are untrusted input, so the shell must never execute them as commands.
 #[test]
 fn bash_quotes_node_names_and_handles_servers_with_ports() {
     let fixture = Fixture::start();

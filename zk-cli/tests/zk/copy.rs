@@ -84,7 +84,7 @@ fn cp_rejects_destination_inside_source() {
     // A sibling that shares a name prefix is not part of the subtree.
     assert_eq!(fixture.zk_ok(&["cp", "-r", "/app", "/app2"]), "4 created\n");
 
-    // The overlap is also detected through another host name and through a chroot.
+    // The overlap is also detected if the destination uses another host name or a chroot.
     let alias = format!("localhost:{}", fixture.addr.port());
     let chrooted = format!("{alias}/app/a");
     for copy in [

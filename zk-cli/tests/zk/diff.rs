@@ -36,7 +36,7 @@ async fn diff_reports_differences_in_nodes_data_and_acls() {
          Only in /two: a-b\n\
          --- /one/b\n+++ /two/b\n@@ -1,2 +1,2 @@\n 1\n-2\n+3\n\
          Binary data of /one/c/z and /two/c/z differs\n\
-         --- /one/d (access list)\n+++ /two/d (access list)\n@@ -1 +1 @@\n-world:anyone:cdrwa\n+world:anyone:r\n"
+         --- /one/d (ACL)\n+++ /two/d (ACL)\n@@ -1 +1 @@\n-world:anyone:cdrwa\n+world:anyone:r\n"
     );
     let brief = fixture.zk(&["diff", "-q", "/one/b", "/two/b"]);
     let expected = "Data of /one/b and /two/b differs\n".to_owned();

@@ -10,7 +10,8 @@ use tempfile::TempDir;
 use crate::support::{Fixture, zk};
 use crate::terminal::Terminal;
 
-/// An editor script in a temporary directory, which `zk` also uses as its `TMPDIR`.
+/// A shell script that acts as the editor. It is stored in a temporary directory that also serves
+/// as the `TMPDIR` of `zk`.
 struct FakeEditor {
     dir: TempDir,
     script_path: PathBuf,
@@ -124,7 +125,7 @@ fn edit_keeps_temp_file_after_conflict_or_editor_failure() {
     assert_eq!(fixture.zk_ok(&["get", "/config"]), "theirs");
 }
 
-/// Many editors treat Ctrl-C as an ordinary key.
+/// Many editors treat Ctrl-C as an ordinary key, so `zk` must not exit when the user presses it.
 #[test]
 fn ctrl_c_reaches_editor_without_aborting_edit() {
     let fixture = Fixture::start();

@@ -58,7 +58,7 @@ fn leadership_is_held_until_eof_or_signal_if_no_command_is_given() {
         for release_by in ["input", "TERM"] {
             let mut leader = fixture.spawn_zk(&[command, "/a", "--id", "one"]);
             expect_leader(&leader.read_line(), "one");
-            // `--timeout` waits in real time, so quick test runs cover it only once per command.
+            // `--timeout` waits in real time, so quick runs test that option only once per command.
             let wait_options = [&["--try"][..], &["--timeout", "2s"]];
             for wait in wait_options.into_iter().take(if release_by == "input" {
                 2

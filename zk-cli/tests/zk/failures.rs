@@ -1,4 +1,5 @@
-//! Tests for `zk lock` when stderr is blocked, the servers are unreachable or `zk` is killed.
+//! Tests how `zk lock` behaves when stderr is blocked, the servers are unreachable or `zk` is
+//! killed.
 
 use std::io::{self, Write};
 

@@ -158,8 +158,8 @@ fn persistent_node_is_recreated_and_can_be_taken_over_by_newer_client() {
     );
 }
 
-/// Unlike a lock, the node is not handed to another client when the session expires, so the command
-/// can keep running.
+/// Unlike a lock, the node does not pass to another client when the session expires. The command
+/// can therefore keep running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn persistent_node_keeps_command_running_after_session_expires() {
     let fixture = Fixture::start();

@@ -1,4 +1,5 @@
-//! Tests for holder identification, progress messages while waiting, and self-deadlock detection.
+//! Tests for the owner data in lock nodes, the progress messages shown while waiting, and
+//! self-deadlock detection.
 
 use std::process::Command;
 

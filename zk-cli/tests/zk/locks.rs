@@ -64,7 +64,7 @@ fn lock_stops_waiting_when_signaled() {
     assert_eq!(queue_len(), 1);
 }
 
-/// A stopped holder would block the waiters indefinitely.
+/// If the command stayed suspended while holding the lock, other clients would wait forever.
 #[test]
 fn lock_resumes_its_command_after_sigstop() {
     let fixture = Fixture::start();
@@ -258,7 +258,7 @@ async fn lock_fails_if_incompatible_recipe_uses_same_path() {
     assert_eq!(rejected.status, 75);
     assert_eq!(
         rejected.stderr,
-        "zk: /a: not acquired because the path is in use by a mutex, which a read-write lock does not exclude; choose another path, or use `lock` or `elect`\n"
+        "zk: /a: not acquired because the path is in use by a mutex, which is incompatible with a read-write lock; choose another path, or use `lock` or `elect`\n"
     );
     guard.release().await.unwrap();
 

@@ -56,7 +56,7 @@ fn versions_are_checked_on_write_and_shown_by_stat() {
             .iter()
             .map(|field| field.split(" = ").next().unwrap())
             .collect();
-        // The names and their order match zkCli.sh.
+        // The field names and their order match those of zkCli.sh.
         let expected = [
             "cZxid",
             "ctime",

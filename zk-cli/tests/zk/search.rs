@@ -186,8 +186,8 @@ async fn du_reports_subtree_sizes() {
     );
 }
 
-/// The tree spans several levels. It has more nodes than the limit on in-flight requests, and more
-/// data than fits in one batch.
+/// Uses a tree with several levels. The tree has more nodes than the limit on in-flight requests,
+/// and more data than fits in one batch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_tree_is_walked_in_order() {
     let fixture = Fixture::start();
@@ -230,7 +230,8 @@ fn output_is_colored_only_on_terminal_and_honors_no_color_variable() {
     }
 }
 
-/// For some patterns, finding every match in a line takes quadratic time.
+/// `grep` must not search for every match in a long line, because that takes quadratic time for
+/// some patterns.
 #[test]
 fn grep_stops_at_first_match_in_long_line() {
     let fixture = Fixture::start();

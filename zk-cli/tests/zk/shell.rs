@@ -249,7 +249,7 @@ fn script_stops_at_first_error_only_if_e_flag_is_set() {
     assert_eq!(output.status, 2);
 }
 
-/// Differential test with zkCli.sh as the reference.
+/// Runs the same script in `zk shell` and in zkCli.sh, and compares the resulting trees.
 #[test]
 #[ignore = "needs Apache ZooKeeper"]
 fn script_produces_same_tree_as_zkcli() {

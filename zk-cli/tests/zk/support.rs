@@ -9,7 +9,7 @@ use testkit::options::Options;
 use testkit::process::{send_signal, unignore_signals};
 use tests::target::Target;
 
-/// A dedicated server for one test.
+/// A test fixture that provides a dedicated server for one test.
 pub(crate) struct Fixture {
     pub(crate) target: Target,
     /// The address that all of the test's clients connect to. Using a single ensemble member

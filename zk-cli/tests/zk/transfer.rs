@@ -118,8 +118,8 @@ fn import_reports_line_number_of_invalid_record() {
     assert!(missing.stderr.contains("failed to read /no/such/file"));
 }
 
-/// The server replaces the password hash with a placeholder. Importing an ACL with that placeholder
-/// would make the node inaccessible.
+/// The server replaces the password hash with a placeholder for clients without ADMIN permission.
+/// Importing an ACL with that placeholder would make the node inaccessible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_fails_if_server_masks_acl() {
     let fixture = Fixture::start();
@@ -226,7 +226,8 @@ fn import_of_empty_input_reports_no_nodes_created() {
     assert_eq!(Fixture::start().zk_ok(&["import", "/a"]), "0 created\n");
 }
 
-/// The temporary file must not clobber a user's file or the temporary file of a concurrent export.
+/// The export's temporary file must not overwrite an existing file, including the temporary file of
+/// a concurrent export.
 #[test]
 fn export_uses_unique_temp_file_and_removes_it() {
     let fixture = Fixture::start();
@@ -254,7 +255,7 @@ fn export_uses_unique_temp_file_and_removes_it() {
     assert_eq!(file_count(), 2);
 }
 
-/// Read-ahead must be bounded in bytes as well as in lines.
+/// The import must limit how many bytes it reads ahead, not just how many lines.
 #[cfg(target_os = "linux")]
 #[test]
 fn import_of_large_nodes_uses_bounded_memory() {

@@ -1,4 +1,4 @@
-//! Tests for `zk queue`, including that no item is lost when a consumer fails.
+//! Tests for `zk queue`. They also check that no item is lost when a consumer fails.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -10,7 +10,8 @@ use zk_client::OpCode;
 
 use crate::support::{Fixture, Process, ProcessOutput, zk};
 
-/// An item size that exceeds the pipe capacity, so that printing blocks until the test reads.
+/// An item size that exceeds the pipe capacity. Printing such an item blocks until the test reads
+/// the output.
 const LARGE_ITEM_BYTES: usize = 1 << 18;
 
 #[track_caller]

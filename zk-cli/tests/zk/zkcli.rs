@@ -1,4 +1,5 @@
-//! Tests for the commands and options that `zk` shares with `zkCli.sh`, run outside the shell.
+//! Tests for the commands and options that `zk` shares with `zkCli.sh`. These tests run outside
+//! `zk shell`.
 
 use crate::support::Fixture;
 

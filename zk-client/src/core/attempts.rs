@@ -1,4 +1,5 @@
-//! The result of the last connection attempt per host, for logs and `Unreachable` errors.
+//! Tracks the result of the last connection attempt to each host. The results are reported in logs
+//! and `Unreachable` errors.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -10,7 +11,7 @@ pub(crate) type FailureReason = Cow<'static, str>;
 
 #[derive(Debug)]
 pub(crate) struct ConnectAttempts {
-    /// Host names, in connect string order.
+    /// The host names, in the order they appear in the connect string.
     hosts: Vec<String>,
     last_failure: Vec<Option<FailureReason>>,
 }

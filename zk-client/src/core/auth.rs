@@ -1,4 +1,4 @@
-//! The client's credentials, and the auth packets that are awaiting a reply.
+//! Stores the client's credentials and tracks in-flight auth packets.
 //!
 //! Credentials are kept for the lifetime of the client, resent at the start of every connection,
 //! and never logged. Auth packets are tracked here rather than in the request queue.
@@ -31,7 +31,7 @@ pub(crate) struct Credentials<S> {
 
 /// Returns the size of the auth frame for these credentials.
 pub(crate) fn frame_bytes(scheme: &str, auth: &Secret) -> usize {
-    // The 12 bytes are the auth type and two length prefixes.
+    // The auth type and the two length prefixes take 4 bytes each.
     HEADER_BYTES + 12 + scheme.len() + auth.as_bytes().len()
 }
 
@@ -101,10 +101,10 @@ impl<S> Credentials<S> {
         self.in_flight.push_back(index);
     }
 
-    /// Handles an auth reply, which belongs to the oldest in-flight auth packet. Returns that
-    /// packet's scheme and the callers waiting for it.
+    /// Handles the reply to the oldest in-flight auth packet.
     ///
-    /// Returns `None` if no auth packet is in flight.
+    /// Returns the packet's auth scheme and the callers that were waiting for the reply, or `None`
+    /// if no auth packet is in flight.
     pub(crate) fn on_reply(&mut self) -> Option<(&str, Vec<S>)> {
         let index = self.in_flight.pop_front()?;
         let credential = &mut self.entries[index];

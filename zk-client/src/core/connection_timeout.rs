@@ -9,7 +9,7 @@ use super::{Phase, SessionCore};
 use crate::error::{Error, ErrorKind, Outcome};
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Returns when the requests waiting for a connection time out.
+    /// Returns the time at which queued requests fail if the client is still not connected.
     pub(super) fn connection_deadline(&self) -> Option<Time> {
         let since = self
             .waiting_since
@@ -19,8 +19,8 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// Fails every request that is waiting for a connection.
     ///
-    /// If only the oldest request failed, a later write could take effect even though an earlier
-    /// write did not (fs C18).
+    /// Failing only the oldest request would break write ordering: a later write could take effect
+    /// even though an earlier write did not (fs C18).
     pub(super) fn on_connection_timeout(&mut self) {
         self.waiting_since = None;
         let reason = self
@@ -36,8 +36,10 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Decides whether a request must fail because earlier requests were lost while it was queued.
-    /// Returns the error to fail it with, or `None` if it can still be sent.
+    /// Checks whether a queued request can still be sent after earlier requests were lost.
+    ///
+    /// Returns `None` if the request can be sent. Otherwise, returns the error to report to the
+    /// caller.
     pub(crate) fn error_after_loss(&self, op: OpCode, path: Option<&str>) -> Option<Error> {
         if self.is_terminated() {
             // The client has terminated, so let `submit` fail the request with the right error.
@@ -57,7 +59,8 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Describes the last attempt on each host, for a caller that has waited `waited_ms`.
+    /// Returns the `Unreachable` error message, which lists the result of the last connection
+    /// attempt to each host. `waited_ms` is how long the caller has waited for a connection.
     pub(crate) fn unreachable_reason(&self, waited_ms: u64) -> Arc<str> {
         self.attempts.unreachable_reason(waited_ms)
     }

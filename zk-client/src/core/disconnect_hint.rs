@@ -1,4 +1,4 @@
-//! Guesses at why a server closed the connection, for use in error messages.
+//! Hints for error messages that suggest why a server closed the connection.
 //!
 //! Servers reject some handshakes and requests by closing the connection without a reply. The
 //! client infers the likely cause from its own state. These hints never affect behavior.
@@ -7,11 +7,13 @@ use super::event::ReplyTo;
 use super::{Phase, SessionCore};
 use crate::error::MethodName;
 
-/// The request size from which a disconnect may be blamed on a low `jute.maxbuffer` setting.
+/// The minimum size of a large request. If the server disconnects while a large request is in
+/// flight, the error message suggests that `jute.maxbuffer` may be too low.
 const LARGE_REQUEST_BYTES: usize = 64 * 1024;
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Returns the likely reasons why the server closed the connection, based on the current phase.
+    /// Returns a hint about why the server may have closed the connection. The hint depends on
+    /// whether the handshake had completed.
     pub(super) fn disconnect_hint(&self) -> Option<String> {
         match self.phase {
             Phase::Handshaking { .. } => {

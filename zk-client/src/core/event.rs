@@ -14,7 +14,7 @@ use zk_proto::{ErrorCode, OpCode, SessionId, Xid, Zxid};
 use crate::error::Error;
 use crate::session::SessionState;
 
-/// Milliseconds since an origin chosen by the driver.
+/// A timestamp in milliseconds, measured from a start time that the driver chooses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Time(pub(crate) u64);
 
@@ -24,7 +24,7 @@ impl Time {
     }
 }
 
-/// The destination of a reply.
+/// A handle that identifies the caller waiting for a reply.
 pub(crate) trait ReplyTo {
     /// Returns whether the caller has stopped waiting. If so, the request is skipped unless it has
     /// already been sent.
@@ -61,7 +61,8 @@ pub(crate) struct Watcher {
     pub(crate) path: Arc<str>,
 }
 
-/// An event delivered to a watcher. The path is a full server-side path.
+/// An event delivered to a watcher. `path` is the full path on the server, including any chroot or
+/// namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SessionEvent {
     pub(crate) kind: EventType,
@@ -76,7 +77,7 @@ pub(crate) struct Submission<'a> {
     pub(crate) op: OpCode,
     /// The path to watch, if any. It also appears in error messages.
     pub(crate) path: Option<String>,
-    /// The encoded body, copied only if the request has to be queued.
+    /// The encoded request body. It is copied only if the request has to be queued.
     pub(crate) body: Cow<'a, [u8]>,
     pub(crate) watch: Option<WatchKind>,
     /// If set, the request may only be sent in this session.
@@ -102,8 +103,10 @@ pub(crate) fn is_write(op: OpCode) -> bool {
     )
 }
 
-/// A successful reply. `code` is OK, except that an `exists` request that sets a watch also
-/// succeeds with `NoNode`.
+/// A successful reply from the server.
+///
+/// `code` is normally `OK`. It is `NO_NODE` if an `exists` request set a watch on a node that does
+/// not exist.
 #[derive(Debug, PartialEq)]
 pub(crate) struct ServerReply {
     pub(crate) zxid: Zxid,
@@ -114,7 +117,7 @@ pub(crate) struct ServerReply {
     pub(crate) watcher: Option<Watcher>,
 }
 
-/// An input to the session core, always passed with the time at which it occurred.
+/// An input to the session core. The driver passes the current time along with each input.
 #[derive(Debug)]
 pub(crate) enum Input<'a, S> {
     /// A request to send. Requests are sent in submission order.
@@ -129,7 +132,8 @@ pub(crate) enum Input<'a, S> {
     Unwatch(Watcher),
     /// The transport requested by [`Output::Connect`] is open.
     Opened,
-    /// Bytes arrived. The core consumes complete frames from the front of the buffer.
+    /// Data was received from the server. The core consumes complete frames from the front of the
+    /// buffer.
     Received(&'a mut BytesMut),
     /// The transport failed to open or was closed, for the given reason.
     Disconnected(String),
@@ -142,11 +146,11 @@ pub(crate) enum Input<'a, S> {
     /// Whether the application relies on the safety deadline, for example because it holds a lock.
     /// If so, the core sends quorum heartbeats.
     Holding(bool),
-    /// Close the session after the requests submitted so far.
+    /// Closes the session after sending all previously submitted requests.
     Close,
     /// The last client handle was dropped.
     HandlesDropped,
-    /// The session was reported as expired while the session task was stalled.
+    /// The session was reported to the application as expired while the session task was stalled.
     DeclaredExpired,
     /// The driver is shutting down. The core stops checking deadlines.
     ShuttingDown,
@@ -158,22 +162,22 @@ pub(crate) enum Input<'a, S> {
 
 /// An action for the driver to perform. Actions must be performed in order.
 ///
-/// Bytes to send are not an `Output`. They are in
+/// Outgoing bytes are not returned as an `Output`. The driver reads them from
 /// [`SessionCore::outgoing`](super::SessionCore::outgoing).
 #[derive(Debug)]
 pub(crate) enum Output<S> {
-    /// Open a transport to the host at this index within `timeout_ms`.
+    /// Connect to the host at index `host`. The attempt must complete within `timeout_ms`.
     Connect { host: usize, timeout_ms: u64 },
-    /// Drop the transport or connection attempt, and discard buffered input and output.
+    /// Close the connection or cancel the connection attempt, and discard buffered input and
+    /// output.
     ///
-    /// `writes_lost` is set if in-flight writes were lost or the client has terminated. Requests
-    /// that are already queued may depend on the lost writes, so the driver must not let them be
-    /// sent.
+    /// `writes_lost` is set if in-flight writes were lost or the client has terminated. In that
+    /// case, the driver must not send queued requests that may depend on the lost writes.
     Disconnect { writes_lost: bool },
     /// The requests waiting for a connection have timed out. Requests that are still in the
     /// driver's queue must fail too.
     ConnectionTimedOut,
-    /// Check whether this host is read-only (`isro`).
+    /// Send the `isro` command to check whether this host is read-only.
     Probe { host: usize },
     /// Complete a request.
     Reply(S, Result<ServerReply, Error>),
@@ -185,6 +189,6 @@ pub(crate) enum Output<S> {
     },
     /// Publish a new session state.
     State(SessionState),
-    /// The core has terminated. `confirmed` means the session is known to have ended.
+    /// The core has terminated. `confirmed` is `true` if the session is known to have ended.
     Terminated { confirmed: bool },
 }

@@ -42,8 +42,9 @@ pub(crate) fn check_credentials(
 
 /// Returns the outcome of a request whose reply was too large to read.
 ///
-/// The server replies after executing the request, so it normally took effect. A multi is the
-/// exception, because its reply header is the same for success and failure.
+/// The server only replies after executing a request, so the outcome is normally `Done`. For a
+/// multi, the outcome is `Unknown`, because the reply header does not show whether the transaction
+/// succeeded.
 pub(super) fn oversized_reply_outcome(op: OpCode) -> Outcome {
     if op == OpCode::MULTI {
         Outcome::Unknown
@@ -103,7 +104,7 @@ impl<S: ReplyTo> SessionCore<S> {
         Ok(true)
     }
 
-    /// Discards as much of an oversized frame's body as has arrived.
+    /// Discards any buffered bytes that belong to the body of an oversized frame.
     pub(super) fn skip_oversized_body(&mut self, bytes: &mut BytesMut) {
         let skipped = self.bytes_to_skip.min(bytes.len());
         bytes.advance(skipped);

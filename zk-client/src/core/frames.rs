@@ -21,8 +21,8 @@ pub(super) type ProtocolViolation = &'static str;
 
 /// Errors that Apache ZooKeeper may send out of order, ahead of the replies to earlier requests.
 ///
-/// The client must accept these. If it treated them as a connection loss, a busy client would retry
-/// the rejected request forever.
+/// The client must accept these out-of-order replies. If it dropped the connection instead, a busy
+/// client would retry the rejected request forever.
 const EARLY_REJECTIONS: [ErrorCode; 4] = [
     // Sent by `UnimplementedRequestProcessor`.
     ErrorCode::UNIMPLEMENTED,
@@ -42,7 +42,7 @@ pub(super) enum Body {
 }
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Consumes complete frames from `bytes` until none is left or the connection is dropped.
+    /// Processes all complete frames in `bytes`. Stops early if the connection is dropped.
     pub(super) fn on_received(&mut self, now: Time, bytes: &mut BytesMut) {
         if matches!(self.phase, Phase::Connected { .. }) {
             // A partial frame also shows that the connection is alive.
@@ -115,9 +115,11 @@ impl<S: ReplyTo> SessionCore<S> {
         Ok(())
     }
 
-    /// Returns whether the client is connected to a read-only server with a session that the quorum
-    /// owns. Such a server is partitioned from the quorum, so it is not authoritative for the
-    /// session.
+    /// Returns whether the client is connected to a read-only server, but its session was
+    /// established with a read-write server.
+    ///
+    /// A read-only server is partitioned from the quorum, so it cannot tell whether such a session
+    /// is still alive.
     fn is_server_partitioned(&self) -> bool {
         let read_only = matches!(
             self.phase,
@@ -194,7 +196,8 @@ impl<S: ReplyTo> SessionCore<S> {
         if !known_types.contains(&event.event_type) {
             return Err("received a watch event of an unknown type");
         }
-        // Events have no zxid before ZooKeeper 3.9, or when replayed after a reconnect.
+        // An event has no zxid if the server is older than ZooKeeper 3.9, or if the event was
+        // replayed after a reconnect.
         let zxid = Some(zxid).filter(|zxid| zxid.0 > 0);
         let path = event.path.or_empty();
         let deliveries = self.watches.fire(event.event_type, event.state, path, zxid);
@@ -272,14 +275,14 @@ impl<S: ReplyTo> SessionCore<S> {
             self.last_zxid = header.zxid;
             self.watches.observe_zxid(header.zxid);
         }
-        // A request that failed the session check did not renew the session.
+        // The session was not renewed if the server reports that it has expired or moved.
         if !matches!(
             header.err,
             ErrorCode::SESSION_EXPIRED | ErrorCode::SESSION_MOVED
         ) {
             self.keepalive.record_renewal(sent.sent_at);
-            // Skip early rejections, since the eager ACL check runs before the server renews the
-            // session.
+            // An early rejection does not prove that the session was renewed, because the server
+            // runs the eager ACL check before it renews the session.
             if self.is_writable() && !EARLY_REJECTIONS.contains(&header.err) {
                 self.evidence.on_reply(now, sent.sent_at);
             }
@@ -370,8 +373,8 @@ impl<S: ReplyTo> SessionCore<S> {
             }),
             Body::TooLarge(bytes) => {
                 if let Some(watcher) = watcher {
-                    // The server has set the watch, but the caller gets an error, so remove the
-                    // watch again.
+                    // The server has set the watch, but the caller will receive an error. Remove
+                    // the unused watch.
                     self.watches.drop_watcher(&watcher);
                     self.remove_stale_watches(now, &watcher.path);
                 }

@@ -18,7 +18,7 @@ pub(crate) struct Session {
 /// The server's response to a connect request.
 #[derive(Debug)]
 pub(crate) enum HandshakeResult {
-    /// The session is attached to this connection.
+    /// The server accepted the handshake, and the session is established on this connection.
     Attached {
         session: Session,
         timeout_ms: u64,
@@ -29,12 +29,14 @@ pub(crate) enum HandshakeResult {
     Expired { read_only: bool },
 }
 
-/// The frame decoder for connect responses. A connect response is about 40 bytes long, so a peer
-/// that announces a much larger frame is not a ZooKeeper server.
+/// The frame decoder for connect responses.
+///
+/// A connect response is about 40 bytes long. If the length prefix is much larger, the peer is not
+/// a ZooKeeper server.
 pub(crate) const FRAME_DECODER: FrameDecoder = FrameDecoder::new(1024);
 
-/// Returns an error message for a response that is not a ZooKeeper frame, naming the peer's
-/// protocol if it is recognized.
+/// Returns an error message for a response that is not a ZooKeeper frame. TLS and HTTP responses
+/// get a more specific message.
 pub(crate) fn describe_foreign_protocol(bytes: &[u8]) -> &'static str {
     match bytes {
         // A TLS alert, sent in response to the plaintext connect request.
@@ -48,7 +50,8 @@ pub(crate) fn describe_foreign_protocol(bytes: &[u8]) -> &'static str {
     }
 }
 
-/// Writes a connect request that resumes `session`, or creates a new session if it is `None`.
+/// Writes a connect request to resume `session`. If `session` is `None`, the request asks for a new
+/// session.
 pub(crate) fn write_request(
     out: &mut BytesMut,
     session: Option<&Session>,

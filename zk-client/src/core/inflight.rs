@@ -1,8 +1,8 @@
 //! Queues of unsent and in-flight requests.
 //!
-//! Apart from a few kinds of rejection, replies arrive in request order, so each reply must match
-//! the xid of the oldest in-flight request. A request is never resent. If its connection is lost,
-//! it fails with an unknown outcome (fs C1).
+//! The server replies in request order, except for a few error replies. Each reply must therefore
+//! match the xid of the oldest in-flight request. A request is never resent. If the connection is
+//! lost, in-flight requests fail with an unknown outcome (fs C1).
 
 use std::collections::VecDeque;
 
@@ -14,17 +14,17 @@ use zk_proto::{OpCode, Xid};
 use super::event::{Submission, Time, WatchKind};
 use super::quorum::Stamp;
 
-/// Why a request was sent, which determines how its reply is handled.
+/// The reason a request was sent. This determines how the reply is handled.
 #[derive(Debug)]
 pub(crate) enum Purpose<S> {
     /// An application request. It stays in the queue even if the caller stops waiting (fs C11).
     User(S),
     /// An internal request that restores or removes watches.
     WatchMaintenance,
-    /// An internal request for a path that has both a persistent and a recursive watch. It removes
-    /// only one of the two, which servers before 3.9 do not support.
+    /// An internal request that removes either the persistent or the recursive watch from a path
+    /// that has both. Servers before 3.9 do not support this.
     RemovePersistentWatch(String),
-    /// A quorum heartbeat.
+    /// A heartbeat that confirms that the quorum has renewed the session.
     Heartbeat,
     /// The `closeSession` request.
     Close,
@@ -198,7 +198,7 @@ impl<S> InFlight<S> {
         Some((sent.op, sent.bytes))
     }
 
-    /// Removes and returns all in-flight requests after a connection loss.
+    /// Removes and returns all in-flight requests. Called when the connection is lost.
     pub(crate) fn take_sent(&mut self) -> VecDeque<SentRequest<S>> {
         std::mem::take(&mut self.sent)
     }

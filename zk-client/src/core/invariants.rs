@@ -1,7 +1,7 @@
 //! Invariants of the session core.
 //!
-//! Debug builds check the invariants after every input, so they are exercised by every test that
-//! uses the client, including tests in other crates.
+//! Debug builds check the invariants after every input. As a result, every test that uses the
+//! client also checks them, including tests in other crates.
 
 use super::{Phase, ReplyTo, SessionCore};
 use crate::session::SessionState;

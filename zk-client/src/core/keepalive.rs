@@ -1,26 +1,27 @@
-//! Ping scheduling and the session's timeouts.
+//! Ping scheduling and session timeouts.
 //!
 //! All deadlines are in whole milliseconds and derive from the negotiated session timeout. Until
 //! the handshake completes, the requested timeout is used instead.
 //!
 //! * The connection is considered dead if no data is received for 2/3 of the timeout. This is
-//!   ZooKeeper's rule (client-protocol, 15.2).
-//! * The session is *unsafe*, meaning that it may have expired on this server, one timeout after
-//!   the client **sent** the latest request that got a reply. The send time is used because the
-//!   server cannot have restarted its timer before then, whereas the reply may have been delayed.
-//! * The session stops counting as healthy as soon as the connection is dead or the session is
-//!   unsafe.
+//!   standard ZooKeeper behavior (client-protocol, 15.2).
+//! * The session is *unsafe* if it may have expired on the connected server. This happens one
+//!   session timeout after the client **sent** the last request that received a reply. The send
+//!   time is used because the server cannot have restarted its timer any earlier, whereas the reply
+//!   may have been delayed.
+//! * The session is considered healthy until the connection is dead or the session is unsafe.
 //! * The client expires the session locally if no data is received for 4/3 of the timeout. This is
-//!   also ZooKeeper's rule. It deliberately waits longer, because a request renews the session even
-//!   if its reply is lost.
+//!   also standard ZooKeeper behavior. The client waits longer than the timeout because a request
+//!   renews the session even if its reply is lost.
 
 use std::collections::VecDeque;
 
 use super::event::Time;
 
-/// How long before half the read timeout a ping is sent, as in the Java client.
+/// The margin by which pings are sent early. As in the Java client, the ping interval is normally
+/// half the read timeout minus this margin.
 const PING_MARGIN_MS: u64 = 1_000;
-/// The longest time that a connection stays idle before a ping is sent, as in the Java client.
+/// The maximum idle time before a ping is sent. The Java client uses the same value.
 const MAX_PING_INTERVAL_MS: u64 = 10_000;
 /// The maximum duration of one connection attempt. The Java client has no such limit.
 ///
@@ -44,8 +45,9 @@ pub(crate) struct Keepalive {
     last_recv: Time,
     last_send: Time,
     renewal: Option<Renewal>,
-    /// Whether the server is partitioned from its ensemble. Replies from such a server do not renew
-    /// the session, because the quorum may still expire it.
+    /// Whether the server is read-only, which means that it is partitioned from the quorum. Replies
+    /// from a read-only server do not renew the session, because the quorum may still expire the
+    /// session.
     read_only: bool,
     /// Send times of the pings in flight, oldest first.
     pings: VecDeque<Time>,
@@ -76,7 +78,8 @@ impl Keepalive {
         self.on_send(now);
     }
 
-    /// Forgets the last renewal and reverts to the requested timeout for the next session.
+    /// Clears the last renewal and resets the timeout to the requested value, ready for the next
+    /// session.
     pub(crate) fn on_session_ended(&mut self, timeout_ms: u64) {
         self.timeout_ms = timeout_ms.max(1);
         self.renewal = None;
@@ -90,7 +93,7 @@ impl Keepalive {
         self.last_send = now;
     }
 
-    /// Records a sent ping. A connect request counts as a ping too.
+    /// Records that a ping was sent. Connect requests are also tracked as pings.
     pub(crate) fn on_ping_sent(&mut self, now: Time) {
         self.on_send(now);
         self.pings.push_back(now);
@@ -120,7 +123,7 @@ impl Keepalive {
         }
     }
 
-    /// Returns when the oldest unanswered ping, or the connect request, was sent.
+    /// Returns the send time of the oldest unanswered ping or connect request.
     pub(crate) fn oldest_ping(&self) -> Option<Time> {
         self.pings.front().copied()
     }
@@ -150,8 +153,8 @@ impl Keepalive {
 
     /// Returns how long the session task can be delayed without putting the session at risk.
     ///
-    /// This is the slack between the next ping, which is due within 1/3 of the session timeout, and
-    /// the read timeout, which is 2/3 of the session timeout.
+    /// A ping is due within 1/3 of the session timeout, and the read timeout is 2/3 of the session
+    /// timeout. The result is the difference between the two.
     pub(crate) fn max_stall_ms(&self) -> u64 {
         (self.timeout_ms / 3).max(1)
     }
@@ -160,12 +163,13 @@ impl Keepalive {
         (self.timeout_ms * 2 / 3).max(1)
     }
 
-    /// Returns when the connection counts as dead unless more data is received.
+    /// Returns the time at which the connection is considered dead if no more data is received.
     pub(crate) fn read_deadline(&self) -> Time {
         self.last_recv.plus(self.read_timeout_ms())
     }
 
-    /// Returns when to send a ping unless another request is sent first.
+    /// Returns the time at which the next ping is due. Sending any other request postpones the
+    /// ping.
     pub(crate) fn ping_at(&self) -> Time {
         let half = self.read_timeout_ms() / 2;
         let idle = if half > PING_MARGIN_MS {
@@ -177,21 +181,23 @@ impl Keepalive {
             .plus(idle.min(half).min(MAX_PING_INTERVAL_MS + 1))
     }
 
-    /// Returns the earliest time the session can expire, assuming its server is in contact with the
-    /// leader. The `quorum` module computes a deadline without that assumption.
+    /// Returns the earliest time at which the session can expire.
+    ///
+    /// This assumes that the connected server can reach the leader. The `quorum` module computes a
+    /// deadline that does not rely on this assumption.
     pub(crate) fn safe_until(&self) -> Option<Time> {
         self.renewal.map(|renewal| renewal.safe_until)
     }
 
-    /// Returns when the session stops counting as healthy: the earlier of `safe_until` and the read
-    /// deadline.
+    /// Returns the time until which the session is considered healthy. This is the earlier of
+    /// `safe_until` and the read deadline.
     pub(crate) fn health_deadline(&self) -> Time {
         let safe_until = self.safe_until().unwrap_or_default();
         safe_until.min(self.read_deadline())
     }
 
-    /// Returns when the session expires locally unless more data is received. Expiry is final, even
-    /// if a server would still accept the session.
+    /// Returns the time at which the client expires the session if no more data is received. Expiry
+    /// is final, even if a server would still accept the session.
     pub(crate) fn expiry(&self) -> Time {
         self.last_recv
             .plus(self.timeout_ms.saturating_add(self.timeout_ms / 3))
@@ -227,12 +233,12 @@ mod tests {
         keepalive.on_recv(Time(9_000));
         assert!(keepalive.on_ping_reply());
         assert_eq!(keepalive.health_deadline(), Time(11_000));
-        // A late reply to an older request does not move the deadline back.
+        // A late reply to an older request does not shorten the deadline.
         assert!(keepalive.on_ping_reply());
         keepalive.record_renewal(Time(2_000));
         assert_eq!(keepalive.health_deadline(), Time(14_000));
-        // The session is not renewed by an unsolicited ping reply, or by a ping whose connection
-        // was lost.
+        // The session is not renewed by an unsolicited ping reply, or by a ping that was sent on a
+        // previous connection.
         assert!(!keepalive.on_ping_reply());
         keepalive.on_ping_sent(Time(9_500));
         keepalive.on_connection_lost();

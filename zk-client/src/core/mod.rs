@@ -1,4 +1,5 @@
-//! The session core: the client protocol as a sans-I/O state machine, with no clock or runtime.
+//! The session core, which implements the client protocol as a sans-I/O state machine. It does not
+//! use a clock or a runtime.
 //!
 //! The driver passes each [`Input`] and its timestamp to [`SessionCore::handle`]. Afterward,
 //! [`poll_output`](SessionCore::poll_output) yields the resulting actions in order,
@@ -31,11 +32,12 @@
 //! # Invariants
 //!
 //! * A request is sent on at most one connection and is completed exactly once.
-//! * Deadlines are checked before each input. After a long pause, session loss is therefore the
-//!   first output, and any data still pending on the old connection is ignored (fs K3).
+//! * Deadlines are checked before each input. If the session expired during a long pause, the core
+//!   therefore reports the loss first and ignores any data still pending on the old connection
+//!   (fs K3).
 //! * A watch event is emitted before any reply that reflects its change, because frames are handled
 //!   in arrival order.
-//! * `closeSession` is sent only on the connection that the session is attached to.
+//! * `closeSession` is sent only on a connection that has completed the handshake for the session.
 
 mod attempts;
 mod auth;
@@ -85,11 +87,13 @@ pub(crate) use stall::stall_reason;
 use teardown::EndReason;
 use watches::{Delivery, WatchRegistry};
 
-/// The initial and maximum intervals between probes for a read-write server
-/// (client-protocol, 15.7).
+/// The initial interval between probes for a read-write server (client-protocol, 15.7).
+///
+/// The interval doubles after each failed probe, up to `MAX_PROBE_INTERVAL_MS`.
 const MIN_PROBE_INTERVAL_MS: u64 = 100;
 const MAX_PROBE_INTERVAL_MS: u64 = 60_000;
-/// The connection is dropped after this many unanswered pings, even if the server sends other data.
+/// The maximum number of unanswered pings. Once this limit is reached, the client drops the
+/// connection, even if the server is still sending other data.
 const MAX_PINGS_IN_FLIGHT: usize = 16;
 /// The write buffer size at which the core applies backpressure to new requests.
 const MAX_WRITE_BUFFER_BYTES: usize = 4 << 20;
@@ -97,11 +101,13 @@ const MAX_WRITE_BUFFER_BYTES: usize = 4 << 20;
 /// The session's configuration.
 #[derive(Debug)]
 pub(crate) struct Config {
-    /// Host names for diagnostics. The core otherwise refers to hosts by index.
+    /// The host names, which are only used in diagnostics. Everywhere else, the core refers to
+    /// hosts by index.
     pub(crate) hosts: Vec<String>,
     pub(crate) timeout_ms: i32,
     pub(crate) allow_read_only: bool,
-    /// Whether only commits extend the safety deadline. If false, any reply extends it.
+    /// Whether quorum heartbeats are enabled. If so, only committed requests extend the safety
+    /// deadline. Otherwise, every reply extends it.
     pub(crate) quorum_heartbeat: bool,
     /// Whether to open a new session after the current one is lost.
     pub(crate) renew_session: bool,
@@ -124,7 +130,7 @@ enum Phase {
     Connecting { host: usize, deadline: Time },
     /// Waiting for the connect response.
     Handshaking { host: usize, deadline: Time },
-    /// The session is attached to `host`. `probing` is set if the server is read-only.
+    /// The session is established on `host`. `probing` is set if the server is read-only.
     Connected {
         host: usize,
         probing: Option<ProbeSchedule>,
@@ -133,8 +139,9 @@ enum Phase {
     Terminated,
 }
 
-/// The schedule on which a client that is connected to a read-only server probes for a read-write
-/// server.
+/// Tracks when to probe for a read-write server next.
+///
+/// This is only used while the client is connected to a read-only server.
 #[derive(Debug)]
 struct ProbeSchedule {
     /// The time of the next probe, or `None` while a probe is in flight.
@@ -146,21 +153,21 @@ struct ProbeSchedule {
 pub(crate) struct SessionCore<S> {
     config: Config,
     phase: Phase,
-    /// The current session, as long as it may still be alive.
+    /// The current session, or `None` if there is none or it is known to have ended.
     session: Option<Session>,
-    /// Whether the session has ever been attached to a read-write server. A session that a
-    /// read-only server created is not valid on any other server.
+    /// Whether the client has ever been connected to a read-write server in this session. A session
+    /// created by a read-only server is not valid on any other server.
     seen_writable: bool,
     /// The highest zxid seen in a reply. A server that has not reached this zxid must reject the
     /// connection.
     last_zxid: Zxid,
     keepalive: Keepalive,
     evidence: Evidence,
-    /// Whether a `QuorumHeartbeat` guard exists, meaning that a caller relies on the safety
+    /// Whether any `QuorumHeartbeat` guard exists. If one does, a caller is relying on the safety
     /// deadline.
     holding: bool,
-    /// The host that timed out most recently, and the time until which reconnects skip it. The host
-    /// is only skipped while `holding` is set.
+    /// The host that timed out most recently, and the time until which it should be avoided. The
+    /// client skips this host when reconnecting, but only while `holding` is set.
     silent_host: Option<(usize, Time)>,
     rotation: HostRotation,
     attempts: ConnectAttempts,
@@ -179,14 +186,16 @@ pub(crate) struct SessionCore<S> {
     watches: WatchRegistry,
     credentials: Credentials<S>,
     decoder: FrameDecoder,
-    /// The remaining bytes of an oversized reply that is being discarded.
+    /// The number of bytes of an oversized reply that still have to be discarded.
     bytes_to_skip: usize,
     /// Whether the data received so far ends with a partial frame.
     mid_frame: bool,
     close_deadline: Option<Time>,
     pending_move: Option<PendingMove>,
-    /// Whether the driver is shutting down. If so, deadlines are no longer checked, because even a
-    /// connection that has been idle for a long time may still deliver `closeSession`.
+    /// Whether the driver is shutting down.
+    ///
+    /// Deadlines are not checked during shutdown. Even if the connection has been idle for a long
+    /// time, `closeSession` may still reach the server.
     shutting_down: bool,
     state: SessionState,
     /// The state to publish once the server accepts the credentials. Publishing is deferred so that
@@ -288,7 +297,7 @@ impl<S: ReplyTo> SessionCore<S> {
         &mut self.out
     }
 
-    /// Returns the latest time at which [`handle`](Self::handle) must be called again.
+    /// Returns the deadline for the next call to [`handle`](Self::handle).
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         let phase = match &self.phase {
             Phase::Terminated => return None,
@@ -342,8 +351,10 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Returns the time at which the connection stops being healthy, either because the read
-    /// timeout elapses or because the session may have expired.
+    /// Returns the time after which the connection is no longer considered healthy.
+    ///
+    /// This is when the read timeout elapses or when the session could expire, whichever comes
+    /// first.
     pub(crate) fn health_deadline(&self) -> Option<Time> {
         self.session
             .as_ref()
@@ -378,7 +389,7 @@ impl<S: ReplyTo> SessionCore<S> {
         matches!(self.phase, Phase::Terminated)
     }
 
-    /// Handles all elapsed deadlines, the most severe first.
+    /// Handles every deadline that has passed, starting with the most severe.
     fn check_deadlines(&mut self, now: Time) {
         if self.close_deadline.is_some_and(|deadline| now >= deadline) {
             self.terminate(EndReason::Closed { confirmed: false });
@@ -491,8 +502,10 @@ impl<S: ReplyTo> SessionCore<S> {
         self.keepalive.on_ping_sent(now);
     }
 
-    /// Handles a successful handshake by sending credentials, watches and queued requests, in that
-    /// order (client-protocol, 15.4).
+    /// Handles a successful handshake.
+    ///
+    /// Sends the credentials, restores the watches, and then sends the queued requests
+    /// (client-protocol, 15.4).
     fn on_attached(&mut self, now: Time, session: Session, timeout_ms: u64, read_only: bool) {
         let Phase::Handshaking { host, .. } = self.phase else {
             return;
@@ -558,7 +571,7 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Handles the loss of the driver's transport.
+    /// Handles a report from the driver that the connection was lost.
     fn on_disconnected(&mut self, now: Time, reason: FailureReason) {
         if matches!(
             self.phase,

@@ -1,18 +1,19 @@
-//! The safety deadline, before which the *ensemble* cannot expire the session.
+//! Computes the safety deadline: the earliest time at which the *ensemble* could expire the
+//! session.
 //!
-//! A reply only proves that a single server saw the session, but it is the leader that expires
-//! sessions. A follower reports session activity only in its replies to the leader's pings, which
+//! A reply only proves that a single server has seen the session, but sessions are expired by the
+//! leader. A follower reports session activity only when it replies to the leader's pings, which
 //! are sent every `tickTime / 2`. Forwarding a request to the leader does not count as activity.
 //!
-//! A request R can extend the deadline to R's send time plus the session timeout, but only after
-//! two more steps on the same connection:
+//! Each request R provides a *candidate deadline*, which is R's send time plus the session timeout.
+//! The candidate becomes the safety deadline after two more steps on the same connection:
 //!
-//! 1. At least one ping interval after R's reply, the client sends a write, and the write commits.
-//!    The leader must have queued a ping before that commit. The follower handles pings and commits
-//!    in order, so it has now reported R.
+//! 1. The client waits at least one ping interval after R's reply and then sends a write, which
+//!    commits. The leader must have queued a ping before that commit. The follower handles pings
+//!    and commits in order, so it has now reported R to the leader.
 //! 2. After the reply to the first write, the client sends a second write, which also commits. This
-//!    write reached the leader after the report, so the leader renewed the session while it still
-//!    had a quorum. Any later leader restarts the timeout.
+//!    write reached the leader after the follower's report, so the leader renewed the session while
+//!    it still had a quorum. If a new leader is elected later, it restarts the session timeout.
 //!
 //! Step 1 alone is not enough: a stalled connection between the leader and the follower can deliver
 //! the ping and the commit together, and then lose the report.
@@ -34,36 +35,45 @@ use super::event::{ReplyTo, Time};
 use super::inflight::Purpose;
 use super::{Phase, SessionCore};
 
-/// The candidate deadlines at the time a write is sent. If the write commits, each candidate
-/// completes its next step (see the module docs).
+/// A snapshot of the unconfirmed safety deadlines, taken when a request is sent.
+///
+/// If the request is a write and it commits, each of these deadlines moves one step closer to being
+/// confirmed. See the module docs for the steps.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stamp {
     reports: Time,
     confirms: Time,
 }
 
-/// A reply that cannot be used for step 1 yet, because it arrived less than one leader ping
-/// interval ago.
+/// A recent reply that may later extend the safety deadline.
+///
+/// The reply can only be used once the leader's ping interval has elapsed. See step 1 in the module
+/// docs.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     matures: Time,
     deadline: Time,
 }
 
-/// The safety deadline, and the candidate deadlines at each step described in the module docs.
-/// `Time(0)` means that there is no candidate.
+/// Tracks the safety deadline and the candidate deadlines that may extend it once they are
+/// confirmed.
+///
+/// See the module docs for how a candidate is confirmed. A value of `Time(0)` means that there is
+/// no candidate.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
     /// The shortest timeout negotiated for this session. A reconnect may negotiate a longer
     /// timeout, but a new leader would still use the original value.
     timeout_ms: u64,
     samples: VecDeque<Sample>,
-    /// The latest candidate deadline that is ready for step 1.
+    /// The latest candidate deadline whose reply is at least one ping interval old. It is ready for
+    /// step 1 in the module docs.
     mature: Time,
-    /// The latest candidate deadline that has completed step 1 and is ready for step 2.
+    /// The latest candidate deadline whose request has been reported to the leader. It is ready for
+    /// step 2 in the module docs.
     reported: Time,
     confirmed: Time,
-    /// When the heartbeat in flight was sent.
+    /// The send time of the in-flight heartbeat, if any.
     heartbeat_sent: Option<Time>,
     /// The earliest time to retry after a rejected heartbeat.
     retry_at: Time,
@@ -79,7 +89,7 @@ impl Evidence {
         }
     }
 
-    /// Records a reconnect whose connect request was sent at `sent`.
+    /// Records a successful reconnect. `sent` is the time at which the connect request was sent.
     pub(super) fn on_revalidated(&mut self, sent: Time, timeout_ms: u64) {
         self.timeout_ms = self.timeout_ms.min(timeout_ms);
         self.reported = sent.plus(self.timeout_ms);
@@ -87,8 +97,7 @@ impl Evidence {
         self.confirmed = self.confirmed.min(self.reported);
     }
 
-    /// Discards all unconfirmed deadlines, since they can only be confirmed on the connection that
-    /// was lost.
+    /// Discards all unconfirmed deadlines, because they cannot be confirmed on a new connection.
     pub(super) fn on_connection_lost(&mut self) {
         *self = Self {
             timeout_ms: self.timeout_ms,
@@ -124,7 +133,7 @@ impl Evidence {
         }
     }
 
-    /// Returns the stamp for a request that is sent now.
+    /// Returns a snapshot of the unconfirmed deadlines to attach to a request sent at `now`.
     pub(super) fn stamp(&mut self, now: Time) -> Stamp {
         self.advance(now);
         Stamp {
@@ -133,16 +142,16 @@ impl Evidence {
         }
     }
 
-    /// Records that the write with this stamp has committed.
+    /// Records that a write has committed, and advances the deadlines saved in its `stamp`.
     pub(super) fn on_commit(&mut self, stamp: Stamp) {
         self.reported = self.reported.max(stamp.reports);
         self.confirmed = self.confirmed.max(stamp.confirms);
     }
 
-    /// Returns when the next heartbeat is due.
+    /// Returns the time at which the next heartbeat is due.
     ///
-    /// A heartbeat is due once the safety deadline is at most half the session timeout away, and a
-    /// commit would help to extend it.
+    /// A heartbeat is due when no more than half the session timeout remains until the safety
+    /// deadline. It is postponed if committing it would not yet help to extend the deadline.
     pub(super) fn heartbeat_at(&self) -> Option<Time> {
         if self.heartbeat_sent.is_some() {
             return None;
@@ -156,9 +165,11 @@ impl Evidence {
         Some(half_left.max(useful_from).max(self.retry_at))
     }
 
-    /// Returns when to give up on a server that has gone silent while a heartbeat is in flight.
-    /// Waiting for the usual read timeout would leave no time to reach another server before the
-    /// safety deadline.
+    /// Returns the time at which to switch servers if the current server stops responding while a
+    /// heartbeat is in flight.
+    ///
+    /// The normal read timeout is too long for this. It would leave no time to reach another server
+    /// before the safety deadline.
     pub(super) fn failover_at(&self, last_recv: Time) -> Option<Time> {
         let silent_since = self.heartbeat_sent?.max(last_recv);
         Some(silent_since.plus(self.timeout_ms.div_ceil(6))).filter(|at| *at < self.confirmed)
@@ -198,8 +209,8 @@ impl Encode for Heartbeat {
 }
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Returns whether the client is connected to a read-write server, that is, one that claims to
-    /// have a leader.
+    /// Returns whether the client is connected to a read-write server. Such a server believes that
+    /// it is part of a quorum.
     pub(super) fn is_writable(&self) -> bool {
         matches!(self.phase, Phase::Connected { probing: None, .. })
     }
@@ -221,7 +232,7 @@ impl<S: ReplyTo> SessionCore<S> {
         wanted.then(|| self.evidence.heartbeat_at()).flatten()
     }
 
-    /// Returns when to drop the connection if the heartbeat in flight gets no reply.
+    /// Returns the time at which to drop the connection if the in-flight heartbeat gets no reply.
     pub(super) fn failover_at(&self) -> Option<Time> {
         let at = self.evidence.failover_at(self.keepalive.last_recv());
         at.filter(|_| self.wants_heartbeats())
@@ -249,7 +260,8 @@ impl<S: ReplyTo> SessionCore<S> {
         (host, default_timeout_ms.min(self.timeout_ms().div_ceil(10)))
     }
 
-    /// Drops a connection that timed out, and makes the next attempts avoid its host.
+    /// Drops a connection that has timed out, and marks its host as temporarily unresponsive so
+    /// that reconnect attempts can skip it.
     pub(super) fn time_out(&mut self, now: Time, reason: &'static str) {
         if let Phase::Connecting { host, .. }
         | Phase::Handshaking { host, .. }
@@ -309,10 +321,11 @@ mod tests {
         Commit(Time, Stamp),
     }
 
-    /// Simulates a client on a follower whose connection to the leader stalls at random in either
-    /// direction.
+    /// Simulates a client that is connected to a follower. The link between the follower and the
+    /// leader stalls at random in either direction.
     ///
-    /// Returns whether skipping step 2 would ever have produced an unsafe deadline.
+    /// Returns `true` if the deadline would ever have been unsafe without step 2 (see the module
+    /// docs).
     fn run_model(seed: u64, tick: u64) -> bool {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut evidence = Evidence::on_session_created(Time(0), TIMEOUT);

@@ -1,19 +1,19 @@
-//! Moving to another server after the host list changes, without failing requests.
+//! Moves the session to another server when the host list changes, without failing any requests.
 //!
-//! Before moving, the client waits for a random delay so that a server's clients do not all
+//! The client first waits for a random delay, so that clients of the same server do not all
 //! reconnect at once. It then stops sending, waits for the replies to its in-flight requests, and
-//! connects to the next host with the same session.
+//! resumes the session on the next host.
 
 use super::event::{Output, ReplyTo, Time};
 use super::{Phase, SessionCore};
 
-/// How long to wait for outstanding replies before moving anyway.
+/// How long to wait for outstanding replies before switching to another server.
 const DRAIN_TIMEOUT_MS: u64 = 1_000;
 
 /// The placeholder index for a host that has been removed from the list.
 const REMOVED_HOST: usize = usize::MAX;
 
-/// A scheduled move to another server.
+/// A scheduled switch to another server after a change to the host list.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PendingMove {
     /// When to stop sending requests.
@@ -23,10 +23,11 @@ pub(super) struct PendingMove {
 }
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Replaces the host list and schedules a move if necessary.
+    /// Replaces the host list and, if necessary, schedules a switch to another server.
     ///
-    /// The driver must first tick the core with the same `now` and drain its outputs, so that no
-    /// pending output has an index into the old list.
+    /// Before calling this, the driver must send the core a `Tick` with the same `now` and drain
+    /// the core's outputs. Otherwise, a pending output could refer to a host by its index in the
+    /// old list.
     pub(super) fn replace_hosts(&mut self, now: Time, hosts: Vec<String>) {
         let names_host =
             |output: &Output<S>| matches!(output, Output::Connect { .. } | Output::Probe { .. });
@@ -72,7 +73,8 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Returns when the next step of the pending move is due.
+    /// Returns the next deadline of the pending server switch: either the time to stop sending
+    /// requests or the time to disconnect.
     pub(super) fn next_move_deadline(&self) -> Option<Time> {
         let PendingMove { drain_at, deadline } = self.pending_move?;
         Some(if self.last_input_at < drain_at {
@@ -82,7 +84,8 @@ impl<S: ReplyTo> SessionCore<S> {
         })
     }
 
-    /// Drains the connection once the move is due, then reconnects to the next host.
+    /// Performs the pending server switch if it is due. The client stops sending, waits for
+    /// outstanding replies, and then connects to the next host.
     pub(super) fn advance_move(&mut self, now: Time) {
         let Some(PendingMove { drain_at, deadline }) = self.pending_move else {
             return;

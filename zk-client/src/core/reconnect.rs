@@ -21,8 +21,8 @@ pub(crate) struct HostRotation {
     failed_attempts: usize,
     /// Failed rounds since the last success.
     failed_rounds: u32,
-    /// When the handshake completed. Reset to `None` once the server has replied to a request or a
-    /// ping.
+    /// The time at which the handshake completed. This is reset to `None` once the server replies
+    /// to a request or a ping.
     unproven_since: Option<Time>,
     /// The maximum random delay before the first attempt after a connection loss.
     max_jitter_ms: u64,
@@ -70,15 +70,15 @@ impl HostRotation {
         }
     }
 
-    /// Replaces the host list and returns whether the client should leave its current host.
+    /// Replaces the host list and returns whether the client should switch to another host.
     ///
-    /// `old_indices` maps each new host to its index in the old list, and `current` is the old
-    /// index of the current host.
+    /// `old_indices` maps each host in the new list to its index in the old list. `current` is the
+    /// old index of the current host.
     ///
-    /// This follows ZooKeeper's rebalancing rule, which keeps clients evenly spread while moving as
-    /// few as possible. If the list grows, a client moves to a new host with probability
-    /// `1 - old_count / new_count`. Clients of a removed host move to the hosts that are below
-    /// their fair share.
+    /// This follows ZooKeeper's rebalancing algorithm, which distributes clients evenly while
+    /// moving as few of them as possible. If the list grows, a client moves to a new host with
+    /// probability `1 - old_count / new_count`. If a host is removed, its clients move to the hosts
+    /// that have less than their share of clients.
     pub(crate) fn replace_hosts(
         &mut self,
         old_indices: &[Option<usize>],
@@ -95,9 +95,10 @@ impl HostRotation {
         let should_move = current.is_some()
             && (is_removed
                 || new_count > old_count && self.rng.f64() >= share(old_count, new_count));
-        // If the current host was removed and the list did not grow, choose between the remaining
-        // hosts and the new ones in proportion to how many clients they lack. A remaining host only
-        // needs topping up to its new share, while a new host needs a full share.
+        // If the current host was removed and the list did not grow, choose at random between the
+        // remaining hosts and the new ones. Each group is weighted by the number of clients it
+        // needs for an even distribution. A remaining host already has some clients, while a new
+        // host has none.
         let prefer_kept = is_removed
             && new_count <= old_count
             && self.rng.f64()
@@ -116,12 +117,12 @@ impl HostRotation {
         should_move
     }
 
-    /// Records a successful handshake, which does not yet reset the backoff.
+    /// Records a successful handshake. This does not reset the backoff.
     pub(crate) fn on_attached(&mut self, now: Time) {
         self.unproven_since = Some(now);
     }
 
-    /// Resets the backoff after the server replied to an application request or a ping.
+    /// Resets the backoff. Called when the server replies to an application request or a ping.
     pub(crate) fn on_success(&mut self) {
         (
             self.failed_attempts,
@@ -130,7 +131,7 @@ impl HostRotation {
         ) = (0, 0, None);
     }
 
-    /// Returns when to reconnect after losing an established connection.
+    /// Returns the time of the next connection attempt after an established connection is lost.
     pub(crate) fn retry_at_after_loss(&mut self, now: Time) -> Time {
         let jitter_ms = self.random_jitter_ms();
         let at = match self.unproven_since {
@@ -147,8 +148,9 @@ impl HostRotation {
         at.plus(jitter_ms)
     }
 
-    /// Returns when to connect after the session has expired. Starting a new session is not a
-    /// retry, so the delay is jitter only, with no backoff.
+    /// Returns the time of the next connection attempt after the session has expired.
+    ///
+    /// Starting a new session is not a retry, so only jitter is applied and there is no backoff.
     pub(crate) fn retry_at_after_expiry(&mut self, now: Time) -> Time {
         now.plus(self.random_jitter_ms())
     }
@@ -230,16 +232,20 @@ mod tests {
         assert_eq!(rotation.retry_at_after_loss(Time(1)), Time(1));
     }
 
-    /// Simulates 12,000 evenly spread clients while hosts are added and removed.
+    /// Simulates 12,000 clients that start out evenly distributed, then adds or removes hosts.
     #[test]
     fn clients_stay_evenly_distributed_when_host_list_changes() {
         for (old_count, old_indices, must_move) in [
-            // In order: one host is added, two hosts are added, and the hosts are only reordered.
+            // These cases add one host, add two hosts, and reorder the hosts.
             (3, vec![Some(0), Some(1), Some(2), None], 0.25),
             (1, vec![None, Some(0), None], 2.0 / 3.0),
             (3, vec![Some(2), Some(0), Some(1)], 0.0),
-            // In order: one host is removed, one is replaced, one is replaced and another removed,
-            // all are replaced, and the list grows but keeps only one of the original three.
+            // These cases, in order:
+            // * Remove one host.
+            // * Replace one host.
+            // * Replace one host and remove another.
+            // * Replace all hosts.
+            // * Grow the list, but keep only one of the original three hosts.
             (4, vec![Some(0), Some(3), Some(2)], 0.25),
             (3, vec![Some(0), None, Some(2)], 1.0 / 3.0),
             (4, vec![Some(0), None, Some(2)], 0.5),
@@ -265,7 +271,7 @@ mod tests {
             assert!(is_fair, "{old_indices:?}: {clients:?}");
             assert!((moved - must_move).abs() < 0.02, "{old_indices:?}: {moved}");
         }
-        // A disconnected client has no host to leave.
+        // A disconnected client never needs to switch hosts.
         assert!(!HostRotation::new(3, 0, 1).replace_hosts(&[None, None], None));
     }
 

@@ -1,5 +1,7 @@
-//! Sending and queuing of application requests, credentials, and internal requests that restore or
-//! remove watches.
+//! Sends and queues outgoing requests.
+//!
+//! This covers application requests, credentials, and the internal requests that restore or remove
+//! watches.
 
 use bytes::BytesMut;
 use zk_proto::jute::Encode as _;
@@ -45,7 +47,8 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.send(now, submission, slot);
             }
             _ => {
-                // Waiting for in-flight capacity does not count toward the connection timeout.
+                // Start the connection timeout only if the client is disconnected. It does not
+                // apply to requests that are queued because of the in-flight limit.
                 if !matches!(self.phase, Phase::Connected { .. }) {
                     self.waiting_since.get_or_insert(now);
                 }

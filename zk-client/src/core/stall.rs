@@ -6,7 +6,8 @@
 use super::event::{ReplyTo, Time};
 use super::{Phase, SessionCore};
 
-/// Describes a stall for logs and error messages.
+/// Returns a message for logs and errors explaining that the session task was stalled for `late_ms`
+/// milliseconds.
 pub(crate) fn stall_reason(late_ms: u64) -> String {
     let (seconds, tenths) = (late_ms / 1_000, late_ms / 100 % 10);
     format!(
@@ -17,13 +18,13 @@ pub(crate) fn stall_reason(late_ms: u64) -> String {
 }
 
 impl<S: ReplyTo> SessionCore<S> {
-    /// Records a stall if the task ran so late that the session is at risk.
+    /// Records a stall if the session task was delayed long enough to put the session at risk.
     ///
-    /// Must be called before deadlines are checked.
+    /// This must be called before deadlines are checked.
     pub(super) fn detect_stall(&mut self, now: Time) {
         let threshold_ms = self.keepalive.max_stall_ms();
-        // Fast path: all pending deadlines are later than the previous input, so there was no stall
-        // if that input was recent.
+        // Fast path: if the previous input was recent, the task cannot have stalled, because every
+        // pending deadline is later than that input.
         let elapsed_ms = now.0.saturating_sub(self.last_input_at.0);
         self.last_input_at = now;
         if elapsed_ms < threshold_ms {
@@ -38,14 +39,15 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    /// Forgets the stall if the connection survived it.
+    /// Clears the recorded stall if the client is still connected.
     pub(super) fn clear_stall(&mut self) {
         if matches!(self.phase, Phase::Connected { .. }) {
             self.stall_ms = None;
         }
     }
 
-    /// Returns the length of the last stall, if it may still cause the session to expire.
+    /// Returns the duration of the session task's last stall. Returns `None` if there was no stall,
+    /// or if the stall can no longer cause the session to expire.
     pub(crate) fn stall_ms(&self) -> Option<u64> {
         self.stall_ms
     }

@@ -19,7 +19,7 @@ use super::{Phase, SessionCore};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::session::SessionState;
 
-/// How long the client tries to close its session after the last handle is dropped.
+/// How long to wait for the session to close after the last client handle is dropped.
 pub(super) const CLOSE_ON_DROP_TIMEOUT_MS: u64 = 1_000;
 
 /// The reason why a session or the client ended.
@@ -59,9 +59,9 @@ impl EndReason {
 impl<S: ReplyTo> SessionCore<S> {
     /// Closes the session with a short timeout after the last handle is dropped.
     ///
-    /// If the client is disconnected, it reconnects to send the close request. Otherwise its
-    /// ephemeral nodes, such as a lock node left by a canceled `acquire`, would block other clients
-    /// for a full session timeout.
+    /// If the client is disconnected, it reconnects to send the close request. Otherwise, its
+    /// ephemeral nodes would remain for a full session timeout. For example, a lock node left by a
+    /// canceled `acquire` would block other clients for that long.
     pub(super) fn on_handles_dropped(&mut self, now: Time) {
         self.close(
             now,
@@ -95,7 +95,8 @@ impl<S: ReplyTo> SessionCore<S> {
         requests.send_internal(now, OpCode::CLOSE_SESSION, &EmptyBody, Purpose::Close, out);
     }
 
-    /// Tears down the connection, whichever side ended it, and schedules the next attempt.
+    /// Cleans up after a connection is closed by either side, and schedules the next connection
+    /// attempt.
     pub(super) fn drop_connection(&mut self, now: Time, reason: FailureReason) {
         let was_connected = matches!(self.phase, Phase::Connected { .. });
         if let Phase::Connecting { host, .. }
@@ -172,7 +173,8 @@ impl<S: ReplyTo> SessionCore<S> {
         self.on_session_lost(now, reason.into());
     }
 
-    /// Ends an expired session and, if configured, schedules a new one.
+    /// Handles session expiry, and schedules a new session if the client is configured to start
+    /// one.
     pub(super) fn on_session_lost(&mut self, now: Time, reason: FailureReason) {
         let Some(session) = self.session.take() else {
             return;
@@ -198,11 +200,11 @@ impl<S: ReplyTo> SessionCore<S> {
         };
     }
 
-    /// Publishes the session's final state, then notifies watchers, then fails requests.
+    /// Publishes the session's final state, notifies watchers, and fails requests, in that order.
     ///
-    /// Applications may rely on this order. If the client will start a new session, unsent requests
-    /// wait for it. The exceptions are requests pinned to the old session and writes queued after a
-    /// lost write, which fail immediately.
+    /// Applications may rely on this order. If the client is going to start a new session, unsent
+    /// requests stay queued for that session. However, a request fails immediately if it is pinned
+    /// to the old session, or if it is a write and an earlier write was lost.
     fn end_session(&mut self, end: EndReason) {
         self.set_state(end.state());
         let sent = self.requests.take_sent();
@@ -291,7 +293,7 @@ impl<S: ReplyTo> SessionCore<S> {
         self.outputs.push_back(Output::Reply(slot, Err(error)));
     }
 
-    /// Returns why the last connection or session was lost.
+    /// Returns the reason for the most recent connection loss or session loss.
     pub(crate) fn loss_reason(&self) -> Option<Arc<str>> {
         self.loss_reason.clone()
     }

@@ -2,7 +2,7 @@
 //!
 //! The server has one *table* per type of watch. For each connection, a table holds at most one
 //! entry per path, no matter how many local watchers there are. The registry removes that entry
-//! when the last watcher is dropped, after waiting for any in-flight requests that may set the
+//! when the last watcher is dropped, but first waits for any in-flight requests that may set the
 //! watch again. One-shot watchers are removed on their first event. All paths are full server-side
 //! paths.
 //!
@@ -14,9 +14,9 @@
 //! * It does not request a one-shot watch if a persistent watch already delivers the same events.
 //! * To add a persistent watch to a recursively watched path, it sets both watches in one request,
 //!   with the recursive watch last.
-//! * On a recursively watched path, it infers `NodeChildrenChanged` from the child's own event.
-//!   This is skipped if the event has a zxid, because servers that include a zxid also send both
-//!   events.
+//! * On a recursively watched path, it infers `NodeChildrenChanged` when a child is created or
+//!   deleted. It skips this if the child's event has a zxid, because servers that include a zxid
+//!   send both events.
 //! * It does not remove a one-shot watch while the path has a persistent watch. After removing a
 //!   persistent watch, it restores the path's remaining watches.
 
@@ -36,7 +36,8 @@ use super::inflight::HEADER_BYTES;
 /// over the request size limit.
 pub(crate) const MAX_BATCH_BYTES: usize = 128 * 1024;
 
-/// The size of a `setWatches2` request without paths: the header, a zxid and five list lengths.
+/// The size of an empty `setWatches2` request, which consists of the header, a zxid and five list
+/// lengths.
 const SET_WATCHES_OVERHEAD_BYTES: usize = HEADER_BYTES + 8 + 5 * 4;
 
 /// Returns the size of a `setWatches2` frame that contains only `path`.
@@ -48,8 +49,8 @@ fn encoded_path_bytes(path: &str) -> usize {
     4 + path.len()
 }
 
-/// The watcher type that `removeWatches` uses for each of the server's watch tables, indexed by
-/// [`table`].
+/// The `removeWatches` watcher type for each of the server's watch tables. Use [`table`] to get the
+/// index for a watch kind.
 const TABLES: [WatcherType; 4] = [
     WatcherType::DATA,
     WatcherType::CHILDREN,
@@ -57,7 +58,7 @@ const TABLES: [WatcherType; 4] = [
     WatcherType::PERSISTENT_RECURSIVE,
 ];
 
-/// The number of one-shot tables, which come first in [`TABLES`].
+/// The number of entries at the start of [`TABLES`] that are for one-shot watches.
 const ONESHOT_TABLES: usize = 2;
 const PERSISTENT: usize = 0;
 const RECURSIVE: usize = 1;
@@ -91,8 +92,8 @@ impl PathWatches {
             .any(|(_, kind)| table(*kind) == table_index)
     }
 
-    /// Returns, for each kind of persistent watch, whether the server may hold a watch that no
-    /// longer has a local watcher.
+    /// Returns one flag each for the persistent and the recursive watch. A flag is set if the
+    /// server may still hold that watch even though its last local watcher is gone.
     fn stale_persistent(&self) -> [bool; 2] {
         [PERSISTENT, RECURSIVE].map(|kind| {
             self.persistent_registered[kind] && !self.has_watcher_in(ONESHOT_TABLES + kind)
@@ -106,8 +107,8 @@ impl PathWatches {
             && self.persistent_registered == [false; 2]
     }
 
-    /// Resets the record of server-side watches to the watches that the next connection will
-    /// restore.
+    /// Resets this path's state after a connection loss. Only watches that still have a local
+    /// watcher are restored on the next connection.
     fn on_connection_lost(&mut self) {
         self.in_flight = 0;
         self.stale = [false; 2];
@@ -120,13 +121,14 @@ impl PathWatches {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WatchStrategy {
     Direct,
-    /// Omit the watch, because a persistent watch delivers the same events.
+    /// Send the request without setting a watch, because an existing persistent watch delivers the
+    /// same events.
     CoveredByPersistent,
     /// Set the persistent watch together with the path's existing recursive watch.
     WithRecursive,
 }
 
-/// The requests to send after watchers on a path were dropped.
+/// The requests needed to remove a path's unused watches from the server.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Removal {
     pub(crate) types: Vec<WatcherType>,
@@ -134,7 +136,7 @@ pub(crate) struct Removal {
     pub(crate) restore_remaining: bool,
 }
 
-/// An event to deliver to one watcher. The flag is set if this is the watcher's final event.
+/// A watcher id, an event to deliver to that watcher, and whether this is the watcher's last event.
 pub(crate) type Delivery = (WatcherId, SessionEvent, bool);
 
 #[derive(Debug, Default)]
@@ -155,9 +157,10 @@ pub(crate) struct WatchRegistry {
     /// Whether persistent watchers need a `Gap` event once all watches are restored. Set after a
     /// reconnect.
     gap_pending: bool,
-    /// Paths whose non-recursive persistent watchers may have missed child changes while a
-    /// recursive watch was being removed. These watchers get a `Gap` event once their watches are
-    /// restored.
+    /// The paths whose non-recursive persistent watchers need a `Gap` event.
+    ///
+    /// These watchers may have missed changes to the node's children while a recursive watch was
+    /// being removed. The event is delivered once their watches are restored.
     gap_paths: BTreeSet<String>,
 }
 
@@ -171,8 +174,9 @@ impl WatchRegistry {
 
     /// Handles a `setWatches` reply and returns any `Gap` events to deliver.
     ///
-    /// `Gap` events are held back until the last batch of watches is restored. An application that
-    /// then rereads the nodes cannot miss a change, even if it reads through another client.
+    /// `Gap` events are held back until the last batch of watches is restored. This ensures that an
+    /// application cannot miss a change if it responds to the event by rereading the nodes, even
+    /// through another client.
     pub(crate) fn on_set_watches_reply(&mut self) -> Vec<Delivery> {
         self.pending_restores = self.pending_restores.saturating_sub(1);
         if self.pending_restores > 0 {
@@ -188,15 +192,16 @@ impl WatchRegistry {
             .collect()
     }
 
-    /// Records that the server refused to remove one kind of persistent watch on `path`.
+    /// Records that the server refused to remove a persistent or recursive watch on `path`.
     ///
-    /// This is expected on servers before 3.9. The request that restores the path's remaining
-    /// watches has already been sent.
+    /// This is expected on servers before 3.9. By this point, the client has already sent the
+    /// request that restores the path's remaining watches.
     pub(crate) fn on_remove_rejected(&mut self, path: String) {
         self.gap_paths.insert(path);
     }
 
-    /// Records an outgoing request that sets a watch on `path`, and returns how to send it.
+    /// Records that a request is about to set a watch on `path`, and returns the strategy to use
+    /// for setting that watch.
     pub(crate) fn on_request_sent(&mut self, path: &str, kind: WatchKind) -> WatchStrategy {
         if !self.nodes.contains_key(path) {
             self.nodes.insert(path.into(), PathWatches::default());
@@ -228,8 +233,8 @@ impl WatchRegistry {
         }
     }
 
-    /// Returns whether in-flight requests may depend on a persistent watch on `path` that the
-    /// server just rejected.
+    /// Returns whether any in-flight requests may depend on the persistent watch on `path`. Called
+    /// when the server rejects that watch.
     pub(crate) fn has_dependent_requests(&self, path: &str) -> bool {
         self.nodes.get(path).is_some_and(|node| node.in_flight > 0)
     }
@@ -261,7 +266,7 @@ impl WatchRegistry {
         watcher
     }
 
-    /// Unregisters a watcher. Does nothing if it was one-shot and has already fired.
+    /// Unregisters a watcher. Does nothing for a one-shot watcher that has already fired.
     pub(crate) fn drop_watcher(&mut self, watcher: &Watcher) {
         let Some(node) = self.nodes.get_mut(&watcher.path) else {
             return;
@@ -417,8 +422,8 @@ impl WatchRegistry {
         });
     }
 
-    /// Resets the record of server-side watches, since the server drops a connection's watches when
-    /// the connection closes.
+    /// Resets the tracked server-side watches after a connection loss. The server drops all of a
+    /// connection's watches when the connection closes.
     pub(crate) fn on_connection_lost(&mut self) {
         self.recursive_count = 0;
         // All persistent watchers get a `Gap` event on the next connection anyway.
@@ -436,7 +441,8 @@ impl WatchRegistry {
     /// Each request is paired with a flag that is set if it contains persistent watches, which
     /// require ZooKeeper 3.6.
     pub(crate) fn restore_batches(&mut self, max_bytes: usize) -> Vec<(SetWatches2<'_>, bool)> {
-        // Watchers dropped while disconnected need no removal on the server.
+        // Forget watchers that were dropped while disconnected. The server has no watches to remove
+        // for them.
         self.on_connection_lost();
         let batches = self.build_batches(self.nodes.iter(), max_bytes);
         self.pending_restores = batches.len();

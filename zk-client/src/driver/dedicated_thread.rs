@@ -1,9 +1,10 @@
 //! A dedicated thread and runtime that keep a session running while the application's runtime is
 //! blocked.
 //!
-//! The thread exits when the session ends. The session still ends when the runtime that started the
-//! client shuts down, just as it would without a dedicated thread. To detect the shutdown, a task
-//! on that runtime holds a [`ShutdownGuard`], whose `Drop` waits for the close request to be sent.
+//! The thread exits when the session ends. Shutting down the application's runtime ends the
+//! session, just as it would without a dedicated thread. To detect the shutdown, a task on that
+//! runtime holds a [`ShutdownGuard`]. Dropping the guard blocks until the close request has been
+//! sent.
 
 use std::convert::Infallible;
 use std::io;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
-/// How long runtime shutdown waits for the dedicated thread to exit.
+/// How long to wait for the dedicated thread to exit when the application's runtime shuts down.
 ///
 /// Sending the close request normally takes at most 100 ms, but a user-supplied stream may block
 /// for longer.
@@ -82,7 +83,8 @@ impl DedicatedThread {
 struct ShutdownGuard(Option<(oneshot::Sender<Infallible>, mpsc::Receiver<Infallible>)>);
 
 impl ShutdownGuard {
-    /// Consumes the guard without waiting, for a session that has already ended.
+    /// Drops the guard without waiting for the thread. Call this when the session has already
+    /// ended.
     fn disarm(mut self) {
         self.0 = None;
     }

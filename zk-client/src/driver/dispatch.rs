@@ -1,4 +1,4 @@
-//! Execution of the core's outputs: replies, watch events, state changes and connection actions.
+//! Handles the core's outputs: replies, watch events, state changes and connection actions.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::mailbox::{RawReply, Registration};
 use super::{Connection, Driver};
 
 impl Driver {
-    /// Executes all pending outputs of the core, in order.
+    /// Handles all of the core's pending outputs in order.
     pub(super) fn dispatch(&mut self) {
         while let Some(output) = self.core.poll_output() {
             if !matches!(output, Output::Reply(..)) {

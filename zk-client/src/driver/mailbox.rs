@@ -1,8 +1,8 @@
 //! Control messages to the session task, and delivery of watch events.
 //!
-//! Control messages, such as unregistering a dropped watch or closing the client, bypass the
-//! request queue, so sending one never waits. The control channel is unbounded, but each watch and
-//! each call to `close` adds at most one message.
+//! Control messages are used, for example, to unregister a dropped watch or to close the client.
+//! They bypass the request queue, so sending one never blocks. The control channel is unbounded,
+//! but each watch and each call to `close` adds at most one message.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -22,19 +22,22 @@ use crate::sync::Mutex;
 #[derive(Debug)]
 pub(crate) enum Control {
     Unwatch(Watcher),
-    /// The first `QuorumHeartbeat` was created.
+    /// Tells the task to start sending quorum heartbeats. Sent when the first `QuorumHeartbeat` is
+    /// created.
     Holding,
     /// Replaces the host list.
     UpdateHosts(Arc<[Host]>),
     /// Closes the client. The sender is dropped once the client has terminated.
     Close(oneshot::Sender<Infallible>),
-    /// Requests a summary of the connection attempts, for a caller that has waited this many
-    /// milliseconds.
+    /// Requests a summary of the failed connection attempts. The `u64` is how long the caller has
+    /// waited for a connection, in milliseconds.
     UnreachableReason(u64, oneshot::Sender<Arc<str>>),
 }
 
-/// A successful reply. `code` is OK, except that an `exists` request that sets a watch also
-/// succeeds with `NoNode`.
+/// A successful reply whose body has not been decoded yet.
+///
+/// `code` is normally `OK`. It is `NO_NODE` if an `exists` request set a watch on a node that does
+/// not exist.
 #[derive(Debug)]
 pub(crate) struct RawReply {
     pub(crate) zxid: Zxid,
@@ -51,7 +54,8 @@ pub(crate) struct RawReply {
 pub(crate) enum EventSink {
     Once(oneshot::Sender<SessionEvent>),
     /// A stream of events for a persistent watch. The channel is unbounded so that a slow reader
-    /// never blocks the session (fs C12). The `Backlog` enforces the application's limit, if any.
+    /// never blocks the session (fs C12). If the application sets a buffer limit, the `Backlog`
+    /// enforces it.
     Stream(mpsc::UnboundedSender<SessionEvent>, Arc<Backlog>),
 }
 

@@ -43,12 +43,13 @@ use transport::{Connector, Stream};
 
 /// The buffer space to reserve for reads.
 const READ_CHUNK_BYTES: usize = 32 * 1024;
-/// The limit on the bytes read in one turn of the task's loop.
+/// The maximum number of bytes to read in one iteration of the session task's loop.
 const MAX_READ_BYTES_PER_TURN: usize = 512 * 1024;
-/// The number of loop turns for which a busy session may delay writing to the socket in order to
-/// batch more requests.
+/// The maximum number of loop iterations for which a busy session delays writing to the socket. The
+/// delay allows more requests to be batched into one write.
 const MAX_UNWRITTEN_TURNS: u32 = 4;
-/// The number of in-flight requests at which a session counts as busy and starts batching writes.
+/// The session is considered busy, and batches its socket writes, when at least this many requests
+/// are in flight.
 const BUSY_IN_FLIGHT_THRESHOLD: usize = 16;
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -66,15 +67,18 @@ pub(crate) struct Driver {
     origin: Instant,
     connection: Connection,
     probe: Option<BoxFuture<(usize, bool)>>,
-    /// The number of connection attempts so far, used to rotate through a host name's addresses.
+    /// The number of connection attempts so far. It selects which address to try first when a host
+    /// name resolves to several addresses.
     attempts: usize,
     requests: RequestReceiver,
-    /// Cleared once the last handle is dropped or the client is closed.
+    /// Whether the task still takes requests from the queue. Set to `false` once the last handle is
+    /// dropped or the client is closed.
     accepting_requests: bool,
     control: mpsc::UnboundedReceiver<Control>,
-    /// Cloned into each watch registration.
+    /// The sending half of the control channel. Each watch gets a clone so that it can unregister
+    /// itself on drop.
     control_sender: mpsc::UnboundedSender<Control>,
-    /// The replies collected in this turn, in order.
+    /// The replies waiting to be delivered to callers as a batch, in order.
     replies: Vec<(ReplySlot, Result<RawReply, Error>)>,
     received: BytesMut,
     /// Whether bytes were written since the last flush.
@@ -85,11 +89,11 @@ pub(crate) struct Driver {
     publisher: Arc<Publisher>,
     guards: Arc<GuardRegistry>,
     unwritten_turns: u32,
-    /// Set when the runtime shuts down, after which no connection can be opened.
+    /// Whether the runtime is shutting down. No new connections can be opened once this is set.
     shutting_down: bool,
 }
 
-/// The channel ends and shared state owned by the session task.
+/// The channels and shared state that the session task uses to communicate with client handles.
 pub(crate) struct DriverChannels {
     pub(crate) requests: RequestReceiver,
     pub(crate) control: mpsc::UnboundedReceiver<Control>,
@@ -99,7 +103,8 @@ pub(crate) struct DriverChannels {
 }
 
 impl Driver {
-    /// Creates a driver for `core`, whose times are in milliseconds since `origin`.
+    /// Creates a driver for `core`. All timestamps passed to the core are in milliseconds since
+    /// `origin`.
     pub(crate) fn new(
         core: SessionCore<ReplySlot>,
         hosts: Arc<[Host]>,
@@ -130,7 +135,8 @@ impl Driver {
         }
     }
 
-    /// Runs the session until the core terminates, for example on close or an auth failure.
+    /// Runs the session until the core terminates, for example because the client is closed or
+    /// authentication fails.
     pub(crate) async fn run(mut self) {
         let mut timer = pin!(tokio::time::sleep_until(self.origin));
         self.handle(Input::Tick);
@@ -156,10 +162,10 @@ impl Driver {
         }
     }
 
-    /// Closes the session when the task is dropped before it has terminated.
+    /// Closes the session if the task is dropped while the client is still running.
     ///
-    /// Writes `closeSession` after all submitted requests, provided the connection accepts the
-    /// bytes without blocking, and then fails all pending requests.
+    /// This writes any submitted requests followed by `closeSession`, and then fails all pending
+    /// requests. The write only succeeds if the connection accepts the bytes without blocking.
     fn shut_down(&mut self) {
         self.shutting_down = true;
         self.publisher.liveness.set_runtime_shut_down();
@@ -215,7 +221,7 @@ impl Driver {
         // Publish the deadlines before writing, since the outgoing bytes may include
         // `closeSession`.
         self.publish_deadlines();
-        // A busy session defers the write to batch more requests. A lone request is sent
+        // When the session is busy, delay the write to batch more requests. Otherwise, write
         // immediately.
         if progressed
             && self.core.in_flight() >= BUSY_IN_FLIGHT_THRESHOLD
@@ -243,10 +249,10 @@ impl Driver {
         }
     }
 
-    /// Returns whether the task can sleep without running another turn. Assumes that the current
-    /// turn has polled every source of work.
+    /// Returns whether the task can go to sleep without running another loop iteration. The caller
+    /// must already have polled every source of work in the current iteration.
     ///
-    /// This saves a redundant turn after most requests and replies.
+    /// This check avoids a redundant iteration after most requests and replies.
     fn is_idle(&self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> bool {
         if self.core.is_terminated()
             || self.probe.is_some()
@@ -372,7 +378,7 @@ impl Driver {
     /// Reads from the connection and returns the number of bytes read. A disconnect counts as one
     /// byte, so that the caller sees it as progress.
     ///
-    /// More data may be ready if the result is at least [`MAX_READ_BYTES_PER_TURN`].
+    /// If the result is at least [`MAX_READ_BYTES_PER_TURN`], more data may be ready to read.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> usize {
         let mut total = 0;
         while total < MAX_READ_BYTES_PER_TURN
@@ -409,8 +415,8 @@ impl Driver {
 
     /// Writes and flushes the core's outgoing bytes.
     ///
-    /// Returns `true` if the connection broke. The task then needs another turn to poll the next
-    /// connection attempt and reset the timer.
+    /// Returns `true` if the connection was lost. In that case, the task must run another loop
+    /// iteration to poll the next connection attempt and reset the timer.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> bool {
         while let Connection::Open(transport) = &mut self.connection {
             let out = self.core.outgoing();
@@ -463,7 +469,8 @@ impl Driver {
             deadline_ms(self.core.session_expiry()),
         );
         if declared_expired {
-            // The session was reported as expired while the task was stalled, and that is final.
+            // The session was reported as expired while the task was stalled. Expiry cannot be
+            // undone, so the core must end the session.
             self.core.handle(self.now(), Input::DeclaredExpired);
         }
     }
@@ -483,8 +490,10 @@ impl Drop for Driver {
     }
 }
 
-/// Submits a command to the core. If earlier requests were lost while the command was queued and it
-/// is no longer safe to send, fails it instead.
+/// Submits a command to the core.
+///
+/// The command fails instead if it is no longer safe to send because earlier requests were lost
+/// while it was queued.
 fn submit(
     core: &mut SessionCore<ReplySlot>,
     liveness: &Liveness,

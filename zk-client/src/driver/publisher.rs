@@ -39,8 +39,8 @@ impl Publisher {
         });
     }
 
-    /// Publishes session expiry if the expiry deadline has passed and the session task has not
-    /// reported it yet.
+    /// Reports the session as expired if its expiry deadline has passed and the session task has
+    /// not reported the expiry yet.
     ///
     /// Expiry is final. When the task resumes, it ends the session even if a reply has arrived in
     /// the meantime.

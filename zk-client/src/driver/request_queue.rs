@@ -2,8 +2,8 @@
 //!
 //! Callers append their encoded requests to one shared buffer. The task takes all queued requests
 //! at once and also delivers replies in batches. This avoids allocating a message, a body and a
-//! reply slot per request. The queue has a single lock, which is held only to copy data and never
-//! while waking a task or dropping a reply.
+//! reply slot per request. The queue has a single lock, which is only held while copying data. It
+//! is never held while waking a task or dropping a reply.
 //!
 //! A semaphore bounds the queue and provides backpressure: when the queue is full, callers wait in
 //! FIFO order.
@@ -42,7 +42,8 @@ pub(crate) struct Request {
     pub(crate) op: OpCode,
     /// The kind of watch to set, and its path.
     pub(crate) watch: Option<(WatchKind, String)>,
-    /// The [`loss_count`](crate::liveness::Liveness::loss_count) when the request was first polled.
+    /// The value of [`loss_count`](crate::liveness::Liveness::loss_count) when the request was
+    /// first polled. It is used to detect whether earlier requests have been lost since then.
     pub(crate) loss_count: u64,
     /// If set, the request may only be sent in this session.
     pub(crate) pinned_session: Option<SessionId>,
@@ -51,7 +52,7 @@ pub(crate) struct Request {
 /// An entry in the request queue.
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// A request and the range of its body in the shared buffer.
+    /// A request, along with the byte range that its body occupies in the shared buffer.
     Submit(Request, Range<usize>),
     AddAuth {
         scheme: String,
@@ -67,8 +68,8 @@ enum SlotState {
     Replied(ReplyResult),
     /// The task shut down without replying.
     Dropped,
-    /// The session task stalled after dequeuing the request. The caller gets an error with this
-    /// reason, but the task still owns the slot.
+    /// The request timed out because the session task stalled after dequeuing it. The caller
+    /// receives an error with this reason. The slot remains allocated until the task releases it.
     TimedOut(Arc<str>),
     /// The caller stopped waiting.
     Abandoned,
@@ -115,11 +116,13 @@ struct RequestQueue {
     inner: Mutex<Inner>,
     /// One permit per free queue entry.
     permits: Semaphore,
-    /// The number of abandoned slots. Lets `is_abandoned` skip the lock when there are none.
+    /// The number of abandoned slots. If this is zero, `is_abandoned` does not need to take the
+    /// lock.
     abandoned: AtomicUsize,
-    /// The number of loop turns that the task has run.
+    /// The number of loop iterations that the session task has run.
     turns: AtomicU64,
-    /// The value that `turns` will reach once the task runs after its latest wakeup.
+    /// The value that `turns` should reach after the latest wakeup. If `turns` is lower, the task
+    /// has been woken but has not run yet.
     expected_turn: AtomicU64,
 }
 
@@ -154,7 +157,8 @@ pub(crate) fn request_channel(capacity: usize) -> (RequestSender, RequestReceive
     (RequestSender(queue), receiver)
 }
 
-/// The callers' side of the queue. Dropping it notifies the task that no client handle remains.
+/// The sending half of the request queue. Dropping it notifies the session task that all client
+/// handles are gone.
 #[derive(Debug)]
 pub(crate) struct RequestSender(Arc<RequestQueue>);
 
@@ -171,7 +175,8 @@ pub(crate) enum TryReserveError {
 pub(crate) type Permit<'a> = tokio::sync::SemaphorePermit<'a>;
 
 impl RequestSender {
-    /// Reserves capacity for one command without waiting. Never overtakes waiting callers.
+    /// Tries to reserve capacity for one command without waiting. Callers that are already waiting
+    /// for capacity take priority.
     pub(crate) fn try_reserve(&self) -> Result<Permit<'_>, TryReserveError> {
         self.0.permits.try_acquire().map_err(|error| match error {
             tokio::sync::TryAcquireError::NoPermits => TryReserveError::Full,
@@ -264,11 +269,12 @@ impl Drop for RequestSender {
     }
 }
 
-/// A caller's handle to one reply. Dropping it abandons the slot.
+/// A handle that a caller uses to wait for a reply. Dropping the handle marks the request as
+/// abandoned.
 #[derive(Debug)]
 pub(crate) struct PendingReply<'a> {
     queue: &'a RequestQueue,
-    /// `None` once the reply has been taken.
+    /// The index of the reply slot, or `None` once the reply has been taken.
     slot_id: Option<u32>,
 }
 
@@ -316,10 +322,11 @@ impl Drop for PendingReply<'_> {
     }
 }
 
-/// The task's handle for sending one reply. Dropping it wakes the caller without a reply.
+/// A handle that the session task uses to send a reply. If the handle is dropped instead, the
+/// caller is woken and receives no reply.
 #[derive(Debug)]
 pub(crate) struct ReplySlot {
-    /// `None` once the reply has been sent.
+    /// The queue that owns the slot, or `None` once the reply has been sent.
     queue: Option<Arc<RequestQueue>>,
     slot_id: u32,
 }
@@ -357,20 +364,21 @@ fn drop_slot(queue: &RequestQueue, slot_id: u32) {
     }
 }
 
-/// A weak handle that the watchdog uses to detect a stalled task and fail its callers.
+/// A weak handle to the request queue. The watchdog uses it to detect a stalled session task and to
+/// fail the pending requests.
 #[derive(Debug)]
 pub(crate) struct QueueMonitor(Weak<RequestQueue>);
 
 impl QueueMonitor {
-    /// Returns whether the task was woken and has not run since, or `None` if the queue was
-    /// dropped.
+    /// Returns whether the session task has been woken but has not run yet. Returns `None` if the
+    /// queue was dropped.
     pub(crate) fn is_overdue(&self) -> Option<bool> {
         let queue = self.0.upgrade()?;
         let expected_turn = queue.expected_turn.load(Ordering::Acquire);
         Some(expected_turn > queue.turns.load(Ordering::Acquire))
     }
 
-    /// Fails all waiting callers with `reason`.
+    /// Fails all pending requests with `reason`.
     ///
     /// Requests that are still queued are removed and fail with `Outcome::NotDone`. Requests that
     /// the task has dequeued fail with `Outcome::Unknown`.
@@ -409,11 +417,12 @@ impl QueueMonitor {
     }
 }
 
-/// The session task's side of the queue.
+/// The receiving half of the request queue, owned by the session task.
 #[derive(Debug)]
 pub(crate) struct RequestReceiver {
     queue: Arc<RequestQueue>,
-    /// Commands fetched from the queue but not yet returned. Their bodies are in `bytes`.
+    /// The commands that have been fetched from the queue but not yet returned by `next`. Their
+    /// bodies are stored in `bytes`.
     taken: VecDeque<(u32, Command)>,
     bytes: BytesMut,
     /// Scratch space for `send_replies`, empty between calls.
@@ -431,8 +440,8 @@ impl RequestReceiver {
             .store(turns.wrapping_add(1), Ordering::Release);
     }
 
-    /// Polls for commands. Returns `true` if [`next`](Self::next) has one, or `false` if no more
-    /// will arrive.
+    /// Polls for commands. Returns `true` if a command is available from [`next`](Self::next), or
+    /// `false` if no more commands will arrive.
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         if !self.taken.is_empty() {
             return Poll::Ready(true);
@@ -448,7 +457,8 @@ impl RequestReceiver {
 
     /// Takes all queued commands by swapping buffers with the queue.
     ///
-    /// Returns `Ready(true)`, or the result of `on_empty` if the queue is empty.
+    /// Returns `Ready(true)` if there were any commands. Otherwise, calls `on_empty` and returns
+    /// its result.
     fn fetch(&mut self, on_empty: impl FnOnce(&mut Inner) -> Poll<bool>) -> Poll<bool> {
         self.bytes.clear();
         if self.bytes.capacity() > MAX_RETAINED_BUFFER_BYTES {
@@ -475,7 +485,7 @@ impl RequestReceiver {
         Some((command, slot, &self.bytes))
     }
 
-    /// Returns the next command like [`next`](Self::next), fetching from the queue if necessary.
+    /// Like [`next`](Self::next), but first fetches more commands from the queue if necessary.
     pub(crate) fn next_or_fetch(&mut self) -> Option<(Command, ReplySlot, &[u8])> {
         if self.taken.is_empty() && self.fetch(|_| Poll::Ready(false)) != Poll::Ready(true) {
             return None;
@@ -483,7 +493,7 @@ impl RequestReceiver {
         self.next()
     }
 
-    /// Rejects new commands. Commands that are already queued can still be received.
+    /// Closes the queue to new commands. Commands that are already queued can still be received.
     pub(crate) fn close(&mut self) {
         self.queue.lock().closed = true;
         self.queue.permits.close();

@@ -1,15 +1,17 @@
 //! A best-effort attempt to close the session after the client's runtime has shut down.
 //!
-//! The driver passes this module the final outgoing bytes, which end with the close request. They
-//! are treated as opaque and written without blocking. Closing the session releases its ephemeral
-//! nodes and locks, but a task that has not reached an await point since the shutdown began may
-//! still rely on them. The write is therefore deferred until the last [`SessionGuard`] is dropped.
+//! The driver passes its final outgoing bytes, which end with the close request, to this module.
+//! The bytes are written as is, without blocking.
+//!
+//! Closing the session releases its ephemeral nodes and locks. However, other tasks keep running
+//! until their next await point and may still rely on those locks. The write is therefore deferred
+//! until the last [`SessionGuard`] is dropped.
 //!
 //! The server may never read the close request if the connection closes too early. Apache ZooKeeper
 //! reads requests one at a time and drops a connection as soon as it fails to deliver a reply. In a
-//! test with twenty requests in flight at process exit, it read only a handful and never reached
-//! the close request. If replies are outstanding, the connection is therefore kept open until the
-//! server closes it or a short process-wide grace period ends.
+//! test with twenty requests in flight at process exit, the server read only a few of them and
+//! never reached the close request. If replies are outstanding, the client therefore keeps the
+//! connection open until the server closes it, or until a short process-wide grace period ends.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -29,10 +31,12 @@ use crate::sync::Mutex;
 /// How long connections are kept open at runtime shutdown. All clients in the process share this
 /// time budget.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// Runtimes that shut down at least this far apart each get a new grace period.
+/// How long after the start of a grace period other runtime shutdowns still share that period. A
+/// later shutdown starts a new grace period.
 const GRACE_PERIOD_REUSE_WINDOW: Duration = Duration::from_secs(1);
 
-/// The bytes that close the session, and the connection to write them to.
+/// The last bytes to send before disconnecting, and the connection to send them on. The bytes end
+/// with the `closeSession` request.
 pub(super) struct FinalWrite {
     stream: DetachedStream,
     bytes: BytesMut,
@@ -40,7 +44,8 @@ pub(super) struct FinalWrite {
     replies_outstanding: bool,
 }
 
-/// A connection that no longer depends on the runtime, which may have shut down.
+/// A connection that has been detached from the runtime so that it can be used after the runtime
+/// shuts down.
 enum DetachedStream {
     Tcp(std::net::TcpStream),
     Custom(Box<dyn Transport>),
@@ -93,7 +98,8 @@ impl FinalWrite {
     }
 }
 
-/// Counts live [`SessionGuard`]s and holds the final write until all of them are dropped.
+/// Counts live [`SessionGuard`]s and defers sending the close request until all of them are
+/// dropped.
 #[derive(Default)]
 pub(crate) struct GuardRegistry(Mutex<RegistryState>);
 
@@ -104,7 +110,8 @@ struct RegistryState {
 }
 
 impl GuardRegistry {
-    /// Sends the final write now, or when the last guard is dropped.
+    /// Sends `final_write` immediately if no guards exist. Otherwise, it is sent when the last
+    /// guard is dropped.
     pub(super) fn send_when_unguarded(&self, final_write: FinalWrite) {
         let mut state = self.lock();
         if state.guard_count > 0 {
@@ -134,8 +141,8 @@ impl fmt::Debug for GuardRegistry {
 
 /// A guard that keeps the client from closing its session when the runtime shuts down.
 ///
-/// Created by [`Client::session_guard`](crate::Client::session_guard). The deferred close happens
-/// when the last guard is dropped.
+/// Created by [`Client::session_guard`](crate::Client::session_guard). If the runtime has shut
+/// down, the session is closed when the last guard is dropped.
 #[derive(Debug)]
 #[must_use = "the guard only protects the session until it is dropped"]
 pub struct SessionGuard(Arc<GuardRegistry>);
@@ -167,7 +174,7 @@ fn write_tcp(
     bytes: &mut BytesMut,
     grace_deadline: impl FnOnce() -> Option<Instant>,
 ) -> io::Result<()> {
-    // The socket is still in non-blocking mode, as tokio left it.
+    // Tokio leaves the socket in non-blocking mode, so these writes do not block.
     while !bytes.is_empty() {
         match stream.write(bytes)? {
             0 => return Err(io::ErrorKind::WriteZero.into()),
@@ -205,8 +212,8 @@ fn shared_grace_deadline(now: Instant) -> Instant {
     *started_at.insert(shared.unwrap_or(now)) + GRACE_PERIOD
 }
 
-/// Writes to a custom stream. There is no task to wake, so it is an error if a write or flush
-/// returns `Pending`.
+/// Writes `bytes` to a custom stream without blocking. Fails if a write or flush returns `Pending`,
+/// because there is no task left to wake.
 fn write_custom(
     mut stream: Box<dyn Transport>,
     bytes: &mut BytesMut,

@@ -45,7 +45,7 @@ impl Tls {
     }
 }
 
-/// A connection whose client-side handshake has completed.
+/// A TLS connection on which the client has completed its side of the handshake.
 ///
 /// With TLS 1.3, the server may still reject the client certificate after this point.
 struct TlsTransport(TlsStream<Stream>);
@@ -86,10 +86,10 @@ impl AsyncWrite for TlsTransport {
     }
 }
 
-/// Replaces a TLS failure with a descriptive error.
+/// Converts a TLS failure into an error with a descriptive message.
 ///
-/// The result has kind [`PermissionDenied`](io::ErrorKind::PermissionDenied), which signals to the
-/// driver that the cause is known and needs no further diagnosis. Other I/O errors are returned
+/// The new error has kind [`PermissionDenied`](io::ErrorKind::PermissionDenied). This tells the
+/// driver that the cause is already known, so it does not add a hint. Other I/O errors are returned
 /// unchanged.
 fn explain_tls_error(error: io::Error) -> io::Error {
     use AlertDescription as Alert;

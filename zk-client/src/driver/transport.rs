@@ -71,7 +71,7 @@ impl AsyncWrite for Stream {
 
 type ConnectFuture = Pin<Box<dyn Future<Output = io::Result<Stream>> + Send>>;
 
-/// The way a client opens connections.
+/// Opens connections to servers using plain TCP, TLS or a user-supplied function.
 #[derive(Clone)]
 pub(crate) enum Connector {
     Tcp,
@@ -152,7 +152,8 @@ pub(crate) fn time_is_paused() -> bool {
     tokio_now() == first
 }
 
-/// Connects to `host` over TCP, resolving its name on every call because addresses can change.
+/// Connects to `host` over TCP. The host name is resolved on every call, because its addresses can
+/// change.
 pub(super) async fn connect_tcp(
     host: Host,
     timeout: Duration,

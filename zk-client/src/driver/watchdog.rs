@@ -1,12 +1,12 @@
 //! A watchdog thread that enforces timeouts when a session task has stalled.
 //!
 //! A task stalls when its thread is blocked or its runtime is no longer driven. A stalled task
-//! cannot complete requests or report session expiry, so callers on other threads, which may not
-//! have a timer, would wait forever.
+//! cannot complete requests or report session expiry. Callers on other threads may not have a timer
+//! of their own, so they would wait forever.
 //!
-//! To prevent this, one thread per process checks every client several times per [connection
-//! timeout](crate::ClientBuilder::connection_timeout). The watchdog fails waiting requests and
-//! publishes session expiry based on the clock alone, without touching the session core or its
+//! To prevent this, a single process-wide thread checks every client several times per [connection
+//! timeout](crate::ClientBuilder::connection_timeout). The watchdog fails pending requests and
+//! reports session expiry based only on elapsed time. It never accesses the session core or the
 //! socket.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -17,10 +17,11 @@ use std::time::{Duration, Instant};
 use super::publisher::Publisher;
 use super::request_queue::QueueMonitor;
 
-/// Minimum number of checks per connection timeout.
+/// The minimum number of times the watchdog checks a client within one connection timeout.
 const CHECKS_PER_TIMEOUT: u32 = 8;
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Lower bound on the stall timeout, since a loaded machine can delay a healthy task.
+/// The minimum time before a task is reported as stalled. Shorter delays can happen to a healthy
+/// task on a heavily loaded machine.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct WatchedClient {
@@ -33,7 +34,7 @@ struct WatchedClient {
     next_check: Instant,
 }
 
-/// Monitors a client until its session task exits.
+/// Registers a client with the watchdog. The client is monitored until its session task exits.
 pub(crate) fn register(queue: QueueMonitor, publisher: &Arc<Publisher>, timeout: Duration) {
     static WATCHDOG: OnceLock<Option<mpsc::Sender<WatchedClient>>> = OnceLock::new();
     let watchdog = WATCHDOG.get_or_init(|| {
@@ -87,7 +88,8 @@ fn run(registrations: &mpsc::Receiver<WatchedClient>) {
 }
 
 impl WatchedClient {
-    /// Checks the client and schedules the next check. Returns `None` once the client is gone.
+    /// Checks the client for a stall or an expired session, and schedules the next check. Returns
+    /// `None` if the client no longer exists.
     fn check(&mut self, now: Instant) -> Option<()> {
         let publisher = self.publisher.upgrade()?;
         let liveness = &publisher.liveness;
@@ -107,8 +109,9 @@ impl WatchedClient {
             liveness.stalled().notify_waiters();
         }
         let check_interval = self.check_interval();
-        // Ignore an expiry deadline that has already passed, or the watchdog would spin. This
-        // happens when the client is closing, since expiry is then not published.
+        // Ignore an expiry deadline that has already passed, or the watchdog would spin. The
+        // deadline can be in the past while the client is closing, because a closing client does
+        // not report expiry.
         let expires_in = liveness
             .expires_in()
             .filter(|expires_in| !expires_in.is_zero());
@@ -121,7 +124,8 @@ impl WatchedClient {
         (self.timeout / CHECKS_PER_TIMEOUT).min(MAX_CHECK_INTERVAL)
     }
 
-    /// Records the result of a check and returns whether the stall has reached the timeout.
+    /// Updates how long the session task has been stalled, and returns whether that duration has
+    /// reached the timeout.
     fn stall_timed_out(&mut self, now: Instant, overdue: bool) -> bool {
         // Cap the elapsed time so that a pause of the whole process does not count as a stall.
         let elapsed = now
@@ -147,8 +151,8 @@ mod tests {
     use super::*;
     use crate::driver::request_queue::request_channel;
 
-    /// Returns the number of seconds until the watchdog reports a stalled task, if it runs its
-    /// checks at the given intervals.
+    /// Returns how many seconds the watchdog takes to report a stalled task. `intervals` gives the
+    /// number of seconds between checks.
     fn times_out_after(timeout: u64, intervals: impl Iterator<Item = u64>) -> Option<u64> {
         let start = Instant::now();
         let mut client = WatchedClient {

@@ -1,4 +1,5 @@
-//! Formatting of error messages, which give the operation, its path, the cause and a suggested fix.
+//! Error message formatting. A message includes the operation, the path, the cause and a suggested
+//! fix.
 
 use std::fmt;
 
@@ -6,8 +7,8 @@ use zk_proto::{ErrorCode, OpCode};
 
 use super::{Error, ErrorInner, ErrorKind, Outcome};
 
-/// Displays an opcode as the name of the `Client` method that sends it, or as the opcode's own name
-/// if there is no such method.
+/// Formats an opcode as the name of the corresponding `Client` method. Falls back to the opcode's
+/// name if there is no such method.
 pub(crate) struct MethodName(pub(crate) OpCode);
 
 impl fmt::Display for MethodName {
@@ -44,7 +45,8 @@ impl fmt::Display for MethodName {
     }
 }
 
-/// Writes what a server error code means for this operation, and how to fix it.
+/// Writes an explanation of a server error code, along with a suggested fix. The text depends on
+/// which operation failed.
 fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) -> fmt::Result {
     let ErrorInner {
         op,
@@ -329,7 +331,7 @@ mod tests {
         }
     }
 
-    /// Cases follow the order of the match arms in `fmt_server_error`.
+    /// The test cases are in the same order as the match arms in `fmt_server_error`.
     #[test]
     fn server_error_messages_include_suggested_fix() {
         use ErrorCode as E;

@@ -1,6 +1,6 @@
 //! The `getACL` and `setACL` operations.
 //!
-//! Schemes are not interpreted here: each [`Acl`] is passed through unchanged.
+//! This module does not interpret ACL schemes. Each [`Acl`] is passed through unchanged.
 
 use std::borrow::Cow;
 
@@ -98,8 +98,8 @@ impl<'a> SetAcl<'a> {
         }
     }
 
-    /// Replaces the ACL only if its current version is `aversion`. A value of -1 matches any
-    /// version.
+    /// Makes the update conditional on the ACL's current version being `aversion`. A value of -1
+    /// matches any version.
     #[doc(alias = "withVersion")]
     pub fn version(mut self, aversion: i32) -> Self {
         self.version = aversion;
@@ -110,13 +110,18 @@ impl<'a> SetAcl<'a> {
     ///
     /// # Errors
     ///
-    /// The server can return `NO_NODE`, `BAD_VERSION`, `INVALID_ACL`, or `NO_AUTH` if the client
-    /// lacks the ADMIN permission. An invalid path or an empty ACL is rejected before sending.
-    /// After a connection error, check [`Error::outcome`].
+    /// * `NO_NODE` if the node does not exist.
+    /// * `BAD_VERSION` if the ACL version does not match.
+    /// * `INVALID_ACL` if the server rejects the ACL.
+    /// * `NO_AUTH` if the client lacks the ADMIN permission.
+    ///
+    /// An invalid path or an empty ACL is rejected before the request is sent. After a connection
+    /// error, use [`Error::outcome`] to check whether the request may have taken effect.
     ///
     /// # Cancellation
     ///
-    /// If the future is dropped, the ACL may or may not be replaced. Read it back to find out.
+    /// If the future is dropped, the ACL may or may not have been replaced. Read the ACL again to
+    /// find out.
     pub async fn send(self) -> Result<Stat, Error> {
         let path = ViewPath::new(self.client, OpCode::SET_ACL, self.path)?;
         if self.acl.is_empty() {

@@ -134,9 +134,10 @@ impl Client {
         Ok(reply.decode::<TotalResponse>("TotalResponse")?.total_number)
     }
 
-    /// Returns the identities of this connection.
+    /// Returns the identities that the server associates with this connection.
     ///
-    /// These are its IP address and one identity for each successful [`add_auth`](Self::add_auth).
+    /// The list contains the client's IP address and one identity for each successful call to
+    /// [`add_auth`](Self::add_auth).
     ///
     /// # Errors
     ///
@@ -178,7 +179,7 @@ impl Client {
         let path = ViewPath::absolute(CONFIG_PATH);
         let call = Call::read(self, OpCode::GET_DATA, Some(&path));
         let result = call.send(&path.unwatched_request()).await;
-        // This path ignores the chroot, so do not add the hint about a missing chroot to the error.
+        // The chroot does not apply to this path, so the "missing chroot" hint would be misleading.
         NodeData::from_reply(
             &result.map_err(|error| self.add_identity_hint(error).with_method("get_config"))?,
         )
@@ -196,8 +197,9 @@ impl Client {
         }
     }
 
-    /// Returns whether this connection has a watch of the given kind on the server at exactly
-    /// `path`.
+    /// Asks the server whether this connection has a watch of the given kind on `path`.
+    ///
+    /// The path of the watch must match exactly.
     ///
     /// # Errors
     ///
@@ -258,8 +260,9 @@ impl<'a> Reconfig<'a> {
         self
     }
 
-    /// Sets the complete new membership, as an alternative to [`joining`](Self::joining) and
-    /// [`leaving`](Self::leaving).
+    /// Replaces the entire membership with the given servers.
+    ///
+    /// This is an alternative to [`joining`](Self::joining) and [`leaving`](Self::leaving).
     #[doc(alias = "withNewMembers")]
     pub fn members(mut self, servers: impl Into<String>) -> Self {
         self.members = Some(servers.into());

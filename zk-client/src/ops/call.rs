@@ -1,9 +1,12 @@
-//! Request submission and retries: the only interface between operations and the session task.
+//! Request submission and retries.
 //!
-//! A [`Call`] holds an opcode, a path and whether the request is safe to retry. Sending it encodes
-//! the body, submits it to the session task, and retries according to the view's policy and the
-//! rules in [`retry`](crate::retry). As a result, operations never deal with xids or connections,
-//! and this module needs no operation-specific logic.
+//! This module is the only interface between operations and the session task. A [`Call`] describes
+//! a request: its opcode, its path and whether it is safe to retry. Sending a call encodes the body
+//! and submits it to the session task. Failed calls are retried according to the view's policy and
+//! the rules in [`retry`](crate::retry).
+//!
+//! As a result, operations never deal with xids or connections, and this module needs no
+//! operation-specific logic.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -26,8 +29,9 @@ use crate::retry::{RetryBudget, RetryDecision, RetryMode, RetryWhen};
 use crate::schema::SchemaAction;
 use crate::view::validate_path;
 
-/// A validated path that can be read as either a client path (without the chroot and namespace) or
-/// a full server path.
+/// A validated path, available in both client and server form.
+///
+/// The server path includes the chroot and namespace. The client path does not.
 #[derive(Clone, Debug)]
 pub(crate) struct ViewPath<'p> {
     server_path: Cow<'p, str>,
@@ -72,7 +76,7 @@ impl<'p> ViewPath<'p> {
         }
     }
 
-    /// Fails if the view's schemas forbid `action` on this path.
+    /// Returns an error if a schema configured on the client forbids `action` on this path.
     pub(crate) fn check_schema(
         &self,
         client: &Client,
@@ -131,8 +135,9 @@ pub(crate) struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// Creates a call for a write request, which is retried only if it is known not to have been
-    /// applied.
+    /// Creates a call for a write request.
+    ///
+    /// The request is retried only if the failed attempt was definitely not applied.
     pub(crate) fn new(client: &'a Client, op: OpCode, path: Option<&'a ViewPath<'a>>) -> Self {
         Self {
             client,
@@ -182,7 +187,9 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Like [`send`](Self::send), but draws on the retry budget of a larger operation.
+    /// Like [`send`](Self::send), but counts retries against `budget`.
+    ///
+    /// Use this when the request is one step of a larger operation.
     pub(crate) async fn send_with_budget<R: Encode + Sync>(
         self,
         budget: &mut RetryBudget,
@@ -214,7 +221,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Makes a single attempt, bounded by the budget's deadline.
+    /// Sends the request once, without retrying. The request times out at the deadline of `budget`.
     pub(crate) fn send_once<'s, R: Encode + Sync>(
         &self,
         budget: &RetryBudget,
@@ -255,7 +262,7 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Runs an attempt inside a tracing span and with an optional deadline.
+/// Runs an attempt inside a tracing span, and times out at `deadline` if one is given.
 async fn instrumented_attempt<'a, R: Encode + Sync>(
     attempt: Attempt<'a, '_, R>,
     deadline: Option<Instant>,
@@ -288,8 +295,7 @@ fn owned_client_path(path: Option<&ViewPath<'_>>) -> Option<String> {
 #[must_use = "a request is not sent until it is polled"]
 pub(crate) struct CallFuture<'a, 's, R> {
     inner: CallFutureInner<'a, 's, R>,
-    /// What is needed to retry if the first attempt fails: the call, the request body and the start
-    /// time (if tracked).
+    /// The state needed for a retry: the call, the request body and the optional start time.
     retry_state: Option<(Call<'a>, &'s R, Option<Instant>)>,
 }
 
@@ -329,7 +335,7 @@ impl<'a: 's, 's, R: Encode + Sync> Future for CallFuture<'a, 's, R> {
     }
 }
 
-/// A single round trip to the session task.
+/// A future that submits a request to the session task once and waits for the reply.
 struct Attempt<'a, 's, R> {
     call: Call<'a>,
     request: &'s R,
@@ -468,7 +474,9 @@ impl Reply<'_> {
         self.raw.code
     }
 
-    /// Takes the watch registration out of this reply and returns it with the watched client path.
+    /// Takes the watch registration out of this reply.
+    ///
+    /// Returns the registration and the client path of the watched node.
     pub(crate) fn take_registration(
         &mut self,
         path: &ViewPath<'_>,
@@ -479,7 +487,7 @@ impl Reply<'_> {
             None => Err(Error::protocol(
                 self.op,
                 self.client_path(),
-                "the reply did not register the requested watch",
+                "the requested watch was not registered",
             )),
         }
     }

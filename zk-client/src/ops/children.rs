@@ -1,7 +1,7 @@
 //! The `getChildren` operation.
 //!
-//! The variant that sets a watch is in `watch`. Child names are returned as is; parsing them is
-//! left to the recipes.
+//! See the `watch` module for the variant that sets a watch. Child names are returned unmodified,
+//! and recipes parse them as needed.
 
 use std::borrow::Cow;
 

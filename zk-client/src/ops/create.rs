@@ -1,9 +1,11 @@
 //! The `create` operation, including recovery from lost replies and missing parents.
 //!
-//! One logical create can take several requests: searching for a protected node after a lost reply,
-//! creating missing parents, and the create itself. This module sequences them under a single retry
-//! budget. Protected names are in `protected`, parent creation is in `parents`, and option
-//! validation is in `create_options`.
+//! A single create can require several requests. For example, the client may need to create missing
+//! parents, or search for a protected node after a lost reply. All of these requests share one
+//! retry budget.
+//!
+//! See the `protected` module for protected node names, `parents` for parent creation, and
+//! `create_options` for option validation.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -155,8 +157,8 @@ impl<'a> Create<'a> {
     /// Prefixes the node's name with `_c_<uuid>-` so that the node can be found if the reply is
     /// lost.
     ///
-    /// An ephemeral node found this way is accepted only if the current session owns it. If the
-    /// create fails with an unknown outcome or its future is dropped, the client's background
+    /// If the node is ephemeral, the client reuses it only if it belongs to the current session. If
+    /// the create fails with an unknown outcome or its future is dropped, the client's background
     /// worker looks for the node and deletes it.
     #[doc(alias = "withProtection")]
     pub fn protected(self) -> Self {
@@ -166,31 +168,33 @@ impl<'a> Create<'a> {
     /// Like [`protected`](Self::protected), but uses the given UUID.
     ///
     /// Do not reuse the UUID for another create. If the session expires during the create, the
-    /// client may replace the UUID with a new one when it retries in the next session. The
-    /// replacement has the same UUID version.
+    /// client may retry in the next session with a newly generated UUID. The new UUID has the same
+    /// version number as the original.
     pub fn protected_with(mut self, id: Uuid) -> Self {
         self.protection = Some(id);
         self
     }
 
-    /// Makes the create safe to retry after an attempt with an unknown outcome.
+    /// Makes the create safe to retry when the outcome of an attempt is unknown.
     ///
-    /// If the retry fails with `NODE_EXISTS`, the client reads the node. The create succeeds if the
-    /// node has version 0, holds the same data and, if ephemeral, is owned by this session. Cannot
-    /// be used with sequential modes.
+    /// If the retry fails with `NODE_EXISTS`, the client reads the node. The create is considered
+    /// successful if the node has version 0 and contains the same data. An ephemeral node must also
+    /// belong to the current session.
+    ///
+    /// This option cannot be used with sequential modes.
     pub fn idempotent(mut self) -> Self {
         self.idempotent = true;
         self
     }
 
-    /// Sets the node's data if the node already exists, regardless of its version.
+    /// Overwrites the node's data if the node already exists, regardless of its version.
     ///
-    /// An existing node keeps its mode and ACL. Cannot be combined with a sequential mode or with
-    /// [`protected`](Self::protected), since these always create a new node.
+    /// An existing node keeps its mode and ACL. This option cannot be combined with a sequential
+    /// mode or with [`protected`](Self::protected), since both always create a new node.
     ///
     /// If a reply is lost, the client reads the node to find out whether the write was applied, and
-    /// retries if it was not. The outcome remains unknown only if other clients have modified the
-    /// node so that the client cannot tell.
+    /// retries if it was not. The outcome is reported as unknown only if concurrent changes by
+    /// other clients make this check inconclusive.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -230,10 +234,10 @@ impl<'a> Create<'a> {
         }
     }
 
-    /// Implements `or_set_data`.
+    /// Creates the node, or sets its data if it already exists.
     ///
-    /// Reads the node's version first, so that after a lost reply our own write can be
-    /// distinguished from writes by other clients.
+    /// This method reads the node's version first. If a reply is lost, the version is used to
+    /// distinguish our own write from writes by other clients.
     async fn create_or_set(&self) -> Result<Created, Error> {
         CreateOperation::new(self)?;
         let (client, path) = (self.client, &*self.path);
@@ -270,8 +274,9 @@ impl<'a> Create<'a> {
                         });
                     }
                     Err(error) if error.is_bad_version() => {
-                        // If the version has advanced by exactly one, another client made that
-                        // write. Ours was not applied, and would now fail its version check.
+                        // If the version has increased by exactly one, another client made that
+                        // write. Our write was not applied. It cannot be applied later either,
+                        // because its expected version is out of date.
                         let is_next = |current: Stat| {
                             (current.czxid, current.version)
                                 == (existing.czxid, existing.version.wrapping_add(1))
@@ -342,29 +347,32 @@ enum OptionConflict {
     OrSetDataWithUniqueName,
 }
 
-/// How many times a create recovers from a race with another client before it gives up, for example
-/// by recreating a deleted parent.
+/// The maximum number of times a create is retried after a race with another client, such as a
+/// concurrent deletion of the parent.
 const MAX_ROUNDS: u32 = 8;
 
 enum Step {
     Created(Created),
-    /// The cause of the failure has been resolved. Try again without using the retry budget.
+    /// The cause of the failure has been resolved, so the create should be tried again. This does
+    /// not count against the retry budget.
     Continue,
 }
 
-/// The state of one logical create across all of its attempts.
+/// The state of a create operation, shared by all of its attempts.
 struct CreateOperation<'b> {
     builder: &'b Create<'b>,
     options: CheckedOptions<'b>,
     /// The data as stored on the server, after any compression.
     data: Bytes,
-    /// The UUID in the protected node's name, if any. Replaced if a node from an expired session
-    /// already uses it.
+    /// The UUID in the node's name, if the create is protected.
+    ///
+    /// A new UUID is generated if a node from an expired session already uses this one.
     id: Option<Uuid>,
     /// Whether an earlier attempt may have created the node. If so, a protected create searches for
     /// the node before trying again.
     maybe_applied: bool,
-    /// Deletes the protected node if the operation is dropped while that node may exist.
+    /// A guard that deletes the protected node if the operation is dropped after the node may have
+    /// been created.
     cleanup: Option<CleanupGuard>,
     rounds: u32,
 }
@@ -422,13 +430,15 @@ impl<'b> CreateOperation<'b> {
         }
     }
 
-    /// Returns whether to check, when a retry fails with `NODE_EXISTS`, if our own earlier attempt
-    /// created the node.
+    /// Returns whether this create is idempotent.
+    ///
+    /// If a retry of an idempotent create fails with `NODE_EXISTS`, the client checks whether an
+    /// earlier attempt created the node.
     fn is_idempotent(&self) -> bool {
         self.builder.idempotent || self.builder.or_set_data
     }
 
-    /// Returns the view-relative path of the parent.
+    /// Returns the parent's path, without the chroot or namespace.
     fn parent(&self) -> &str {
         match self.builder.path.rsplit_once('/') {
             Some(("", _)) | None => "/",
@@ -442,14 +452,17 @@ impl<'b> CreateOperation<'b> {
         [parent, "/", &prefix, name].concat()
     }
 
-    /// Makes one attempt, first searching for a protected node if an earlier reply was lost.
+    /// Makes one attempt to create the node.
+    ///
+    /// If the create is protected and an earlier reply was lost, this first checks whether the node
+    /// already exists.
     async fn step(&mut self, budget: &mut RetryBudget) -> Result<Step, Error> {
         if let (true, Some(id)) = (self.maybe_applied, self.id) {
             if let Some(created) = self.find_protected(budget, id).await? {
                 return Ok(Step::Created(created));
             }
-            // Earlier attempts left no usable node, and the sync ensures that none of them is still
-            // in flight.
+            // No usable node was found. The sync in `find_protected` guarantees that no earlier
+            // attempt is still in flight.
             self.maybe_applied = false;
         }
         let was_maybe_applied = self.maybe_applied;
@@ -530,8 +543,8 @@ impl<'b> CreateOperation<'b> {
     ) -> Result<Option<Created>, Error> {
         let client = self.builder.client;
         let parent = ViewPath::new(client, OpCode::GET_CHILDREN2, self.parent().into())?;
-        // Sync first, so that a create sent through the previous server is visible if it was
-        // committed.
+        // The create may have been committed through the previous server. Sync first, so that the
+        // current server has the node.
         Call::read(client, OpCode::SYNC, Some(&parent))
             .send_once(budget, &parent.request())
             .await?;
@@ -610,19 +623,21 @@ impl<'b> CreateOperation<'b> {
         Err(node_exists)
     }
 
-    /// Cancels the cleanup, because no node was created or the node is being returned to the
-    /// caller.
+    /// Disarms the cleanup guard so that it does not delete the node.
+    ///
+    /// Called when the create has succeeded or has definitely not been applied.
     fn disarm_cleanup(&mut self) {
         if let Some(cleanup) = self.cleanup.take() {
             cleanup.disarm();
         }
     }
 
-    /// Returns the error to report to the caller. The cleanup guard deletes any protected node that
-    /// was created.
+    /// Consumes the operation and returns the error to report to the caller.
     ///
-    /// The outcome is unknown if any attempt may have created the node, even if the last request to
-    /// fail was only a read that searched for the node.
+    /// If a protected node was created, the cleanup guard deletes it.
+    ///
+    /// The error's outcome is unknown if any attempt may have created the node. This applies even
+    /// if `error` came from a read that was searching for the node.
     fn into_final_error(self, error: Error) -> Error {
         if self.maybe_applied {
             error.with_outcome(Outcome::Unknown)

@@ -1,7 +1,7 @@
 //! Create options (mode, TTL and ACL) and their validation, shared by `create` and `multi`.
 //!
-//! The opcode is derived from the mode here, which makes it impossible to build a TTL request with
-//! the flags of a non-TTL mode. Such a request can permanently halt an Apache server.
+//! This module derives the opcode from the create mode, so a TTL request can never have the flags
+//! of a non-TTL mode. Such a request can permanently halt an Apache ZooKeeper server.
 
 use std::time::Duration;
 
@@ -31,8 +31,9 @@ impl From<CreateMode> for CreateOptions {
 }
 
 impl Default for CreateOptions {
-    /// Returns Curator's defaults: a persistent node with an open ACL, unless the
-    /// [view](crate::Client::with_acl) sets one.
+    /// Returns the same defaults as Curator: a persistent node with an open ACL.
+    ///
+    /// If the [view](crate::Client::with_acl) has an ACL, that ACL is used instead.
     fn default() -> Self {
         Self::from(CreateMode::Persistent)
     }

@@ -1,6 +1,6 @@
 //! The `exists`, `getData` and `setData` operations.
 //!
-//! The variants that set a watch are in `watch`.
+//! See the `watch` module for the variants that set a watch.
 
 use std::borrow::Cow;
 
@@ -22,8 +22,9 @@ use crate::schema::SchemaAction;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeData {
-    /// The node's data, which shares memory with the received frame. Null data is returned as
-    /// empty.
+    /// The node's data, or an empty buffer if the data is null.
+    ///
+    /// The buffer shares its memory with the reply frame.
     pub data: Bytes,
     /// The node's metadata.
     pub stat: Stat,
@@ -38,7 +39,7 @@ impl NodeData {
         })
     }
 
-    /// Decompresses the data if the client's view uses gzip.
+    /// Decompresses the data if gzip compression is enabled on `client`.
     pub(super) fn decoded_for(mut self, client: &Client, path: &str) -> Result<Self, Error> {
         let data = client.view().decode_data(self.data);
         self.data = data.map_err(|reason| {
@@ -215,10 +216,11 @@ impl<'a> SetData<'a> {
         self
     }
 
-    /// Allows a retry after an attempt with an unknown outcome.
+    /// Allows the write to be retried when the outcome of an attempt is unknown.
     ///
-    /// If the retry fails with `BAD_VERSION`, the client reads the node. The write succeeds if the
-    /// node holds the same data and its version is one higher than the expected version.
+    /// If the retry fails with `BAD_VERSION`, the client reads the node. The write is considered
+    /// successful if the node contains the same data and its version is one higher than the
+    /// expected version.
     ///
     /// Use this only for data that no other client writes, because an identical write by another
     /// client would be mistaken for your own. Without a [`version`](Self::version), a retry can
@@ -238,7 +240,7 @@ impl<'a> SetData<'a> {
     /// # Cancellation
     ///
     /// If the future is dropped, the write may or may not be applied. If there are no other
-    /// writers, the node's version shows whether it was.
+    /// writers, you can check the node's version to find out.
     pub async fn send(self) -> Result<Stat, Error> {
         let path = ViewPath::new(self.client, OpCode::SET_DATA, Cow::Borrowed(&*self.path))?;
         let mut budget = self.client.retry_budget();

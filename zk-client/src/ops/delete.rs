@@ -21,11 +21,13 @@ use crate::reaper::queue::{Job, is_retryable};
 use crate::retry::{RetryBudget, RetryDecision, RetryWhen};
 use crate::schema::SchemaAction;
 
-/// How many times a recursive delete restarts because of newly created children before it fails
-/// with `NOT_EMPTY`.
+/// The maximum number of times a recursive delete restarts when new children appear. After that, it
+/// fails with `NOT_EMPTY`.
 const MAX_RECURSIVE_PASSES: u32 = 16;
-/// Limits on the number of nodes and the total path length in one transaction of a recursive
-/// delete. They keep the request well below the default `jute.maxbuffer`.
+/// The default number of nodes that a recursive delete removes per transaction.
+///
+/// Together with `MAX_BATCH_BYTES`, which limits the total path length, this keeps the request well
+/// below the default `jute.maxbuffer`.
 const DEFAULT_BATCH_NODES: usize = 256;
 const MAX_BATCH_BYTES: usize = 128 * 1024;
 
@@ -63,11 +65,11 @@ pub struct Delete<'a> {
 
 /// The czxid of the node to delete, once it is known.
 ///
-/// All attempts share it, including the background worker's, so that a retry does not delete a node
-/// that has since been recreated at the same path.
+/// The value is shared by all attempts, including those made by the background worker. This
+/// prevents a retry from deleting a new node that was created at the same path.
 pub(crate) type NodeIdentity = Arc<OnceLock<Zxid>>;
 
-/// An invalid delete, detected before the request is sent.
+/// The reason why a delete request failed client-side validation.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 enum InvalidDelete {
     #[error("the root node cannot be deleted")]
@@ -130,27 +132,26 @@ impl<'a> Delete<'a> {
         self
     }
 
-    /// Allows a retry after an attempt with an unknown outcome, and treats a missing node as
-    /// success.
+    /// Allows the delete to be retried when the outcome of an attempt is unknown.
     ///
-    /// The node is read before the first attempt, and retries delete only that node, as with
-    /// [`czxid`](Self::czxid).
+    /// A missing node is treated as success. The client records the node's [`czxid`](Self::czxid)
+    /// before the first attempt, so a retry does not delete a different node at the same path.
     pub fn idempotent(mut self) -> Self {
         self.idempotent = true;
         self.quietly = true;
         self
     }
 
-    /// Continues the delete in the background if it cannot be completed.
+    /// Keeps retrying the delete in the background if it is interrupted.
     ///
     /// If the connection is lost, the retries are exhausted or the future is dropped, the client's
     /// background worker takes over. The caller still receives the error. The worker retries until
     /// the node is gone, the server rejects the delete (`BAD_VERSION`, `NOT_EMPTY`, `NO_AUTH`) or
-    /// the client is closed. On a view [pinned to a session](Client::with_session), it also stops
-    /// when that session ends. Like an [idempotent](Self::idempotent) delete, it does not delete a
-    /// node that was recreated at the path after the first attempt.
+    /// the client is closed. If the view is [pinned to a session](Client::with_session), the worker
+    /// also stops when that session ends. As with an [idempotent](Self::idempotent) delete, a node
+    /// that is recreated after the first attempt is not deleted.
     ///
-    /// Combined with [`with_children`](Self::with_children), the worker deletes the whole subtree,
+    /// If [`with_children`](Self::with_children) is also set, the worker deletes the whole subtree,
     /// including nodes that other clients add in the meantime. [Schemas](Client::with_schemas) that
     /// forbid deletion still apply.
     ///
@@ -171,9 +172,9 @@ impl<'a> Delete<'a> {
 
     /// Deletes all descendants before the node itself.
     ///
-    /// This is not atomic: other clients see the subtree shrink, and an error leaves it partially
-    /// deleted. The [`version`](Self::version) check applies only to the top node. Memory use grows
-    /// with the number of descendants.
+    /// This is not atomic. Other clients can observe a partially deleted subtree, and an error can
+    /// leave it in that state. The [`version`](Self::version) check applies only to the root of the
+    /// subtree. Memory use grows with the number of descendants.
     #[doc(alias(
         "recursive",
         "deletingChildrenIfNeeded",
@@ -255,7 +256,7 @@ impl<'a> Delete<'a> {
         }
     }
 
-    /// Builds the job with which the background worker can finish this delete.
+    /// Builds the background job that finishes this delete if it is interrupted.
     fn job(&self, path: &ViewPath<'_>) -> Job {
         let view = self.client.view();
         let identity = self.checks_identity().then(|| Arc::clone(&self.identity));
@@ -289,8 +290,9 @@ impl<'a> Delete<'a> {
         self.identity.get().is_some() || (is_retried && !self.unique_name)
     }
 
-    /// Configures this delete for use by the background worker. `identity` is `None` if the node's
-    /// name is unique, so that its czxid does not need to be checked.
+    /// Configures this delete for use by the background worker.
+    ///
+    /// Pass `None` as `identity` to skip the czxid check for a node with a unique name.
     pub(crate) fn for_job(mut self, identity: Option<&NodeIdentity>) -> Self {
         self.unique_name = identity.is_none();
         self.with_identity(identity.cloned().unwrap_or_default())
@@ -373,7 +375,7 @@ impl<'a> Delete<'a> {
                 let path = ViewPath::new(self.client, OpCode::DELETE, path.as_str().into())?;
                 path.check_schema(self.client, OpCode::DELETE, SchemaAction::Delete)?;
             }
-            // Batches reverse the listing order, so children are deleted before their parents.
+            // `batches` reverses the list, so children are deleted before their parents.
             for batch in batches(subtree, self.batch) {
                 delete_batch(self.client, &batch, budget, maybe_applied).await?;
             }
@@ -501,7 +503,7 @@ async fn delete_batch(
                 return Ok(());
             }
         }
-        // The batch exceeds a lowered request size limit, so delete the nodes one by one.
+        // The batch exceeds the configured request size limit, so delete the nodes one by one.
         Err(error) if matches!(error.kind(), ErrorKind::RequestTooLarge { .. }) => {}
         // Batching is an implementation detail, so report the error as a failed delete.
         Err(error) => {
@@ -511,8 +513,8 @@ async fn delete_batch(
     }
     for path in &paths {
         match delete(client, path, ANY_VERSION, RetryWhen::IfNotDone, budget).await {
-            // Another client deleted the node or added a child. The next pass picks up what is
-            // left.
+            // Another client deleted the node or added a child. The next pass deletes any remaining
+            // nodes.
             Err(error)
                 if matches!(
                     error.code(),

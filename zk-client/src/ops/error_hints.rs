@@ -1,7 +1,7 @@
-//! Adds troubleshooting hints to server errors, such as a missing chroot or the identities that the
-//! client authenticated with.
+//! Troubleshooting hints for server errors.
 //!
-//! Hints are only looked up after an operation has failed.
+//! For example, a hint can point out that the chroot does not exist, or list the identities that
+//! the client authenticated with. Hints are only computed after an operation has failed.
 
 use zk_proto::ErrorCode;
 
@@ -9,12 +9,12 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::retry::RetryMode;
 
-/// Awaits a reply. On failure, adds hints to the error and returns it from the enclosing function.
+/// Awaits a reply. On failure, adds hints to the error and returns early, like the `?` operator.
 macro_rules! await_reply {
     ($client:expr, $sent:expr) => {
         'reply: {
-            // Drop the request future before awaiting the hints, so that the enclosing future does
-            // not need space for both.
+            // Drop the request future before awaiting `add_error_hints`. This keeps the enclosing
+            // future small, since it never stores both futures at once.
             let error = match $sent.await {
                 Ok(reply) => break 'reply reply,
                 Err(error) => error,

@@ -4,7 +4,8 @@ use bytes::{Bytes, BytesMut};
 
 /// A string or byte sequence that can be stored as a node's data.
 ///
-/// Borrowed values are copied, except for [`Bytes`], which is reference counted.
+/// Borrowed data is copied. The exception is a borrowed [`Bytes`], which is cloned by incrementing
+/// its reference count.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

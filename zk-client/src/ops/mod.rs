@@ -74,8 +74,10 @@ macro_rules! into_future {
 }
 use into_future;
 
-/// Joins `parent` and `name` into a path without validating them. Each argument must already be
-/// validated or come from the server.
+/// Joins `parent` and `name` into a path.
+///
+/// The arguments are not validated. The caller must have validated them already or received them
+/// from the server.
 pub(crate) fn join(parent: &str, name: &str) -> String {
     if parent == "/" {
         format!("/{name}")
@@ -87,9 +89,9 @@ pub(crate) fn join(parent: &str, name: &str) -> String {
 impl Client {
     /// Creates a node.
     ///
-    /// By default, the node is persistent and open to everyone, and missing parents are not
-    /// created. See [`default_data`](Self::default_data) for the payload that Curator writes when
-    /// none is given.
+    /// By default, the node is persistent, its ACL allows anyone to access it, and missing parents
+    /// are not created. To store the same payload that Curator uses by default, pass
+    /// [`default_data`](Self::default_data) as `data`.
     pub fn create<'a>(&'a self, path: impl IntoPath<'a>, data: impl IntoData) -> Create<'a> {
         Create::new(self, path.into_path(), data.into_data())
     }
@@ -125,8 +127,8 @@ impl Client {
         SetData::new(self, path.into_path(), data.into_data())
     }
 
-    /// Lists the names of a node's children, in no particular order, along with the node's
-    /// metadata.
+    /// Returns the names of a node's children and the node's metadata. The names are in no
+    /// particular order.
     #[doc(alias = "getChildren")]
     #[doc(alias = "ChildrenWatch")]
     pub fn get_children<'a>(&'a self, path: impl IntoPath<'a>) -> GetChildren<'a> {

@@ -1,9 +1,10 @@
 //! The `multi` operation: an atomic transaction of several writes and checks.
 //!
-//! Each method adds its operation immediately and returns a builder for that operation's options,
-//! so the caller does not need a final call to add it. `commit` detects invalid operations, such as
-//! a bad path or a TTL without a TTL mode, before anything is sent. The result types are in
-//! `multi_results`.
+//! Each method immediately adds an operation to the transaction and returns a builder for its
+//! options. The builder does not need to be finalized. `commit` validates all operations before
+//! sending anything, and rejects mistakes such as an invalid path or a TTL without a TTL mode.
+//!
+//! See the `multi_results` module for the result types.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ use crate::error::Error;
 use crate::retry::RetryWhen;
 use crate::schema::SchemaAction;
 
-/// The version that disables an operation's version check.
+/// A wildcard version that matches any node version.
 pub(crate) const ANY_VERSION: i32 = -1;
 
 /// Builder for an atomic transaction, created by [`Client::multi`].
@@ -155,7 +156,7 @@ macro_rules! op_builder {
 macro_rules! versioned {
     ($($name:ident)*) => {$(
         impl $name<'_> {
-            /// Fails the multi unless the node has this version. -1 matches any version.
+            /// Makes the transaction fail unless the node has this version. -1 matches any version.
             pub fn version(self, version: i32) -> Self {
                 self.op.version = version;
                 self
@@ -264,10 +265,11 @@ impl<'c> Multi<'c> {
         MultiSetData { op, handle }
     }
 
-    /// Adds a check that the node exists and has the given [version](MultiCheck::version), if any.
+    /// Adds an operation that checks that a node exists and, optionally, that it has a specific
+    /// [version](MultiCheck::version).
     ///
-    /// Use this for fencing: check the lock's node in the same transaction as the writes that the
-    /// lock protects.
+    /// This is useful for fencing. Check the lock node in the same transaction as the writes that
+    /// the lock protects.
     pub fn check<'p>(&mut self, path: impl IntoPath<'p>) -> MultiCheck<'_> {
         let (op, handle) = self.add(OpKind::Check, path, Bytes::new());
         MultiCheck { op, handle }
@@ -353,7 +355,7 @@ fn codes(response: &MultiResponse<'_>) -> Vec<ErrorCode> {
     codes.collect()
 }
 
-/// Converts the reply to a successful multi into per-operation results.
+/// Decodes the result of each operation from a successful multi response.
 fn decode_results(
     client: &Client,
     ops: &[PendingOp],

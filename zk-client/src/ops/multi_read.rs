@@ -1,7 +1,7 @@
 //! The `multiRead` operation: several independent reads in one request.
 //!
-//! It uses the same handles as `multi`, but it is not atomic: a write can be applied between two
-//! reads of the same batch.
+//! Results are looked up by [`Handle`], as with `multi`. Unlike a `multi`, the batch is not atomic.
+//! The server may apply a write between two of its reads.
 
 use zk_proto::OpCode;
 use zk_proto::session::{MultiOp, MultiRequest, MultiResponse, MultiResult, PathWatchRequest};
@@ -37,7 +37,7 @@ pub struct MultiRead<'c> {
     client: &'c Client,
     id: u64,
     ops: Vec<MultiOp<'static>>,
-    /// The view-relative path of each read, for error messages.
+    /// The path of each read, without the chroot or namespace. Used in error messages.
     paths: Vec<String>,
     path_error: Option<Error>,
 }
@@ -71,12 +71,12 @@ impl<'c> MultiRead<'c> {
         handle
     }
 
-    /// Adds a read of a node's data and metadata.
+    /// Adds an operation that reads a node's data and metadata.
     pub fn get_data<'p>(&mut self, path: impl IntoPath<'p>) -> Handle<NodeData> {
         self.push(path, MultiOp::GetData)
     }
 
-    /// Adds a read of a node's child names, without metadata.
+    /// Adds an operation that lists a node's children. The result does not include metadata.
     pub fn get_children<'p>(&mut self, path: impl IntoPath<'p>) -> Handle<Vec<String>> {
         self.push(path, MultiOp::GetChildren)
     }
@@ -93,12 +93,12 @@ impl<'c> MultiRead<'c> {
 
     /// Sends the batch.
     ///
-    /// A failed read does not affect the others. Its error is reported in the results.
+    /// If one read fails, its error is reported in the results and the other reads are unaffected.
     ///
     /// # Errors
     ///
-    /// Returns `UNIMPLEMENTED` on servers older than 3.6. Also fails on a connection error, or
-    /// without sending anything if any path is invalid.
+    /// Returns `UNIMPLEMENTED` on servers older than 3.6. Also fails on an invalid path or a
+    /// connection error. If any path is invalid, nothing is sent.
     ///
     /// # Cancellation
     ///
@@ -146,7 +146,7 @@ impl<'c> MultiRead<'c> {
                     ))
                 }
                 _ => Err(protocol_error(
-                    "a result in the reply does not match the type of its read",
+                    "a result in the reply does not match the type of its operation",
                 )),
             });
         let mut results = results.collect::<Result<Vec<_>, _>>()?;
@@ -177,12 +177,12 @@ pub struct MultiReadResults {
 }
 
 impl MultiReadResults {
-    /// Returns the result of one read.
+    /// Returns the result of the read that `handle` refers to.
     ///
     /// # Errors
     ///
-    /// Returns the server's error for this read, such as `NO_NODE` or `NO_AUTH`, along with its
-    /// path.
+    /// If this read failed, returns the server's error, such as `NO_NODE` or `NO_AUTH`. The error
+    /// includes the path.
     ///
     /// # Panics
     ///
@@ -194,8 +194,7 @@ impl MultiReadResults {
         );
         match &self.results[handle.index()] {
             ReadResult::Failed(error) => Err(error.clone()),
-            _ => Ok(T::of(self, handle.index())
-                .expect("`commit` verified that each result matches the type of its read")),
+            _ => Ok(T::of(self, handle.index()).expect("result types are validated in `commit`")),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Handles, results and errors of a multi.
+//! Handle, result and error types for multi transactions.
 //!
-//! A [`Handle`] carries the type of its result, so callers do not have to track indices or match on
-//! result kinds.
+//! A [`Handle`] is generic over the result type of its operation, so callers do not have to track
+//! indices or match on result kinds.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -11,7 +11,8 @@ use zk_proto::{ErrorCode, Stat, ZPathBuf, Zxid};
 
 use crate::error::Error;
 
-/// Source of process-wide unique ids, which tie each handle to its multi.
+/// A global counter that gives each multi a unique id. Handles store the id of the multi that
+/// created them.
 static NEXT_MULTI_ID: AtomicU64 = AtomicU64::new(0);
 
 /// A typed reference to the result of one operation in a multi or a batch of reads.
@@ -173,7 +174,7 @@ pub struct MultiError {
     pub(super) codes: Vec<ErrorCode>,
 }
 
-/// As with [`Error`], `{:?}` prints the message and `{:#?}` prints the fields.
+/// Like [`Error`], this type prints its message with `{:?}` and its fields with `{:#?}`.
 impl fmt::Debug for MultiError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if f.alternate() {
@@ -189,7 +190,7 @@ impl fmt::Debug for MultiError {
 }
 
 impl MultiError {
-    /// Returns the error of the failed operation, or of the request as a whole.
+    /// Returns the underlying error, which applies either to one operation or to the whole request.
     pub fn error(&self) -> &Error {
         &self.error
     }
@@ -211,8 +212,9 @@ impl MultiError {
 
     /// Returns the server's result code for each operation.
     ///
-    /// Operations before the failed one have `OK`, and those after it have `RUNTIME_INCONSISTENCY`.
-    /// The slice is empty if the server did not return per-operation results.
+    /// The code is `OK` for operations that precede the failed operation, and
+    /// `RUNTIME_INCONSISTENCY` for those that follow it. The slice is empty if the server did not
+    /// return per-operation results.
     pub fn codes(&self) -> &[ErrorCode] {
         &self.codes
     }

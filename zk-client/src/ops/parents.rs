@@ -1,8 +1,10 @@
 //! Bottom-up creation of a node and its missing ancestors.
 //!
-//! Starting with the deepest node takes a single request if the path already exists, and needs no
-//! permissions near the root (CURATOR-715). The server can remove a container ancestor before its
-//! child is created. In that case the ancestor is recreated, up to a fixed number of times.
+//! The client tries to create the deepest node first. This takes only one request if the path
+//! already exists, and does not require permissions on nodes near the root (CURATOR-715).
+//!
+//! The server may remove a container ancestor before its child is created. In that case, the client
+//! recreates the ancestor a limited number of times.
 
 use bytes::Bytes;
 use zk_proto::{Acl, CreateMode, ErrorCode, OpCode};
@@ -17,10 +19,10 @@ use crate::retry::{RetryBudget, RetryWhen};
 /// `NO_NODE` per missing ancestor is expected and does not count.
 const MAX_EXTRA_NO_NODE_RETRIES: usize = 8;
 
-/// Creates the view-relative `path` and its missing ancestors, excluding the chroot.
+/// Creates the node at `path` and any missing ancestors.
 ///
-/// Existing nodes are left unchanged. Returns `false` if `path` is the chroot itself, in which case
-/// there is nothing to create.
+/// `path` is relative to the client's chroot and namespace. Existing nodes are left unchanged, and
+/// the chroot is never created. Returns `false` if `path` refers to the chroot itself.
 pub(crate) async fn make_path(
     client: &Client,
     path: &str,
@@ -32,7 +34,7 @@ pub(crate) async fn make_path(
     if let Some(acl) = acl {
         options.set_acl(acl.to_vec());
     }
-    // Remove the namespace from the client, so that the namespace's nodes are created like any
+    // Switch to a view without a namespace, so that missing namespace nodes are created like any
     // other ancestor.
     let server_path = client.view().server_path(path.into(), false).into_owned();
     let client = &client.base_view();

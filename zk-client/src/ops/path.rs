@@ -1,14 +1,17 @@
 //! Conversion of strings and validated paths into operation arguments.
 //!
-//! Strings are validated when the operation is sent. This lets the error name the operation and the
-//! path, and lets a sequential create accept paths that are otherwise invalid (`/queue/` becomes
-//! `/queue/0000000000`).
+//! Strings are not validated until the operation is sent, so that errors can include both the
+//! operation and the path. This also allows a sequential create to accept a path that would
+//! otherwise be invalid. For example, `/queue/` becomes `/queue/0000000000`.
 
 use std::borrow::Cow;
 
 use zk_proto::{ZPath, ZPathBuf};
 
-/// A path argument: either an already validated path or a string that is validated on send.
+/// A value that can be passed as the path of an operation.
+///
+/// This trait is implemented for validated paths and for strings. Strings are validated when the
+/// operation is sent.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -25,7 +28,7 @@ use zk_proto::{ZPath, ZPathBuf};
 /// # Ok(()) }
 /// ```
 pub trait IntoPath<'a> {
-    /// Returns the path as a string, relative to the view's root.
+    /// Converts the path into a string, without adding the chroot or namespace.
     fn into_path(self) -> Cow<'a, str>;
 }
 

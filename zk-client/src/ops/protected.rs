@@ -1,7 +1,8 @@
-//! Names of protected nodes, which let a client find its node after the create reply is lost.
+//! Helpers for the names of protected nodes.
 //!
-//! The format is the same as Curator's: `_c_`, a lowercase hyphenated UUID, `-`, and then the name
-//! given by the caller. Each UUID identifies one logical create. See
+//! A protected node has a UUID in its name, so the client can find the node if the reply to the
+//! create is lost. The format is the same as Curator's: `_c_<uuid>-<name>`, where the UUID is
+//! lowercase and hyphenated. Each UUID identifies one create operation, including its retries. See
 //! [`Create::protected`](crate::Create::protected).
 
 use std::cell::RefCell;
@@ -37,7 +38,7 @@ pub fn seed_ids_for_simulation(seed: u64) {
     });
 }
 
-/// Returns `_c_<uuid>-`, the name prefix of every node created with the protection UUID `id`.
+/// Returns the protection prefix `_c_<uuid>-` for the given UUID.
 pub fn prefix(id: Uuid) -> String {
     let mut text = [0; PREFIX_LEN];
     [
@@ -48,9 +49,10 @@ pub fn prefix(id: Uuid) -> String {
     .concat()
 }
 
-/// Returns a replacement for `id`, for use when a stale node still has the old UUID.
+/// Generates a new UUID to replace `id`. Used when a stale node still has the old UUID.
 ///
-/// The UUID version is preserved because the caller may use it to recognize its nodes.
+/// The new UUID has the same version number, because callers may rely on the version to recognize
+/// their nodes.
 pub(crate) fn regenerate_id(id: Uuid) -> Uuid {
     const VERSION_BYTE: usize = 6;
     let mut bytes = random_id().into_bytes();
@@ -80,7 +82,7 @@ pub fn id(name: &str) -> Option<Uuid> {
     Uuid::try_parse(text).ok()
 }
 
-/// Returns `name` without its protection prefix, or unchanged if it has none.
+/// Strips the protection prefix from `name`, if there is one.
 ///
 /// Corresponds to Curator's `ProtectedUtils.normalize`.
 pub fn normalize(name: &str) -> &str {

@@ -1,8 +1,10 @@
-//! Reads that set a one-shot watch, and persistent watches.
+//! Operations that set one-shot and persistent watches.
 //!
-//! The request and its watch registration go to the session task together, and the reply determines
-//! whether the watch is set. If the node is missing, only `exists` sets a watch. The types that
-//! deliver events are in [`watch`](crate::watch).
+//! A request is submitted to the session task together with its watch registration. Whether the
+//! watch is set depends on the reply. Of the read operations, only `exists` sets a watch on a
+//! missing node.
+//!
+//! See the [`watch`](crate::watch) module for the types that deliver events.
 
 use std::borrow::Cow;
 

@@ -12,7 +12,9 @@ use crate::ops::ANY_VERSION;
 use crate::ops::delete::NodeIdentity;
 use crate::view::View;
 
-/// A background delete. Paths are full server paths, except in `DeleteRecursive`.
+/// A delete operation for the background worker to run.
+///
+/// All variants except `DeleteRecursive` store full server paths.
 #[derive(Clone, Debug)]
 pub(crate) enum Job {
     /// Deletes a single node.
@@ -22,20 +24,22 @@ pub(crate) enum Job {
         version: i32,
         /// If set, the node may only be deleted in this session.
         pinned_session: Option<SessionId>,
-        /// The czxid of the node to delete, or `None` if the name is unique and needs no check.
+        /// The expected czxid of the node, or `None` to skip the check for a uniquely named node.
         identity: Option<NodeIdentity>,
     },
     /// Deletes a node and all of its descendants.
     DeleteRecursive {
-        /// The view that issued the delete. Its schemas and pinned session still apply.
+        /// The client view on which the delete was called. Its schemas and pinned session also
+        /// apply to the background delete.
         view: Box<View>,
         /// The path, relative to `view`.
         path: String,
-        /// The expected version of the top node, or -1 for any.
+        /// The expected version of the subtree's root, or -1 to match any version.
         version: i32,
         /// The maximum number of nodes deleted per transaction.
         batch: usize,
-        /// The czxid of the top node, or `None` if the name is unique and needs no check.
+        /// The expected czxid of the subtree's root, or `None` to skip the check for a uniquely
+        /// named node.
         identity: Option<NodeIdentity>,
     },
     /// Finds and deletes any node left behind by a protected create.
@@ -47,8 +51,9 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    /// Creates a job that deletes a uniquely named node, regardless of its version and of the
-    /// current session.
+    /// Creates a job that deletes a uniquely named node.
+    ///
+    /// The job does not check the node's version and is not tied to a session.
     pub(crate) fn delete_unique(path: String) -> Self {
         Self::Delete {
             path,
@@ -63,7 +68,7 @@ impl Job {
     }
 }
 
-/// An unfinished job. Logs the job if it is dropped, which happens when the client shuts down.
+/// A wrapper that logs its job if dropped before completion, as happens when the client shuts down.
 #[derive(Debug)]
 pub(crate) struct PendingJob(pub(super) Option<Job>);
 
@@ -92,13 +97,16 @@ pub(crate) struct Reaper {
 }
 
 impl Reaper {
-    /// Creates the queue and returns it with the receiver for the [worker](super::worker::run).
+    /// Creates the job queue and returns its sender and receiver.
+    ///
+    /// Pass the receiver to the [worker](super::worker::run).
     pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<PendingJob>) {
         let (queue, jobs) = mpsc::unbounded_channel();
         (Self { queue }, jobs)
     }
 
-    /// Enqueues a job without blocking. If the client has shut down, the job is only logged.
+    /// Enqueues a job without blocking. If the client has shut down, the job is logged and
+    /// discarded.
     pub(crate) fn push(&self, job: Job) {
         drop(self.queue.send(PendingJob(Some(job))));
     }
@@ -135,8 +143,8 @@ impl Drop for CleanupGuard {
 
 /// Returns whether a background delete should be retried after `error`.
 ///
-/// This includes `NOT_READ_ONLY`, because either the client will move to a read-write server or the
-/// server will rejoin the quorum.
+/// `NOT_READ_ONLY` is retryable because the condition is temporary. Either the client will move to
+/// a read-write server, or the current server will rejoin the quorum.
 pub(crate) fn is_retryable(error: &Error) -> bool {
     error.is_transient() || error.code() == Some(ErrorCode::NOT_READ_ONLY)
 }

@@ -1,4 +1,4 @@
-//! The per-client worker that runs background deletes, and the public methods that enqueue them.
+//! The worker task that runs background deletes, and the `Client` methods that enqueue jobs for it.
 
 use std::time::Duration;
 
@@ -30,13 +30,15 @@ impl Client {
     ///
     /// This method never blocks, never fails and needs no runtime, so it can be called from `Drop`.
     /// The client's worker retries across reconnects until the node is gone, the server returns a
-    /// permanent error, or the client is closed. The worker's queue is unbounded, so only pass
-    /// nodes that you created.
+    /// permanent error, or the client is closed. The worker's queue is unbounded, so use this
+    /// method only for nodes that you created.
     ///
-    /// The worker deletes the node that it finds on its first attempt, but not one that is later
-    /// recreated at the same path. For an ephemeral node whose path other clients reuse, call this
-    /// on a view [pinned to the node's session](Self::with_session), so that the worker stops when
-    /// that session ends.
+    /// The worker deletes the node that exists at the time of its first attempt. If the node is
+    /// recreated after that, the new node is not deleted.
+    ///
+    /// If the node is ephemeral and other clients reuse its path, call this method on a view that
+    /// is [pinned to the node's session](Self::with_session). The worker then stops when that
+    /// session ends.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -95,7 +97,7 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: W
     }
 }
 
-/// Retries a job until it succeeds, fails permanently or the client shuts down.
+/// Retries a job until the job succeeds, the job fails permanently, or the client shuts down.
 async fn run_job(pending: PendingJob, client: WeakClient) {
     let backoff = BoundedExponentialBackoff::new(BASE_BACKOFF, MAX_BACKOFF, u32::MAX);
     let mut failures = 0u32;
@@ -104,8 +106,8 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
             Some(client) => client.state_changes(),
             None => return,
         };
-        // Do not hold a strong reference while waiting. It would keep the client from shutting down
-        // if its last handle is dropped while disconnected.
+        // Do not hold a strong reference while waiting for a connection. Otherwise, a disconnected
+        // client would not shut down when its last handle is dropped.
         if states
             .wait_for(|state| state.is_connected())
             .await
@@ -119,8 +121,8 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
         let bare = strong.bare_view();
         let attempt = attempt(&bare, job);
         let result = match job {
-            // A large subtree can take arbitrarily long, and might never finish if a timeout kept
-            // restarting the attempt.
+            // Do not use a timeout here. Deleting a large subtree can take arbitrarily long, so
+            // every attempt could time out.
             Job::DeleteRecursive { .. } => tokio::select! {
                 biased;
                 result = attempt => Some(result),
@@ -188,8 +190,8 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             ignore_pinned_expiry(deleted, view.pinned_session().is_some())
         }
         Job::DeleteProtected { parent, id } => {
-            // Sync first, so that a create sent through the previous server is visible if it was
-            // committed.
+            // The create may have been committed through the previous server. Sync first, so that
+            // the current server has the node.
             client.sync(parent).await?;
             let children = match client.get_children(parent).send().await {
                 Ok(children) => children.names,
@@ -205,7 +207,7 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
     }
 }
 
-/// Turns a `SessionExpired` error into success if the job was restricted to the expired session.
+/// Treats a `SessionExpired` error as success if the job was pinned to a session.
 fn ignore_pinned_expiry(deleted: Result<(), Error>, is_pinned: bool) -> Result<(), Error> {
     match deleted {
         Err(error) if is_pinned && matches!(error.kind(), ErrorKind::SessionExpired) => Ok(()),

@@ -1,9 +1,9 @@
-//! Retry policies, which decide whether to retry and how long to wait first.
+//! Retry policies, which decide whether to retry and how long to wait before each retry.
 //!
 //! A policy is a pure function of the retry count and the elapsed time. Even jitter is
 //! deterministic, because it is derived from a seed stored in the policy. Policies never sleep and
-//! are independent of the operation being retried. All arithmetic saturates, so a policy cannot
-//! overflow however long it runs.
+//! are independent of the operation being retried. They use saturating arithmetic, so delays never
+//! overflow.
 
 use std::fmt;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ pub struct RetryNTimes {
 impl RetryNTimes {
     /// Creates a policy that retries up to `retries` times, waiting `sleep` before each retry.
     ///
-    /// If `retries` is 0, the first error is final.
+    /// If `retries` is 0, the policy never retries.
     pub const fn new(retries: u32, sleep: Duration) -> Self {
         Self { retries, sleep }
     }
@@ -97,8 +97,8 @@ impl RetryForever {
 
     /// Creates a policy that waits `sleep` before each retry.
     ///
-    /// Delays shorter than [`MIN_SLEEP`](Self::MIN_SLEEP) are raised to it, whereas Curator rejects
-    /// a delay of 0.
+    /// If `sleep` is shorter than [`MIN_SLEEP`](Self::MIN_SLEEP), `MIN_SLEEP` is used instead. This
+    /// differs from Curator, which rejects a delay of 0.
     pub const fn new(sleep: Duration) -> Self {
         if sleep.as_nanos() < Self::MIN_SLEEP.as_nanos() {
             Self {
@@ -118,7 +118,7 @@ impl RetryPolicy for RetryForever {
 
 /// A policy that retries until a time limit is reached (Curator's `RetryUntilElapsed`).
 ///
-/// Unlike Curator, it does not sleep once more before giving up.
+/// Unlike the Curator version, this policy gives up without a final sleep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryUntilElapsed {
     total: Duration,
@@ -140,12 +140,12 @@ impl RetryPolicy for RetryUntilElapsed {
 
 /// Exponential backoff with full jitter (Curator's `ExponentialBackoffRetry`).
 ///
-/// The delay before retry `n` is `base * max(1, random in 0..2^(n+1))`, for up to `max_retries`
-/// retries.
+/// The policy retries up to `max_retries` times. The delay before retry `n` is `base * max(1, r)`,
+/// where `r` is a random integer in `0..2^(n+1)`.
 ///
-/// The jitter is derived from the attempt number and a seed chosen at construction. Separately
-/// constructed policies therefore spread out their retries, while a given policy always returns the
-/// same delay for the same attempt.
+/// The jitter is derived from the attempt number and a seed chosen at construction. A given policy
+/// always returns the same delay for the same attempt. Separately constructed policies have
+/// different seeds, so they do not retry in lockstep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(alias = "ExponentialBackoffRetry")]
 pub struct ExponentialBackoff {
@@ -158,11 +158,13 @@ pub struct ExponentialBackoff {
 impl ExponentialBackoff {
     /// The upper limit on a single delay: 2^31 - 1 ms (24.8 days), as in Curator.
     pub const DEFAULT_CAP: Duration = Duration::from_millis(i32::MAX as u64);
-    /// The exponent at which the range of random delays stops growing. Curator stops retrying at
-    /// this point, but this policy continues with the widest range.
+    /// The largest exponent used to compute a delay.
+    ///
+    /// Curator stops retrying when it reaches this exponent. This policy keeps retrying, but the
+    /// delays stop growing.
     const MAX_EXPONENT: u32 = 30;
 
-    /// Creates a policy whose delay grows from `base`, for up to `max_retries` retries.
+    /// Creates a policy that starts with a delay of `base` and retries up to `max_retries` times.
     pub fn new(base: Duration, max_retries: u32) -> Self {
         Self {
             base,
@@ -208,8 +210,9 @@ pub struct BoundedExponentialBackoff {
 }
 
 impl BoundedExponentialBackoff {
-    /// Creates a policy whose delay grows from `base` to at most `cap`, for up to `max_retries`
-    /// retries.
+    /// Creates a policy that starts with a delay of `base` and retries up to `max_retries` times.
+    ///
+    /// The delay never exceeds `cap`.
     pub fn new(base: Duration, cap: Duration, max_retries: u32) -> Self {
         Self {
             inner: ExponentialBackoff {
@@ -343,7 +346,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn exponential_backoff_stays_in_curator_range(seed: u64, base in 0u64..10_000, attempt in 0u32..100, max in 0u32..100) {
+        fn exponential_backoff_delays_match_curator_bounds(seed: u64, base in 0u64..10_000, attempt in 0u32..100, max in 0u32..100) {
             let policy = ExponentialBackoff::new(Duration::from_millis(base), max).seed(seed);
             let delay = policy.delay(attempt, Duration::ZERO);
             prop_assert_eq!(delay.is_some(), attempt < max);
@@ -357,7 +360,7 @@ mod tests {
         }
 
         #[test]
-        fn no_policy_overflows(seed: u64, attempt: u32, secs: u64) {
+        fn exponential_backoff_never_overflows(seed: u64, attempt: u32, secs: u64) {
             let base = Duration::from_secs(secs);
             let cap = Duration::from_secs(3);
             let bounded = BoundedExponentialBackoff::new(base, cap, u32::MAX).seed(seed);

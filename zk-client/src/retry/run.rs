@@ -1,7 +1,7 @@
-//! The retry loop, which consults the policy, sleeps and enforces the deadline.
+//! The retry loop, which applies the policy, sleeps between attempts and enforces the deadline.
 //!
-//! The loop only looks at whether an [`Error`] is transient and what its outcome is. Each operation
-//! declares whether it is idempotent by passing a [`RetryWhen`].
+//! The loop considers only two properties of an [`Error`]: whether it is transient, and its
+//! outcome. Each operation declares whether it is idempotent by passing a [`RetryWhen`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::liveness::Liveness;
 /// The condition under which an operation may be retried after a transient error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryWhen {
-    /// Retry only if the failed attempt is known not to have been applied.
+    /// Retry only if the failed attempt was definitely not applied.
     IfNotDone,
     /// Retry even if the outcome is unknown. Suitable for reads and idempotent writes.
     Always,
@@ -27,8 +27,8 @@ pub enum RetryWhen {
 impl RetryWhen {
     /// Returns whether `error` may be retried. The policy can still decide to give up.
     ///
-    /// This implements the rules in the [module documentation](super), except for those that
-    /// require reading the node to see whether the write was applied.
+    /// This implements the rules in the [module documentation](super). It does not cover the cases
+    /// in which the client must read the node to find out whether a write was applied.
     pub fn allows(self, error: &Error) -> bool {
         error.is_transient() && (self == Self::Always || error.outcome() == Outcome::NotDone)
     }
@@ -73,14 +73,14 @@ impl Retry {
         self
     }
 
-    /// Runs `attempt` until it succeeds or fails permanently, the policy gives up, or the deadline
-    /// passes.
+    /// Calls `attempt` repeatedly until it succeeds.
     ///
-    /// An attempt is retried only if it is known not to have been applied. Use
+    /// Retrying stops if the error is permanent, the policy gives up, or the deadline passes. A
+    /// failed attempt is retried only if it was definitely not applied. Use
     /// [`run_idempotent`](Self::run_idempotent) for work that is safe to repeat.
     ///
-    /// Operations inside `attempt` should use a client that has no retry policy set. Otherwise,
-    /// each attempt makes its own retries.
+    /// Operations inside `attempt` should use a client that has no retry policy set. Otherwise, the
+    /// client's own retries are nested inside this loop.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -164,7 +164,7 @@ impl<P: RetryPolicy + 'static> From<P> for Retry {
     }
 }
 
-/// Aborts a timer task on the client's runtime when dropped.
+/// A handle to a backoff timer task. Dropping the handle aborts the task.
 struct AbortOnDrop(JoinHandle<()>);
 
 impl Drop for AbortOnDrop {
@@ -197,10 +197,10 @@ pub(crate) enum RetryMode {
 }
 
 impl RetryMode {
-    /// Parameters of the standard policy, whose delays add up to about five seconds.
+    /// The initial delay of the standard retry policy.
     ///
-    /// Time spent waiting for a connection does not count, so the retries only run out if the
-    /// connection keeps dropping.
+    /// The policy's delays add up to about five seconds. This excludes time spent waiting for a
+    /// connection, so retries are only exhausted if the connection keeps dropping.
     const STANDARD_BASE: Duration = Duration::from_millis(10);
     const STANDARD_CAP: Duration = Duration::from_secs(1);
     const STANDARD_MAX_RETRIES: u32 = 10;
@@ -214,8 +214,9 @@ impl RetryMode {
         .delay(attempt, Duration::ZERO)
     }
 
-    /// Returns the start time of a call that begins now, or `None` if this mode does not track
-    /// elapsed time. Only custom policies do.
+    /// Returns the current time if this mode tracks elapsed time, or `None` otherwise.
+    ///
+    /// Only custom policies track elapsed time.
     pub(crate) fn start_time(&self) -> Option<Instant> {
         matches!(self, Self::Policy(_)).then(Instant::now)
     }
@@ -231,12 +232,12 @@ impl RetryMode {
 
     /// Returns whether the standard policy retries `error`.
     ///
-    /// Two kinds of transient error are not retried:
+    /// The standard policy does not retry two kinds of transient error:
     ///
-    /// * A non-idempotent write failed with connection or session loss. Even if its outcome is
-    ///   `NotDone`, it was queued after another write that was lost, so a retry could apply it
-    ///   without the earlier write (fs C18).
-    /// * The error is `Unreachable`, so the request has already waited for the full connection
+    /// * Connection or session loss during a non-idempotent write. An outcome of `NotDone` means
+    ///   that the write was queued behind another write that was lost. A retry could apply the
+    ///   later write without the earlier one (fs C18).
+    /// * `Unreachable` errors, because the request has already waited for the full connection
     ///   timeout.
     fn standard_allows(retry_when: RetryWhen, error: &Error) -> bool {
         retry_when.allows(error)
@@ -250,15 +251,18 @@ impl RetryMode {
     }
 }
 
-/// The retries and time that an operation has left. All requests of the operation share one budget.
+/// Tracks the remaining retries and the deadline of an operation.
+///
+/// All requests of the operation share one budget.
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     retries: RetryMode,
     /// When the operation started, if tracked. See [`RetryMode::start_time`].
     started_at: Option<Instant>,
     attempt: u32,
-    /// The client's runtime, which runs the backoff timers because the caller's executor may not
-    /// provide any. The `Liveness` reports when that runtime stalls.
+    /// The client's runtime, and a `Liveness` that detects when it stalls.
+    ///
+    /// Backoff timers run on this runtime because the caller's executor may not support timers.
     runtime: Option<(Handle, Arc<Liveness>)>,
 }
 
@@ -307,8 +311,10 @@ impl RetryBudget {
         }
     }
 
-    /// Decides whether to retry after `error`. If so, counts the retry and sleeps for the policy's
-    /// delay before returning.
+    /// Decides whether to retry after `error`.
+    ///
+    /// Before returning `Retry`, this sleeps for the policy's delay and increments the attempt
+    /// count.
     pub(crate) async fn backoff(&mut self, error: Error, retry_when: RetryWhen) -> RetryDecision {
         let delay = match &self.retries {
             RetryMode::Standard if RetryMode::standard_allows(retry_when, &error) => {

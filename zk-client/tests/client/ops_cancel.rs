@@ -1,4 +1,4 @@
-//! Cancellation guarantees, checked by dropping futures at every await point.
+//! Tests of cancellation safety. Each test drops a future at every await point.
 
 use crate::support::{connect, connect_retrying};
 use testkit::cancel::{drop_at, drop_points};
@@ -8,7 +8,7 @@ use zk_client::{Client, CreateMode, OpCode};
 /// An upper bound on the number of polls that any operation in this file needs to complete.
 const MAX_POLLS: usize = 24;
 
-/// Asserts that the session still matches replies to requests (fs C11).
+/// Asserts that a read still receives the correct reply (fs C11).
 async fn assert_session_usable(client: &Client, fake: &FakeServer) {
     let expected = fake.tree(|tree| tree.nodes["/known"].data.clone());
     assert_eq!(client.get_data("/known").await.unwrap().data, expected);

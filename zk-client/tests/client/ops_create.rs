@@ -75,7 +75,7 @@ async fn invalid_create_fails_without_sending_request() {
         assert!(error.to_string().contains("create"), "{error}");
     }
     assert_eq!(fake.requests(), []);
-    // The name of a sequential node may consist of the sequence number alone.
+    // A sequential node's name may be just the sequence number.
     let created = client
         .create("/", "")
         .mode(CreateMode::PersistentSequential)
@@ -306,7 +306,7 @@ async fn idempotent_create_succeeds_only_if_it_created_the_node() {
     let error = client.create("/b", "mine").idempotent().await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NODE_EXISTS));
 
-    // A node that existed before the first attempt is a conflict even if its data matches.
+    // If the node existed before the first attempt, the create fails even though the data matches.
     let error = client.create("/a", "mine").idempotent().await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::NODE_EXISTS));
 }

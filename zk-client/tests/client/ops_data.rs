@@ -173,7 +173,7 @@ async fn fs_r18_idempotent_set_data_is_applied_once() {
     );
 }
 
-/// The outcome must stay unknown, because the first attempt may have been applied even if the last
+/// The first attempt may have been applied, so the outcome must remain unknown even if the last
 /// attempt was rejected or never sent.
 #[tokio::test(start_paused = true)]
 async fn fs_r18_outcome_stays_unknown_when_retry_fails() {
@@ -306,8 +306,8 @@ async fn guaranteed_delete_does_not_retry_server_errors() {
             .code(),
         Some(ErrorCode::BAD_VERSION)
     );
-    // If a failed delete above had queued a background retry, that retry would be sent before this
-    // delete completes.
+    // Flush the background queue. If any of the failed deletes above had enqueued a retry, it would
+    // be sent before this delete completes.
     client.delete_in_background(zpath!("/a/b"));
     fake.wait_until("the background delete completes", |fake| {
         fake.children("/a").is_empty()
@@ -501,7 +501,7 @@ async fn failed_multi_changes_nothing_and_reports_which_operation_failed() {
     let bad = multi.create("no-slash", "").handle();
     let error = multi.commit().await.unwrap_err();
     assert!(error.is_caused_by(bad) && !error.is_caused_by(missing) && error.code().is_none());
-    // Validation takes the options into account: the trailing slash is valid for a sequential node.
+    // Path validation depends on the create mode. A trailing slash is valid for a sequential node.
     let mut multi = client.multi();
     let with_ttl = multi.create("/t", "").ttl(Duration::from_secs(1)).handle();
     multi.create("/", "").mode(CreateMode::PersistentSequential);

@@ -146,8 +146,8 @@ async fn fs_c9_watch_is_set_when_read_is_retried_after_lost_reply() {
     );
 }
 
-/// The consumer reads no events for two session timeouts. Pings must continue during that time, and
-/// no event may be lost.
+/// The test leaves watch events unread for twice the session timeout. The client must keep sending
+/// pings during that time and must not lose any events.
 #[tokio::test(start_paused = true)]
 async fn fs_c12_unread_watch_events_do_not_block_session() {
     let fake = FakeServer::start().await;

@@ -1,6 +1,7 @@
-//! Reconnect backoff against servers that accept the session and then fail.
+//! Tests of reconnect backoff when the server accepts the session and then fails.
 //!
-//! The tests use paused time and in-memory streams, so a minute of reconnects runs instantly.
+//! The tests use paused time and in-memory streams, so a minute of reconnect attempts completes
+//! instantly.
 
 use std::time::Duration;
 
@@ -19,7 +20,9 @@ const MAX_HANDSHAKES_PER_MINUTE: usize = 30;
 /// The longest expected wait before a reconnect: the maximum backoff plus the reconnect jitter.
 const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(5_200);
 
-/// Asserts that the client backs off for a minute and reconnects once `recover` fixes the server.
+/// Asserts that the client backs off while the server is failing.
+///
+/// After one minute, calls `recover` to restore the server and asserts that the client reconnects.
 async fn assert_backs_off_then_recovers(
     fake: &FakeServer,
     client: &Client,

@@ -1,4 +1,4 @@
-//! Closing, dropping or canceling a client must not leak tasks or sessions.
+//! Tests that no tasks or sessions leak when a client is closed or dropped, or a call is canceled.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ fn alive_tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()
 }
 
-/// Waits until the client's tasks and the server's connection tasks have exited.
+/// Waits until the number of live tasks, including the server's connection tasks, equals
+/// `expected`.
 async fn wait_for_task_count(expected: usize) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     while alive_tasks() != expected {
@@ -51,8 +52,8 @@ async fn fs_c16_close_cleans_up_session_watches_and_tasks() {
     wait_for_task_count(before).await;
 }
 
-/// If the stream did not end on close, a listener would wait for as long as any client handle
-/// exists.
+/// Closing the client must end the stream. Otherwise, a listener would block until the last client
+/// handle is dropped.
 #[tokio::test(start_paused = true)]
 async fn background_error_stream_ends_on_close() {
     let fake = FakeServer::start().await;

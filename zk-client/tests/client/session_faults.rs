@@ -1,5 +1,5 @@
-//! Connection faults: disconnects at every byte offset, missing replies, unusable hosts and long
-//! outages.
+//! Tests of connection faults: disconnects at every byte offset, missing replies, unusable hosts
+//! and long outages.
 
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ async fn wait_for_state(
     let mut states = client.state_changes();
     let reached = tokio::time::timeout(Duration::from_secs(10), states.wait_for(predicate)).await;
     reached
-        .expect("the client reaches the expected state")
+        .expect("timed out waiting for the expected session state")
         .unwrap()
 }
 
@@ -90,8 +90,8 @@ async fn fs_c1_session_survives_disconnect_at_every_request_byte() {
         proxy.disconnect_after_bytes(Direction::ToServer, bytes);
         replied.push(create_and_check(&fake, &client, &proxy, &format!("/n{bytes:03}")).await);
     }
-    // The create fails while the proxy disconnects in mid-request, and always succeeds once the
-    // byte limit covers the whole request.
+    // The create fails if the proxy disconnects partway through the request. It succeeds whenever
+    // the proxy forwards the whole request.
     let first_success = replied.iter().position(|ok| *ok).unwrap();
     assert!(
         first_success > 40 && replied[first_success..].iter().all(|ok| *ok),
@@ -231,7 +231,7 @@ async fn fs_c6_expiry_policy_determines_whether_new_session_starts() {
 #[tokio::test]
 async fn fs_c13_unreachable_hosts_are_skipped() {
     let fake = FakeServer::start().await;
-    // Mix the server with an unresolvable name and two closed ports.
+    // The host list contains the real server, an unresolvable name and two closed ports.
     let mut hosts = vec!["name.invalid:1".to_owned(), fake.addr.to_string()];
     for _ in 0..2 {
         let unused = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -285,10 +285,12 @@ async fn fs_c17_client_moves_from_read_only_to_read_write_server() {
     assert_eq!(
         remaining,
         (Duration::ZERO, Duration::ZERO),
-        "the quorum may expire the session at any time"
+        "both durations must be zero in read-only mode, because the quorum may expire the session \
+         at any time"
     );
     let (_, watch) = client.exists("/a").watch().await.unwrap();
-    // Use up the first session id of the read-write server, so that the two servers' ids differ.
+    // Connect another client to the read-write server first, so that the server does not assign the
+    // same session id as the read-only server.
     read_write.set_accepting(true);
     Client::connect(read_write.addr.to_string()).await.unwrap();
     let read_write_state = wait_for_state(
@@ -369,7 +371,7 @@ async fn session_works_over_custom_stream() {
         .unwrap();
     fake.update_tree(|tree| tree.create("/app", "", zk_client::CreateMode::Persistent, 0))
         .unwrap();
-    // The data exceeds the stream's buffer in both directions.
+    // The data is larger than the stream's buffer, so neither the request nor the reply fits in it.
     let data = "x".repeat(10_000);
     client.create("/a", data.clone()).await.unwrap();
     fake.disconnect_all();

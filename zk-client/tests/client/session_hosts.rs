@@ -1,5 +1,6 @@
-//! Races between host list updates and timers. The scripted tests of the session state machine
-//! cannot reproduce these races.
+//! Tests of races between host list updates and timers.
+//!
+//! These races cannot be reproduced in the scripted tests of the session state machine.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -7,16 +8,16 @@ use std::time::Duration;
 use tokio::io::DuplexStream;
 use zk_client::{Client, Host};
 
-/// The runtime's timer may fire up to a millisecond late. If the host list is updated in that
-/// window, the client handles the update and the overdue connection timeout together. It must not
-/// use the old list afterwards.
+/// Tokio's timer may fire up to a millisecond late. If the host list is updated during that delay,
+/// the client handles the update and the connect timeout at the same time. The client must not use
+/// the old host list afterwards.
 #[tokio::test(start_paused = true)]
 async fn client_uses_new_hosts_if_update_races_with_connect_timeout() {
     let old: Vec<_> = (1..=10).map(|number| format!("old{number}")).collect();
     for seed in 0..10 {
         let tried = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&tried);
-        // Offset the session's clock from the timer's ticks by half a millisecond.
+        // Start the session halfway between two of the timer's millisecond ticks.
         tokio::time::advance(Duration::from_micros(500)).await;
         let client = Client::builder(old.join(","))
             .unwrap()

@@ -1,4 +1,4 @@
-//! Client logs must make requests traceable without revealing secrets (fs C15).
+//! Tests that client logs contain enough detail to trace requests, but no secrets (fs C15).
 
 use std::time::Duration;
 

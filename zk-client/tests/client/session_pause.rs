@@ -1,4 +1,4 @@
-//! Process pauses that approach or exceed the session timeout (fs K3).
+//! Tests of process pauses that approach or exceed the session timeout (fs K3).
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::support::builder_via;
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Advances the paused clock without letting any other task run, as SIGSTOP would.
+/// Simulates SIGSTOP by advancing the paused clock without letting any other task run.
 async fn stall(pause: Duration) {
     // `advance` moves the clock on its first poll, and only then yields.
     drop_after(tokio::time::advance(pause), 1).await;

@@ -88,8 +88,8 @@ fn fs_c16_pending_requests_are_sent_before_runtime_shutdown_closes_session() {
     }
 }
 
-/// A client typically outlives its runtime when several tests share it through a `static`, because
-/// each test has a separate runtime.
+/// This typically happens when several tests share a client through a `static`. Each test has its
+/// own runtime, so the client outlives the runtime that started it.
 #[test]
 fn call_after_runtime_shutdown_returns_descriptive_error() {
     let (server_runtime, fake) = start_server();
@@ -102,15 +102,16 @@ fn call_after_runtime_shutdown_returns_descriptive_error() {
             .unwrap_err();
         assert_eq!(
             error.to_string(),
-            "get_data \"/\": the client is closed: the runtime that started it has shut down (each \
-             #[tokio::test] has its own runtime); start the client on the runtime that uses it"
+            "get_data \"/\": the client is closed: the runtime that started the client has shut \
+             down (each #[tokio::test] has its own runtime); start the client on the runtime where \
+             it will be used"
         );
         let error = server_runtime.block_on(client.add_auth("digest", "a:b"));
         assert!(error.unwrap_err().to_string().contains("has shut down"));
     }
 }
 
-/// Models a `main` that blocks its only thread for a long time and then returns.
+/// Simulates a `main` function that blocks its only thread for a long time and then returns.
 #[test]
 fn fs_c16_session_is_closed_when_stalled_runtime_shuts_down() {
     let (server_runtime, fake) = start_server();
@@ -139,7 +140,7 @@ fn fs_c16_runtime_shutdown_notifies_all_waiters() {
             let stream = client.watch("/").await.unwrap();
             (client, events, one_shot, stream)
         });
-        // Start a close that never gets a reply.
+        // Call `close`, and make the server withhold the reply.
         fake.inject_fault(OpCode::CLOSE_SESSION, Fault::NoReply);
         let mut closing = Box::pin(client.close());
         let polled = closing
@@ -261,7 +262,7 @@ fn fs_c16_runtime_shutdown_closes_client_even_if_custom_stream_panics() {
     }
 }
 
-/// Connects a client on a runtime that only runs inside `block_on`.
+/// Connects a client on a current-thread runtime, which is idle except during calls to `block_on`.
 fn connect_on_idle_runtime(
     addr: SocketAddr,
     options: impl FnOnce(ClientBuilder) -> ClientBuilder,
@@ -281,7 +282,7 @@ fn connect_on_idle_runtime(
     (runtime, client)
 }
 
-/// Drives a future without any runtime.
+/// Runs a future to completion on the current thread, without a Tokio runtime.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     struct Unpark(std::thread::Thread);
     impl std::task::Wake for Unpark {
@@ -299,7 +300,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Asserts that `error` reports a stalled runtime, and returns its outcome.
+/// Asserts that `error` was caused by a stalled runtime, and returns the error's outcome.
 fn assert_stalled(error: &zk_client::Error) -> Outcome {
     assert!(matches!(error.kind(), ErrorKind::Unreachable(_)), "{error}");
     assert!(error.is_transient());
@@ -425,7 +426,7 @@ fn read_stops_retrying_when_runtime_is_not_driven() {
         assert!(polled.is_pending());
         states.wait_for(|state| !state.is_connected()).await;
     });
-    // The connection is lost, and the read is waiting for a retry that needs the stalled runtime.
+    // The connection is lost. The read cannot be retried because the client's runtime is stalled.
     let error = server_runtime.block_on(with_timeout(read)).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::ConnectionLost), "{error}");
 }

@@ -1,6 +1,7 @@
-//! Every public future and stream must terminate when its session expires or its client closes.
+//! Tests that every public future and stream terminates when the session expires or the client
+//! closes.
 //!
-//! Futures fail with an error that gives the cause, and streams yield a final item.
+//! Futures must fail with an error that describes the cause, and streams must yield a final item.
 
 use std::pin::Pin;
 use std::task::{Context, Waker};
@@ -22,7 +23,9 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Call = Pin<Box<dyn Future<Output = Error> + Send>>;
 
-/// Returns a future for every kind of request. Each is expected to fail, and yields its error.
+/// Returns a named future for every kind of request.
+///
+/// Each future resolves to the request's error, and panics if the request succeeds.
 fn all_calls(client: &Client) -> Vec<(&'static str, Call)> {
     let mut calls: Vec<(&'static str, Call)> = Vec::new();
     macro_rules! call {
@@ -106,18 +109,18 @@ fn all_calls(client: &Client) -> Vec<(&'static str, Call)> {
     calls
 }
 
-/// Returns a call that retries a closure forever with `Retry::run`.
+/// Returns a future that retries an `exists` request indefinitely using `Retry::run`.
 fn retry_run_call(client: &Client) -> (&'static str, Call) {
     let client = client.clone();
     let run = async move {
         let retry = Retry::new(RetryForever::new(Duration::from_millis(5)));
         let result = retry.run(|| client.exists("/a").send()).await;
-        result.expect_err("the server never replies")
+        result.expect_err("the request should fail because the server never replies")
     };
     ("Retry::run", Box::pin(run))
 }
 
-/// Tasks that each read from a watch or stream until it ends.
+/// A set of tasks that consume watches and streams until they end.
 struct Subscribers {
     tasks: JoinSet<()>,
 }
@@ -157,11 +160,12 @@ impl Subscribers {
         };
         tokio::time::timeout(WAIT_TIMEOUT, all)
             .await
-            .expect("watches and streams end with their session");
+            .expect("watches and streams should end when the session ends");
     }
 }
 
-/// Calls that have been polled once and then spawned.
+/// Client calls that are running in background tasks. Each call was polled once before it was
+/// spawned.
 struct PendingCalls(Vec<(&'static str, tokio::task::JoinHandle<Error>)>);
 
 impl PendingCalls {
@@ -196,7 +200,7 @@ impl PendingCalls {
     }
 }
 
-/// The two ways in which a request can fail to get a reply.
+/// The outage scenarios to test. In both, requests never receive a reply.
 const OUTAGES: [&str; 2] = ["no connection", "a server that only replies to pings"];
 
 fn start_outage(fake: &FakeServer, outage: &str) {
@@ -241,7 +245,7 @@ async fn close_terminates_all_calls_and_streams() {
         tokio::task::yield_now().await;
         let closing = tokio::time::timeout(WAIT_TIMEOUT, client.close()).await;
         closing
-            .expect("close completes without a reply")
+            .expect("close should complete even if the server does not reply")
             .unwrap_err();
         let closed = |kind: &ErrorKind| matches!(kind, ErrorKind::Closed);
         plain_calls.assert_all_fail(outage, closed).await;
@@ -372,7 +376,8 @@ async fn calls_and_streams_terminate_when_their_session_expires() {
     }
 }
 
-/// Submits more requests than the request queue holds, with at most one in flight.
+/// Fills the request queue by submitting more requests than it can hold, with `max_in_flight` set
+/// to 1.
 #[tokio::test(start_paused = true)]
 async fn calls_blocked_on_full_queue_fail_on_close_or_expiry() {
     for closed in [true, false] {

@@ -1,4 +1,4 @@
-//! Sessions over TLS.
+//! Tests of sessions over TLS connections.
 
 use testkit::fake::FakeServer;
 use testkit::tls::{Certificates, TlsProxy};

@@ -1,6 +1,9 @@
-//! Calls to unreachable servers must fail within the connection timeout and report what was tried.
+//! Tests of calls to unreachable servers.
 //!
-//! Failures that involve the OS (refused connections, unresolvable names, dropped packets) use real
+//! Such calls must fail within the connection timeout, and the error must describe the failed
+//! connection attempts.
+//!
+//! Tests that depend on the OS (refused connections, unresolvable names, dropped packets) use real
 //! sockets. The other tests use paused time.
 
 use std::time::Duration;
@@ -13,7 +16,7 @@ use zk_client::{Client, Error, ErrorKind, OpCode, Outcome, SessionState};
 
 /// A short connection timeout for the tests that run in real time.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
-/// The builder's documented default connection timeout.
+/// The default connection timeout, as documented on `ClientBuilder`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Asserts that `error` is a transient `Unreachable` error, and returns its reason.
@@ -26,7 +29,9 @@ fn unreachable_reason(error: &Error) -> &str {
     }
 }
 
-/// Asserts that `connect` and a request both time out with an error that names `host` and `cause`.
+/// Asserts that both connecting to `host` and sending a request to it time out.
+///
+/// The errors must mention `host` and `cause`.
 async fn assert_unreachable(host: &str, cause: &str) {
     let builder = || {
         Client::builder(host)
@@ -123,7 +128,7 @@ fn in_memory(
 
 #[tokio::test(start_paused = true)]
 async fn connection_timeout_defaults_to_15_seconds() {
-    // Keep the server ends open without reading them, to simulate a black hole.
+    // Simulate a black hole by keeping the server side of each stream open without reading from it.
     let server_ends = std::sync::Mutex::new(Vec::new());
     let builder = in_memory(move |stream| {
         server_ends.lock().unwrap().push(stream);

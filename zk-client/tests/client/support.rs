@@ -35,5 +35,5 @@ pub(crate) async fn connect_retrying(fake: &FakeServer) -> Client {
 pub(crate) async fn wait_disconnected(client: &Client) {
     let mut states = client.state_changes();
     let lost = states.wait_for(|state| !state.is_connected()).await;
-    lost.expect("the client is still open");
+    lost.expect("the client should still be open");
 }

@@ -18,7 +18,7 @@ const MAX_ADDRESS_LIST_BYTES: usize = 2048;
 pub struct ServerId(pub i64);
 
 impl ServerId {
-    /// The placeholder that non-voting members send in place of a candidate's id.
+    /// A placeholder id. Non-voting members send it in their votes instead of a candidate's id.
     pub const NONE: Self = Self(i64::MIN);
 }
 
@@ -50,14 +50,15 @@ impl ProtocolVersion {
     }
 }
 
-/// The message with which a peer identifies itself after opening an election connection.
+/// The first message on an election connection. The connecting peer sends it to identify itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitialMessage {
     /// The format version.
     pub version: ProtocolVersion,
     /// The sender's server id.
     pub sid: ServerId,
-    /// The sender's election addresses, as `host:port`. Empty for releases before 3.5.
+    /// The sender's election addresses, as `host:port`. Empty if the sender runs a release older
+    /// than 3.5.
     pub addresses: Vec<String>,
 }
 
@@ -161,7 +162,10 @@ impl PeerState {
     ];
 }
 
-/// A vote for a proposed or established leader, with the values used to rank candidates.
+/// A vote in a leader election.
+///
+/// It identifies the proposed or current leader, and includes the epoch and zxid that are used to
+/// compare candidates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Vote {
     /// The candidate's server id.
@@ -181,13 +185,13 @@ pub struct Notification {
     pub vote: Vote,
     /// The election round (`electionEpoch` in Apache ZooKeeper).
     pub round: i64,
-    /// The sender's ensemble configuration, in `zoo.cfg.dynamic` format; `None` for releases before
-    /// 3.5.
+    /// The sender's ensemble configuration, in `zoo.cfg.dynamic` format. `None` if the sender runs
+    /// a release older than 3.5.
     pub config: Option<Bytes>,
 }
 
 impl Notification {
-    /// The first format version that includes the configuration.
+    /// The earliest notification format version that includes the ensemble configuration.
     const VERSION: i32 = 2;
 
     /// Appends the encoded notification to `out`, without a length prefix.

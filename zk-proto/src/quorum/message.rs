@@ -1,7 +1,7 @@
 //! Typed messages exchanged between a leader and its learners.
 //!
-//! A decoded message re-encodes to its original bytes, unless the sender put data in an unused
-//! field.
+//! Decoding and re-encoding a message reproduces the original bytes, unless the sender put data in
+//! an unused field.
 
 use std::sync::Arc;
 
@@ -15,14 +15,16 @@ use crate::error::DecodeError;
 use crate::ids::{SessionId, Xid, Zxid};
 use crate::jute::{Encode, Field, Reader, record};
 
-/// The placeholder for packets that do not use the zxid field.
+/// The zxid sent in packets that do not use the zxid field.
 const NO_ZXID: Zxid = Zxid(-1);
 
-/// A message exchanged between a learner and the leader, or a member that relays the leader's
-/// messages.
+/// A message exchanged between the leader and a learner.
+///
+/// The same messages are used when another member relays traffic on the leader's behalf.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum QuorumMessage {
-    /// REQUEST: a learner forwards a client request. The resulting transaction serves as the reply.
+    /// REQUEST: a learner forwards a client request to the leader. The leader responds with the
+    /// resulting transaction rather than a separate reply.
     Request(ForwardedRequest),
     /// PROPOSAL: the leader proposes a transaction to a follower.
     ///
@@ -30,28 +32,30 @@ pub enum QuorumMessage {
     Proposal(Zxid, Bytes),
     /// ACK: a follower has persisted the transaction.
     ///
-    /// If the zxid's counter is 0, the message acknowledges NEWLEADER instead. The follower has
-    /// then persisted all transactions from earlier epochs.
+    /// If the zxid's counter is 0, the message acknowledges NEWLEADER instead. In that case, it
+    /// means that the follower has persisted all transactions from earlier epochs.
     Ack(Zxid),
     /// COMMIT: the leader has committed the transaction.
     Commit(Zxid),
     /// PING from the leader: a heartbeat that carries the zxid of the last proposal.
     Ping(Zxid),
-    /// PING from a learner: a heartbeat reply that lists the sessions active since the last ping.
+    /// PING from a learner: a heartbeat reply that lists the sessions that have been active since
+    /// the last ping.
     Pong(Zxid, Vec<TouchedSession>),
     /// REVALIDATE from a learner: checks whether a reconnecting client's session is still valid.
     Revalidate(TouchedSession),
     /// REVALIDATE from the leader: reports whether the session is still valid.
     Revalidated(SessionId, bool),
-    /// SYNC: the leader has sent everything that was committed before the learner's sync request.
+    /// SYNC: the leader's reply to a sync request. It indicates that the leader has sent all
+    /// transactions that were committed before the request.
     Sync,
     /// INFORM: the leader sends a committed transaction to an observer.
     Inform(Zxid, Bytes),
     /// COMMITANDACTIVATE: the leader commits a reconfiguration and names the designated leader of
     /// the new configuration.
     CommitAndActivate(Zxid, ServerId),
-    /// INFORMANDACTIVATE: the observer's equivalent of COMMITANDACTIVATE, which also carries the
-    /// transaction.
+    /// INFORMANDACTIVATE: the leader sends a committed reconfiguration to an observer. This is like
+    /// COMMITANDACTIVATE, but also includes the transaction.
     InformAndActivate(Zxid, ServerId, Bytes),
     /// NEWLEADER: the leader has sent all the transactions that the learner needs to join the new
     /// epoch.
@@ -65,12 +69,12 @@ pub enum QuorumMessage {
     /// UPTODATE: a quorum has synchronized with the new leader, so the learner may start serving
     /// clients.
     UpToDate,
-    /// DIFF: the learner's log is a prefix of the leader's history. The leader next sends the
-    /// missing transactions, up to this zxid.
+    /// DIFF: the learner's log is a prefix of the leader's history. The missing transactions follow
+    /// this message, up to the given zxid.
     Diff(Zxid),
     /// TRUNC: the learner must discard all transactions after this zxid.
     Trunc(Zxid),
-    /// SNAP: the leader next sends a snapshot, which replaces the learner's state.
+    /// SNAP: a snapshot follows this message and replaces the learner's state.
     Snap(Zxid),
     /// LEADERINFO: the leader proposes a new epoch.
     ///
@@ -102,7 +106,7 @@ pub struct ForwardedRequest {
 }
 
 record! {
-    /// A session for which a learner has seen client activity.
+    /// A session that has recently been active on a learner.
     #[derive(Copy, Hash)]
     pub struct TouchedSession {
         /// The session id.
@@ -119,7 +123,8 @@ pub struct LearnerInfo {
     pub id: ServerId,
     /// The learner's protocol version, normally [`LearnerInfo::PROTOCOL`].
     pub protocol: i32,
-    /// The version of the learner's ensemble configuration; `None` for releases before 3.5.
+    /// The version of the learner's ensemble configuration. `None` if the learner runs a release
+    /// older than 3.5.
     pub config_version: Option<i64>,
     /// Any bytes after the known fields. Apache ZooKeeper ignores them.
     pub extension: Bytes,
@@ -246,7 +251,7 @@ impl QuorumMessage {
     /// Decodes a message from a wire-level packet.
     ///
     /// # Errors
-    /// Fails if the packet's data lacks a field that its type requires.
+    /// Fails if the payload is missing a field that is required for the packet type.
     pub fn from_packet(packet: &QuorumPacket) -> Result<Self, DecodeError> {
         let zxid = packet.zxid;
         let data = packet.data.clone().unwrap_or_default();
@@ -271,8 +276,9 @@ impl QuorumMessage {
                 }
                 Self::Pong(zxid, touched)
             }
-            // Both directions use the same packet type. After the session id, the request has a
-            // four-byte timeout and the reply has a one-byte flag.
+            // Requests and replies share a packet type, so tell them apart by length. The session
+            // id is followed by a four-byte timeout in a request, and by a one-byte flag in a
+            // reply.
             PacketKind::REVALIDATE if reader.remaining() == 9 => Self::Revalidated(
                 SessionId::read(&mut reader, "sessionId")?,
                 reader.boolean("valid")?,

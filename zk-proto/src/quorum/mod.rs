@@ -15,12 +15,12 @@
 //!
 //! * On the election port, the connecting peer first sends an [`InitialMessage`]. Both peers then
 //!   send each vote as a [`Notification`] in a [frame](crate::frame).
-//! * On the quorum port, the leader and a learner exchange unframed [`QuorumPacket`]s, each of
-//!   which decodes to a [`QuorumMessage`].
+//! * On the quorum port, the leader and a learner exchange [`QuorumPacket`]s without length
+//!   prefixes. Each packet decodes to a [`QuorumMessage`].
 //!
-//! A [`Snap`](QuorumMessage::Snap) message is followed by a raw snapshot rather than a packet. It
-//! contains the records of a snapshot file, from the session table to the last node, followed by
-//! [`SNAPSHOT_SIGNATURE`]. Use a [`SnapshotDecoder`] to find where it ends.
+//! A [`Snap`](QuorumMessage::Snap) message is followed by a raw snapshot rather than a packet. The
+//! snapshot contains the same records as a snapshot file, from the session table to the last node,
+//! and ends with [`SNAPSHOT_SIGNATURE`]. Use a [`SnapshotDecoder`] to read it.
 //!
 //! If quorum SASL authentication is enabled, connections on both ports start with an
 //! [`AuthPacket`].
@@ -40,5 +40,5 @@ pub use message::{ForwardedRequest, LearnerInfo, QuorumMessage, TouchedSession};
 pub use packet::{PacketDecoder, PacketKind, QuorumPacket};
 pub use snapshot::{SnapshotChunk, SnapshotDecoder};
 
-/// The string that terminates the snapshot sent after a SNAP packet.
+/// The string that marks the end of a snapshot sent from the leader to a learner.
 pub const SNAPSHOT_SIGNATURE: &str = "BenWasHere";

@@ -1,4 +1,5 @@
-//! The wire-level packet exchanged between a leader and its learners, and its stream decoder.
+//! Wire-level packets exchanged between a leader and its learners, and a streaming decoder for
+//! them.
 
 use std::fmt;
 
@@ -9,7 +10,8 @@ use crate::error::{DecodeError, DecodeErrorKind};
 use crate::ids::{Zxid, newtype_field};
 use crate::jute::{Decode, Field, Reader, record};
 
-/// The maximum number of identities in a packet, far more than any real connection has.
+/// The maximum number of identities accepted in a packet's `authinfo`. Real connections have far
+/// fewer.
 const MAX_AUTH_IDS: usize = 1000;
 
 /// The type code of a [`QuorumPacket`].
@@ -96,8 +98,9 @@ pub struct PacketDecoder {
 }
 
 impl PacketDecoder {
-    /// Creates a decoder that limits a packet's data, and each string in its `authinfo`, to `max`
-    /// bytes.
+    /// Creates a decoder with a size limit of `max` bytes.
+    ///
+    /// The limit applies separately to a packet's data and to each string in its `authinfo`.
     #[must_use]
     pub const fn new(max: usize) -> Self {
         Self { max }
@@ -142,8 +145,8 @@ impl PacketDecoder {
     }
 }
 
-/// Reads the length or count at `offset` without consuming it. Returns 0 for null, and `None` if
-/// the bytes have not arrived yet.
+/// Reads the length or count at `offset` without consuming it. A null value (-1) is returned as 0.
+/// Returns `None` if the bytes have not arrived yet.
 pub(super) fn peek_length(
     buffer: &[u8],
     offset: usize,

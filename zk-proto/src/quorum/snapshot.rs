@@ -16,7 +16,8 @@ const MAX_FIELD_BYTES: usize = i32::MAX as usize;
 /// A chunk of a snapshot, returned by [`SnapshotDecoder::decode`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotChunk {
-    /// One or more complete records. The session table and the ACL table each form a single chunk.
+    /// One or more complete records. The session table and the ACL table are each returned as a
+    /// single chunk.
     Records(Bytes),
     /// The end of the snapshot. The stream continues with regular packets.
     End,
@@ -31,10 +32,11 @@ enum Section {
     Done,
 }
 
-/// A decoder that splits the snapshot after a [`Snap`](super::QuorumMessage::Snap) message into
-/// chunks of complete records.
+/// An incremental decoder for the snapshot that follows a [`Snap`](super::QuorumMessage::Snap)
+/// message.
 ///
-/// Complete records are never rescanned, however slowly the input arrives.
+/// It splits the snapshot into chunks of complete records. The decoder remembers its position
+/// between calls, so it never rescans a complete record.
 ///
 /// ```
 /// use bytes::BytesMut;
@@ -53,7 +55,8 @@ enum Section {
 #[derive(Debug, Clone)]
 pub struct SnapshotDecoder {
     section: Section,
-    /// The number of unscanned records in the current table; `None` until its count has been read.
+    /// The number of records left to scan in the current table, or `None` if the table's record
+    /// count has not been read yet.
     remaining: Option<usize>,
     /// The number of bytes at the front of the buffer that have already been scanned.
     scanned: usize,
@@ -120,8 +123,8 @@ impl SnapshotDecoder {
         Ok(Some(SnapshotChunk::Records(records.freeze())))
     }
 
-    /// Scans as much of the session table or ACL table as has arrived. Returns `true` if the table
-    /// is complete.
+    /// Scans the buffered records of the session table or ACL table. Returns `true` once the whole
+    /// table has been scanned.
     fn scan_table(
         &mut self,
         buffer: &[u8],

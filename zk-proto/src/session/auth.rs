@@ -37,7 +37,7 @@ record! {
 }
 
 record! {
-    /// An identity of a connection, as reported by `whoAmI`.
+    /// One of the client's authenticated identities, as reported by `whoAmI`.
     pub struct ClientInfo<'a> {
         /// The authentication scheme.
         pub auth_scheme: Ustring<'a>,

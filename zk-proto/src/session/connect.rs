@@ -14,7 +14,7 @@ record! {
         pub protocol_version: i32,
         /// The highest zxid the client has seen in a reply.
         ///
-        /// A server that lags behind this zxid closes the connection.
+        /// If the server has not yet reached this zxid, it closes the connection.
         pub last_zxid_seen: Zxid,
         /// The requested session timeout in milliseconds, which the server clamps to its limits.
         pub timeout: i32,
@@ -22,7 +22,8 @@ record! {
         pub session_id: SessionId,
         /// The session password. For a new session, it is 16 zero bytes, empty or null.
         pub passwd: Password,
-        /// Whether the client accepts a read-only server. Clients before 3.4 omit this field.
+        /// Whether the client allows connecting to a read-only server. Clients older than 3.4 omit
+        /// this field.
         pub read_only: Option<bool>,
     }
 }

@@ -21,7 +21,7 @@ record! {
     pub struct ReplyHeader {
         /// The xid of the request, or a reserved xid.
         pub xid: Xid,
-        /// The zxid of the last transaction the server had processed when it built the reply.
+        /// The zxid of the last transaction that the server processed before sending this reply.
         pub zxid: Zxid,
         /// The result code. A reply with a nonzero code normally has no body.
         pub err: ErrorCode,

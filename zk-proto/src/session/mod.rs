@@ -1,8 +1,8 @@
 //! The client protocol: handshake, headers, operations, multi, watches and authentication.
 //!
-//! A client frame consists of a [`RequestHeader`] and the record for its opcode (see [`Request`]).
-//! A server frame consists of a [`ReplyHeader`] and, if the error code is 0, the response record.
-//! The two handshake frames have no header.
+//! A request frame consists of a [`RequestHeader`] and a body whose type depends on the opcode (see
+//! [`Request`]). A reply frame consists of a [`ReplyHeader`] and, if the error code is 0, a
+//! response body. The two handshake frames have no header.
 
 mod auth;
 mod connect;

@@ -18,11 +18,11 @@ record! {
     /// of the list.
     #[derive(Copy, Hash)]
     pub struct MultiHeader {
-        /// The operation type; -1 for an error result and for the end marker.
+        /// The operation type, or -1 if this header is the end marker or precedes an error result.
         pub op: OpCode,
-        /// Whether this header is the end marker.
+        /// Whether this header marks the end of the list.
         pub done: bool,
-        /// The result code in a reply; -1 in requests and in the end marker.
+        /// The operation's result code. Always -1 in requests and in the end marker.
         pub err: ErrorCode,
     }
 }
@@ -36,10 +36,10 @@ impl MultiHeader {
     };
 }
 
-/// The encoded body of the multi request that `zk-client` sends to confirm that a quorum still
-/// recognizes its session.
+/// The encoded body of a quorum heartbeat request.
 ///
-/// The multi contains a single `check` of `/zookeeper/config` that accepts any version. That node
+/// `zk-client` sends this request to confirm that a quorum still recognizes its session. It is a
+/// multi with a single `check` operation on `/zookeeper/config` that matches any version. That node
 /// is world-readable by default.
 pub const QUORUM_HEARTBEAT: &[u8] =
     b"\0\0\0\x0d\0\xff\xff\xff\xff\0\0\0\x11/zookeeper/config\xff\xff\xff\xff\xff\xff\xff\xff\x01\xff\xff\xff\xff";
@@ -50,7 +50,8 @@ pub const QUORUM_HEARTBEAT: &[u8] =
 pub enum MultiOp<'a> {
     /// A `create` operation, which returns the path.
     Create(CreateRequest<'a>),
-    /// A `create2` operation, which returns the path and `Stat` (only the path before 3.9).
+    /// A `create2` operation, which returns the path and `Stat`. Servers older than 3.9 return only
+    /// the path.
     Create2(CreateRequest<'a>),
     /// A `createContainer` operation.
     CreateContainer(CreateRequest<'a>),
@@ -107,7 +108,8 @@ impl Encode for MultiOp<'_> {
     }
 }
 
-/// Appends an operation and its header, for building a multi request incrementally.
+/// Appends an operation and its header to `out`. Use this to build a multi request one operation at
+/// a time.
 pub fn put_multi_op(out: &mut BytesMut, op: &MultiOp<'_>) {
     MultiHeader {
         op: op.op(),
@@ -125,7 +127,8 @@ pub fn put_multi_end(out: &mut BytesMut) {
 
 /// A `multi` or `multiRead` request.
 ///
-/// The two differ only in their opcode and in the operations that the server accepts.
+/// Both requests use the same format. They differ only in their opcode and in which operations they
+/// may contain.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MultiRequest<'a> {
     /// The operations, in order.
@@ -133,10 +136,10 @@ pub struct MultiRequest<'a> {
 }
 
 impl<'a> MultiOp<'a> {
-    /// Decodes the next operation of a `multi` or `multiRead` request.
+    /// Decodes the next operation of a `multi` or `multiRead` request, or returns `None` at the end
+    /// of the list.
     ///
-    /// Returns `None` at the end marker. This lets a server prepare each operation as it is
-    /// decoded.
+    /// A server can use this method to process operations one at a time as they are decoded.
     ///
     /// # Errors
     /// Fails if the input is truncated or malformed, or if the operation type is unknown.
@@ -183,7 +186,8 @@ impl Encode for MultiRequest<'_> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MultiResult<'a> {
-    /// The path created by `create`, or by `create2` on a server before 3.9.
+    /// The path of a node created by `create`. Servers older than 3.9 also return this result for
+    /// `create2`.
     Create(Ustring<'a>),
     /// The path and `Stat` of a node created by `create2`, `createContainer` or `createTTL`.
     Create2(Ustring<'a>, Stat),

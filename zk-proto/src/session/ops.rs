@@ -12,11 +12,11 @@ record! {
     pub struct CreateRequest<'a> {
         /// The path to create. In sequential modes, the server appends a sequence number.
         pub path: Ustring<'a>,
-        /// The node's initial data. Null is distinct from empty.
+        /// The node's initial data. `None` (null) is distinct from an empty buffer.
         pub data: Option<Bytes>,
         /// The node's ACL.
         pub acl: Option<Vec<Acl>>,
-        /// The wire value of a [`CreateMode`](crate::CreateMode).
+        /// The [`CreateMode`](crate::CreateMode), encoded as an integer.
         pub flags: i32,
     }
 }
@@ -30,7 +30,7 @@ record! {
         pub data: Option<Bytes>,
         /// The node's ACL.
         pub acl: Option<Vec<Acl>>,
-        /// The wire value of a TTL create mode: 5 or 6.
+        /// The create mode, encoded as an integer. Must be one of the TTL modes (5 or 6).
         pub flags: i32,
         /// The TTL in milliseconds.
         pub ttl: i64,
@@ -48,7 +48,8 @@ record! {
 }
 
 record! {
-    /// A read that can set a watch: `exists`, `getData`, `getChildren` or `getChildren2`.
+    /// A read request that can optionally set a watch: `exists`, `getData`, `getChildren` or
+    /// `getChildren2`.
     pub struct PathWatchRequest<'a> {
         /// The path of the node to read.
         pub path: Ustring<'a>,
@@ -72,7 +73,7 @@ record! {
     pub struct SetDataRequest<'a> {
         /// The path of the node to update.
         pub path: Ustring<'a>,
-        /// The new data. Null is distinct from empty.
+        /// The new data. `None` (null) is distinct from an empty buffer.
         pub data: Option<Bytes>,
         /// The expected data version, or -1 to match any version.
         pub version: i32,
@@ -104,7 +105,7 @@ record! {
 record! {
     /// The reply to `create` or `sync`.
     pub struct PathResponse<'a> {
-        /// The node's path, including the sequence number of a sequential node.
+        /// The node's path. For a sequential node, this includes the sequence number.
         pub path: Ustring<'a>,
     }
 }
@@ -112,7 +113,7 @@ record! {
 record! {
     /// The reply to `create2`, `createContainer` or `createTTL`.
     pub struct CreateResponse<'a> {
-        /// The created path, including the sequence number of a sequential node.
+        /// The path of the new node. For a sequential node, this includes the sequence number.
         pub path: Ustring<'a>,
         /// The new node's metadata.
         pub stat: Stat,
@@ -131,7 +132,7 @@ record! {
 record! {
     /// The reply to `getData`.
     pub struct GetDataResponse {
-        /// The node's data. Null is distinct from empty.
+        /// The node's data. `None` (null) is distinct from an empty buffer.
         pub data: Option<Bytes>,
         /// The node's metadata.
         pub stat: Stat,
@@ -184,7 +185,8 @@ record! {
 }
 
 record! {
-    /// A bare result code, used for error results in a multi and as the reply to `addWatch`.
+    /// A response that contains only a result code. It is used for error results in a multi and as
+    /// the reply to `addWatch`.
     #[derive(Copy, Hash)]
     pub struct ErrorResponse {
         /// The result code.

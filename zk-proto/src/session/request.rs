@@ -21,7 +21,7 @@ macro_rules! bodies {
         #[non_exhaustive]
         pub enum $name<'a> {
             $($(#[$doc])* $variant($record),)*
-            /// The empty body of an operation that has no record.
+            /// An empty body, used by operations such as `ping` that carry no data.
             Empty,
             /// The raw body of an operation with an unknown opcode.
             Unknown(Bytes),

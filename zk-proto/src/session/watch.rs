@@ -17,7 +17,7 @@ record! {
         pub relative_zxid: Zxid,
         /// The paths with a data watch.
         pub data_watches: Option<Vec<Ustring<'a>>>,
-        /// The paths with an exists watch that was set while the node did not exist.
+        /// The paths of nonexistent nodes that are being watched for creation.
         pub exist_watches: Option<Vec<Ustring<'a>>>,
         /// The paths with a child watch.
         pub child_watches: Option<Vec<Ustring<'a>>>,
@@ -33,7 +33,7 @@ record! {
         pub relative_zxid: Zxid,
         /// The paths with a data watch.
         pub data_watches: Option<Vec<Ustring<'a>>>,
-        /// The paths with an exists watch that was set while the node did not exist.
+        /// The paths of nonexistent nodes that are being watched for creation.
         pub exist_watches: Option<Vec<Ustring<'a>>>,
         /// The paths with a child watch.
         pub child_watches: Option<Vec<Ustring<'a>>>,
@@ -70,9 +70,9 @@ record! {
     pub struct WatcherEvent<'a> {
         /// The type of event.
         pub event_type: EventType,
-        /// The connection state, which is `SYNC_CONNECTED` (3) from a healthy server.
+        /// The connection state. A healthy server always sends `SYNC_CONNECTED` (3).
         pub state: KeeperState,
-        /// The node's absolute path on the server, not relative to the client's chroot.
+        /// The node's full path on the server, including the client's chroot prefix, if any.
         pub path: Ustring<'a>,
     }
 }

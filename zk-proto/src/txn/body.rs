@@ -1,7 +1,7 @@
 //! Transaction bodies.
 //!
-//! A transaction records the outcome of a request (the new version, for example, rather than an
-//! increment), so applying it is idempotent.
+//! A transaction records the result of a request, so applying it is idempotent. For example, it
+//! stores a node's new version rather than an instruction to increment the version.
 
 use std::ops::Range;
 
@@ -21,11 +21,12 @@ record! {
     pub struct CreateContainerTxn<'a> {
         /// The path of the new node.
         pub path: Ustring<'a>,
-        /// The node's data. Null is distinct from empty.
+        /// The node's data. `None` (null) is distinct from an empty buffer.
         pub data: Option<Bytes>,
-        /// The node's ACL, with `auth` entries already expanded.
+        /// The node's ACL. Any `auth` entries have been replaced with the creator's identities.
         pub acl: Option<Vec<Acl>>,
-        /// The parent's stored `cversion` (its count of child creations) after this transaction.
+        /// The parent's stored `cversion` after this transaction. The stored value counts only
+        /// child creations.
         pub parent_cversion: i32,
     }
 }
@@ -39,7 +40,8 @@ record! {
         pub data: Option<Bytes>,
         /// The node's ACL.
         pub acl: Option<Vec<Acl>>,
-        /// The parent's stored `cversion` (its count of child creations) after this transaction.
+        /// The parent's stored `cversion` after this transaction. The stored value counts only
+        /// child creations.
         pub parent_cversion: i32,
         /// The TTL in milliseconds.
         pub ttl: i64,
@@ -79,7 +81,7 @@ record! {
 }
 
 record! {
-    /// A version check that passed as part of a multi.
+    /// A successful version check within a multi.
     pub struct CheckTxn<'a> {
         /// The node's path.
         pub path: Ustring<'a>,
@@ -93,16 +95,17 @@ record! {
 pub struct CreateTxn<'a> {
     /// The path of the new node, including any sequence number.
     pub path: Ustring<'a>,
-    /// The node's data. Null is distinct from empty.
+    /// The node's data. `None` (null) is distinct from an empty buffer.
     pub data: Option<Bytes>,
-    /// The node's ACL, with `auth` entries already expanded.
+    /// The node's ACL. Any `auth` entries have been replaced with the creator's identities.
     pub acl: Option<Vec<Acl>>,
-    /// Whether the node is ephemeral, owned by the session in the transaction header.
+    /// Whether the node is ephemeral. If so, it is owned by the session in the transaction header.
     pub ephemeral: bool,
-    /// The parent's stored `cversion` (its count of child creations) after this transaction.
+    /// The parent's stored `cversion` after this transaction. The stored value counts only child
+    /// creations.
     ///
-    /// Logs from old releases omit this field. `None` means that the parent's `cversion` increases
-    /// by one.
+    /// Logs from old releases omit this field. If it is `None`, the parent's `cversion` is
+    /// incremented by one.
     pub parent_cversion: Option<i32>,
 }
 
@@ -203,10 +206,10 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// Returns the byte range of the node data within the encoded body.
+    /// Returns the byte range of the node's data within the encoded body, or `None` if the
+    /// transaction has no data.
     ///
-    /// This lets the caller reuse that part of the encoded buffer as the node's data. Returns
-    /// `None` if the transaction has no data.
+    /// Callers can use the range to slice the data out of the encoded buffer instead of copying it.
     #[must_use]
     pub fn data_range(&self) -> Option<Range<usize>> {
         let (path, data) = match self {
@@ -247,7 +250,7 @@ impl<'a> Txn<'a> {
         })
     }
 
-    /// Decodes the transaction types that may appear inside a multi.
+    /// Decodes a transaction of any type that is allowed inside a multi.
     fn decode_single(op: OpCode, reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         Ok(match op {
             OpCode::CREATE => Self::Create(Decode::decode(reader)?),
@@ -284,9 +287,9 @@ impl<'a> Txn<'a> {
 
 /// Decodes a `closeSession` body when the remaining input is empty or exactly the size of a digest.
 ///
-/// Twelve bytes could be either a digest or a path list, so the first integer decides. A digest
-/// starts with its version, 2. A valid 12-byte list never starts with a count of 2, because both of
-/// its paths would have to be empty.
+/// If 12 bytes remain, they could be either a digest or a path list. The first integer
+/// distinguishes the two cases. A digest always starts with its version, which is 2. A path list
+/// starts with its count, which cannot be 2 because two non-empty paths do not fit in 12 bytes.
 fn decode_optional_paths_to_delete<'a>(
     reader: &mut Reader<'a>,
 ) -> Result<Option<Vec<Ustring<'a>>>, DecodeError> {
@@ -301,10 +304,10 @@ fn decode_optional_paths_to_delete<'a>(
     decode_paths_to_delete(reader)
 }
 
-/// Decodes the paths of a closing session's ephemeral nodes.
+/// Decodes the list of ephemeral nodes to delete in a `closeSession` transaction.
 ///
-/// Empty and null paths are rejected. No node has such a path, and a list of two such paths would
-/// be mistaken for a digest after re-encoding.
+/// Empty and null paths are rejected, because they are never valid. In addition, a list of two such
+/// paths would be mistaken for a digest when re-encoded.
 fn decode_paths_to_delete<'a>(
     reader: &mut Reader<'a>,
 ) -> Result<Option<Vec<Ustring<'a>>>, DecodeError> {

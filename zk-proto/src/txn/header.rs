@@ -5,8 +5,8 @@ use crate::ids::{SessionId, Xid, Zxid};
 use crate::jute::record;
 
 record! {
-    /// The 32-byte header of a transaction, which holds its zxid and identifies the request that
-    /// caused it.
+    /// The 32-byte header of a transaction. It contains the zxid and identifies the originating
+    /// request.
     #[derive(Copy, Hash)]
     pub struct TxnHeader {
         /// The session that sent the request.
@@ -15,8 +15,8 @@ record! {
         pub cxid: Xid,
         /// The transaction's zxid.
         pub zxid: Zxid,
-        /// The leader's wall-clock time when it prepared the transaction, in milliseconds since the
-        /// Unix epoch.
+        /// The time at which the leader prepared the transaction, in milliseconds since the Unix
+        /// epoch.
         pub time: i64,
         /// The transaction type.
         pub op: OpCode,

@@ -1,4 +1,5 @@
-//! Snapshot records, in file order: sessions, ACLs, nodes and the digest.
+//! The records in a snapshot file. A snapshot contains sessions, ACLs, nodes and a digest, in that
+//! order.
 
 use bytes::Bytes;
 
@@ -19,7 +20,7 @@ record! {
 }
 
 record! {
-    /// An entry in a snapshot's ACL table, which nodes reference by id.
+    /// An entry in a snapshot's ACL table. Nodes refer to these entries by id.
     pub struct AclEntry {
         /// The ACL id. The id -1 stands for `OPEN_ACL_UNSAFE` and never appears in the table.
         pub id: i64,
@@ -46,11 +47,10 @@ record! {
 }
 
 record! {
-    /// The digest of the data tree at the time the snapshot finished.
+    /// The digest of the data tree, taken after all nodes were written to the snapshot.
     #[derive(Copy, Hash)]
     pub struct SnapshotDigest {
-        /// The zxid of the last transaction applied when the digest was taken, or 0 if there is
-        /// none.
+        /// The zxid of the last transaction included in the digest, or 0 if there is none.
         pub zxid: Zxid,
         /// The digest format version, currently 2.
         pub version: i32,

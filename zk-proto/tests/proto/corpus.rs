@@ -1,13 +1,14 @@
-//! Regression tests that replay the fuzz corpus, including every truncation and single-bit flip of
-//! each input.
+//! Regression tests that run the decoders on the fuzz corpus.
+//!
+//! Each input is also tested truncated to every length and with each of its bits flipped.
 
 #[path = "../support/entry_points.rs"]
 mod entry_points;
 
 use std::path::Path;
 
-/// Loads the corpus of an entry point. Panics if it is empty, so that a missing corpus cannot make
-/// the tests pass vacuously.
+/// Loads the fuzz corpus for an entry point. Panics if the corpus is empty, so that the tests
+/// cannot pass without checking anything.
 fn load_corpus(entry_point: &str) -> Vec<(String, Vec<u8>)> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("fuzz/corpus")

@@ -13,8 +13,8 @@ const FRAMES: &str = include_str!("../data/golden-frames.jsonl");
 /// Requests that the decoder must reject because they are truncated or contain an invalid
 /// operation.
 ///
-/// The other captured requests that failed with MARSHALLINGERROR are well formed. The server
-/// rejected them for their content, such as a null path or an invalid mode.
+/// Other captured requests also failed with MARSHALLINGERROR, but those are well formed. The server
+/// rejected them because of an invalid value, such as a null path or an unknown mode.
 const MALFORMED: &[&str] = &[
     "create/MARSHALLINGERROR-truncated-body/request",
     "multiRead/MARSHALLINGERROR-bad-op/request",
@@ -244,8 +244,8 @@ fn insert_non_null(map: &mut Map<String, Value>, key: &str, value: Value) {
     }
 }
 
-/// Decodes a frame as the record type that `expected` specifies. Returns the decoded fields as
-/// JSON, and the re-encoded bytes.
+/// Decodes a frame as the record type named in `expected`, then re-encodes it. Returns the decoded
+/// fields (as JSON) and the re-encoded bytes.
 fn decode(expected: &Value, frame: &Bytes) -> Result<(Value, BytesMut), zk_proto::DecodeError> {
     let mut reader = Reader::new(frame, "frame");
     let mut out = BytesMut::new();

@@ -25,7 +25,8 @@ fn hex(number: i64) -> Value {
 
 /// Asserts that each entry of `fields` matches the golden record.
 ///
-/// Other golden fields are ignored; they describe the capture or are checked by other tests.
+/// Any other fields in the golden record are ignored. They are either capture metadata or checked
+/// by other tests.
 fn assert_fields(name: &str, golden: &Value, fields: Value) {
     let Value::Object(fields) = fields else {
         unreachable!("`fields` is always a JSON object")
@@ -197,8 +198,8 @@ fn check_snapshot(name: &str, frame: &Bytes, golden: &Value) -> BytesMut {
     encoded
 }
 
-/// The decoded records must not depend on how the input is chunked, and bytes after the snapshot
-/// must stay in the buffer.
+/// The decoder must return the same records regardless of how the input is split. It must also
+/// leave any bytes that follow the snapshot in the buffer.
 #[test]
 fn snapshot_decoder_detects_end_regardless_of_chunk_size() {
     let mut snapshots = 0;

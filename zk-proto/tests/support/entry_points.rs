@@ -1,7 +1,7 @@
 //! Entry points that feed untrusted bytes to the crate's decoders.
 //!
-//! They are shared by the fuzz targets and the corpus replay and corruption tests. No input may
-//! cause a panic, and any value that decodes must survive an encode/decode round trip.
+//! Both the fuzz targets and the corpus tests use these functions. The decoders must never panic,
+//! and every successfully decoded value must survive an encode/decode round trip.
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::OpCode;
@@ -80,7 +80,8 @@ pub(crate) fn request(data: &[u8]) {
     assert_eq!(request, decoded);
 }
 
-/// Decodes a reply frame. Replies do not carry an opcode, so the first four input bytes supply it.
+/// Decodes a reply frame. Replies do not carry an opcode, so the first four bytes of the input are
+/// used as the opcode.
 pub(crate) fn reply(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let mut reader = Reader::new(&bytes, "Reply");

@@ -1,4 +1,4 @@
-//! A barrier that blocks clients while its node exists.
+//! [`DistributedBarrier`], which blocks clients for as long as its node exists.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::kit::connection::ConnectionMonitor;
 use crate::kit::wait_timeout::WaitTimeout;
 use crate::kit::wait_until;
 
-/// A barrier that blocks waiting clients until it is removed.
+/// A barrier that blocks clients for as long as its node exists.
 ///
 /// It uses the same node as Curator's `DistributedBarrier`.
 ///
@@ -63,8 +63,8 @@ impl DistributedBarrier {
     /// set.
     ///
     /// The request is retried after a lost reply. If another client has removed the barrier in the
-    /// meantime, the retry sets it again, because Curator's node layout leaves no trace of the
-    /// first attempt.
+    /// meantime, the retry sets it again. With Curator's node layout, there is no way to tell that
+    /// the first attempt succeeded.
     ///
     /// # Errors
     ///
@@ -84,12 +84,12 @@ impl DistributedBarrier {
         }
     }
 
-    /// Removes the barrier and releases all waiters. Succeeds if it is not set.
+    /// Removes the barrier and releases all waiters. Does nothing if the barrier is not set.
     ///
     /// If the reply is lost, the request is retried. The retry first
     /// [checks](zk_client::Delete::czxid) whether another client has set the barrier again, and if
-    /// so leaves it in place. A barrier that is set between this check and the delete is still
-    /// removed.
+    /// so leaves it in place. However, if the barrier is set again between this check and the
+    /// delete, the retry removes it.
     ///
     /// # Errors
     ///
@@ -121,7 +121,7 @@ impl DistributedBarrier {
         self.wait_with(&WaitTimeout::default()).await.map(drop)
     }
 
-    /// Waits like [`wait`](Self::wait), for at most `timeout`.
+    /// Waits up to `timeout` for the barrier to be removed. See [`wait`](Self::wait).
     ///
     /// Returns `false` if the barrier is still set when the timeout expires, or if no server has
     /// confirmed its removal by then.

@@ -1,7 +1,8 @@
-//! [`CyclicBarrier`] and its join protocol.
+//! The [`CyclicBarrier`] type and the protocol for joining a barrier.
 //!
-//! This module performs the I/O, and [`cyclic_rules`](super::cyclic_rules) makes the decisions.
-//! Waiting at the barrier is implemented in [`cyclic_member`](super::cyclic_member).
+//! This module performs the I/O, while the decision logic is in
+//! [`cyclic_rules`](super::cyclic_rules). Waiting at the barrier is implemented in
+//! [`cyclic_member`](super::cyclic_member).
 
 use std::time::Duration;
 
@@ -54,22 +55,24 @@ const MEMBERS_NODE: &str = "members";
 ///
 /// # Member loss
 ///
-/// A member occupies a slot from [`join`](Self::join) until it leaves or its session ends,
-/// including the time between waits. You can choose what happens when a member is lost:
+/// A member takes a slot when it calls [`join`](Self::join), and keeps the slot until it leaves or
+/// its session ends, even when it is not waiting. You can choose what happens when a member is
+/// lost:
 ///
 /// * By default, the other members wait for a replacement. The next client to join takes the free
-///   slot, and the current generation completes only after that client has arrived too. Extra
-///   clients wait in `join` as spares.
+///   slot, and the current generation completes only after that client has arrived too. Any
+///   additional clients wait in `join` until a slot is free.
 /// * With [`break_on_loss`](CyclicBarrierBuilder::break_on_loss), the generation is *broken*.
 ///   [`wait`](CyclicMember::wait) returns [`BarrierBroken`](ErrorKind::BarrierBroken) to every
 ///   member, whether it is already waiting or arrives later, so that all members know to repeat the
-///   step. The next `wait` is for the next generation, which still needs a replacement member.
+///   step. Calling `wait` again waits for the next generation, which cannot complete until a
+///   replacement has joined.
 ///
-/// A `wait` that times out or is canceled only withdraws that member's arrival. The others keep
-/// waiting, and the member can arrive again. If the generation completed before the arrival was
-/// withdrawn, the member's next `wait` returns that generation immediately. This differs from
-/// Java's `CyclicBarrier`, which breaks when a wait times out. To get Java's behavior, make the
-/// member leave after a timeout.
+/// If a `wait` times out or is canceled, the member no longer counts as having arrived. The others
+/// keep waiting, and the member can arrive again. If the generation completed before the timeout or
+/// cancellation took effect, the member's next `wait` returns that generation immediately. This
+/// differs from Java's `CyclicBarrier`, which breaks when a wait times out. To get Java's behavior,
+/// make the member leave after a timeout.
 ///
 /// A member that has been replaced cannot interfere with the others. Its `wait` returns
 /// [`Lost`](ErrorKind::Lost), and it can join again.
@@ -135,8 +138,8 @@ impl CyclicBarrierBuilder {
 
 /// An error from a barrier operation.
 ///
-/// This is either an `AttemptError`, as in other recipes, or a barrier-specific error that is
-/// returned to the caller.
+/// `Attempt` wraps the failures that all recipes share. `Rejected` holds a barrier-specific error
+/// to return to the caller.
 pub(super) enum BarrierError {
     Attempt(AttemptError),
     Rejected(ErrorKind),
@@ -204,7 +207,8 @@ impl CyclicBarrier {
 
     /// Joins the barrier, waiting at most `timeout` for a free slot.
     ///
-    /// Returns `None` if the barrier is still full or the client is disconnected at the timeout.
+    /// Returns `None` if the timeout expires while the barrier is still full or the client is
+    /// disconnected.
     ///
     /// # Errors
     ///
@@ -244,7 +248,7 @@ impl CyclicBarrier {
         }
     }
 
-    /// Attempts to join the barrier in the current session. Fails if that session ends.
+    /// Attempts to join the barrier using the current session. Fails if that session ends.
     async fn try_join(&self, deadline: &WaitTimeout) -> Result<Option<CyclicMember>, BarrierError> {
         let mut connection = ConnectionMonitor::new(&self.client);
         let Some(session) = connection.wait_connected().await.session() else {
@@ -261,8 +265,8 @@ impl CyclicBarrier {
                     _ => continue,
                 }
             };
-            // Read the generation after the member list. Unless another member joins in the
-            // meantime, no further generation can complete after this read.
+            // Read the generation after reading the member list. The generation cannot complete
+            // after this point unless another member joins first.
             let progress = match client.get_data(self.path()).send().await {
                 Ok(node) => node,
                 Err(error) if error.is_no_node() => continue,
@@ -302,11 +306,11 @@ impl CyclicBarrier {
             let node = self.members_path.as_path();
             let node = OwnedNode::planned(&client, child_path(node, &name), session);
             let mut multi = client.multi();
-            // A version check alone would also match a `members` node that was deleted and
-            // recreated.
+            // Checking the version is not enough, because the `members` node may have been deleted
+            // and recreated with the same version.
             if stat.num_children == 0 {
-                // A delete is the only way for a multi to require that a node has no children, so
-                // delete the node and recreate it.
+                // A multi cannot check directly that a node has no children. Delete and recreate
+                // the node instead, which fails if it has any.
                 multi.delete(&self.members_path).version(stat.version);
                 let create = multi.create(&self.members_path, config.to_string());
                 create.mode(CreateMode::Container);
@@ -354,8 +358,8 @@ impl CyclicBarrier {
     /// Reads the barrier's config and member list. Returns `None` if the `members` node does not
     /// exist.
     ///
-    /// A departing member does not change the node's version, so a version check does not prove
-    /// that the list is still current.
+    /// The node's version does not change when a member leaves, so a version check cannot prove
+    /// that the list is up to date.
     pub(super) async fn read_members(
         &self,
         client: &Client,
@@ -441,7 +445,7 @@ impl CyclicBarrier {
     }
 }
 
-/// The stored config, the `Stat` of the `members` node, and the member names.
+/// The contents of the `members` node: the stored config, the node's `Stat`, and the member names.
 pub(super) type MemberList = (Option<BarrierConfig>, Stat, Vec<String>);
 
 pub(super) fn require_valid<T>(data: Option<T>) -> Result<T, BarrierError> {

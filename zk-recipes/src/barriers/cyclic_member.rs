@@ -1,11 +1,12 @@
-//! The member side of a [`CyclicBarrier`]: arriving at the barrier and completing generations.
+//! [`CyclicMember`] and the protocol for waiting at a [`CyclicBarrier`].
 //!
-//! This module performs the I/O, and [`cyclic_rules`](super::cyclic_rules) makes the decisions. A
-//! member sends all its requests in one session, and loses its slot when that session ends.
+//! This module performs the I/O, while the decision logic is in
+//! [`cyclic_rules`](super::cyclic_rules). A member sends all its requests in one session, and loses
+//! its slot when that session ends.
 //!
 //! In each generation, a member creates an arrival node and then watches the barrier's node, which
-//! stores the current generation. The first member to see that all members have arrived completes
-//! the generation with a multi that also deletes the arrival nodes.
+//! stores the current generation. The first member to see that all members have arrived advances
+//! the generation and deletes the arrival nodes in a single multi.
 
 use std::time::Duration;
 
@@ -24,20 +25,21 @@ use crate::kit::connection::ConnectionMonitor;
 use crate::kit::node::OwnedNode;
 use crate::kit::wait_timeout::WaitTimeout;
 
-/// A generation in which all members reached the barrier, returned by [`CyclicMember::wait`].
+/// The result of a successful [`CyclicMember::wait`], returned once all members have reached the
+/// barrier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PassedGeneration {
     /// The generation number.
     ///
-    /// It increases by one per generation, including broken ones, for as long as the barrier has
-    /// members.
+    /// The number increases by one each time a generation completes or is broken. It may restart
+    /// from zero after all members have left.
     pub generation: u64,
-    /// Whether this member is the leader of the generation, that is, the member that marked it as
-    /// complete.
+    /// Whether this member is the leader for this generation. The leader is the member that marked
+    /// the generation as complete.
     ///
-    /// This is `true` for exactly one member, which can perform any work that must happen once per
-    /// generation.
+    /// Each generation has exactly one leader, so use this flag for work that must be done only
+    /// once per generation.
     pub is_leader: bool,
 }
 
@@ -45,14 +47,14 @@ pub struct PassedGeneration {
 ///
 /// Dropping it releases the member's slot in the background.
 #[derive(Debug)]
-#[must_use = "dropping the member leaves the barrier immediately"]
+#[must_use = "dropping the member removes it from the barrier immediately"]
 pub struct CyclicMember {
     barrier: CyclicBarrier,
     /// A client bound to the session that owns `node`.
     client: Client,
     connection: ConnectionMonitor,
     node: OwnedNode,
-    /// The generation that this member waits for next.
+    /// The generation that the next call to `wait` will wait for.
     generation: u64,
     /// The number of times this member has tried to create an arrival node in the current
     /// generation.
@@ -77,14 +79,14 @@ impl CyclicMember {
         }
     }
 
-    /// Returns this member's zero-based slot index, which is less than the barrier's size.
+    /// Returns this member's slot index, in the range `0..n` for a barrier with `n` members.
     ///
-    /// A replacement takes over the index of the lost member.
+    /// When a lost member is replaced, the new member gets the same index.
     pub fn index(&self) -> usize {
         member_index(self.node.name()).expect("member node names start with the slot index")
     }
 
-    /// Returns the generation that the next call to [`wait`](Self::wait) waits for.
+    /// Returns the generation that the next call to [`wait`](Self::wait) will wait for.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -99,8 +101,8 @@ impl CyclicMember {
     ///   [`break_on_loss`](crate::CyclicBarrierBuilder::break_on_loss) is set and a member was lost
     ///   before all members arrived. This member advances to the next generation.
     /// * [`Lost`](ErrorKind::Lost) if this member's session ended or its node was deleted. The
-    ///   others may have passed the generation, with or without a replacement. Join again to
-    ///   continue.
+    ///   other members may have completed the generation, either before the loss or with a
+    ///   replacement member. Join again to continue.
     /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if the barrier's node was overwritten
     ///   with unrelated data.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
@@ -108,9 +110,9 @@ impl CyclicMember {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. Dropping the future withdraws the arrival in the background. If the generation
-    /// passes before the withdrawal takes effect, the next call returns that generation
-    /// immediately.
+    /// Cancel safe. If the future is dropped, this member's arrival node is deleted in the
+    /// background. If the generation completes before the node is deleted, the next call returns
+    /// that generation immediately.
     #[doc(alias = "await")]
     pub async fn wait(&mut self) -> Result<PassedGeneration, Error> {
         loop {
@@ -120,11 +122,11 @@ impl CyclicMember {
         }
     }
 
-    /// Waits until all members have arrived, for at most `timeout`.
+    /// Waits up to `timeout` for all members to arrive at the barrier.
     ///
-    /// On timeout, withdraws this member's arrival and returns `None`. If the client is
-    /// disconnected at that point, the generation may still complete. The next call then returns
-    /// that generation immediately.
+    /// On timeout, this returns `None`, and the member no longer counts as having arrived. However,
+    /// if the client is disconnected at that point, the generation may still complete. The next
+    /// call then returns that generation immediately.
     ///
     /// # Errors
     ///
@@ -234,16 +236,18 @@ impl CyclicMember {
         }
     }
 
-    /// Parses the barrier node's data, rejecting a generation older than this member's.
+    /// Parses the barrier node's data. Fails if the stored generation is older than the one that
+    /// this member is waiting for.
     ///
-    /// Members never decrease the generation, so an older value is invalid. Waiting for the node to
-    /// catch up would hang.
+    /// Members never decrease the generation, so an older value is invalid. Accepting it would make
+    /// this member wait forever.
     fn parse_progress(&self, data: &[u8]) -> Result<Progress, BarrierError> {
         let progress = Progress::parse(data);
         require_valid(progress.filter(|progress| progress.generation >= self.generation))
     }
 
-    /// Reads the outcome of this member's generation, or returns `None` if it is still in progress.
+    /// Reads the outcome of the generation that this member is waiting for. Returns `None` if that
+    /// generation is still in progress.
     ///
     /// Fails if this member has lost its slot, because the generation may then have completed
     /// without it.
@@ -282,8 +286,8 @@ impl CyclicMember {
 
     /// Breaks the generation if `break_on_loss` is set and a member has been lost.
     ///
-    /// Returns `true` if a loss was detected. Otherwise, returns `false` and a watch on the member
-    /// list. The watch is `None` without `break_on_loss`.
+    /// Returns `true` if a loss was detected. Otherwise, returns `false`, along with a watch on the
+    /// member list if `break_on_loss` is set.
     async fn check_member_loss(
         &self,
         progress: &Progress,
@@ -330,8 +334,8 @@ impl CyclicMember {
 
     /// Attempts to complete the generation.
     ///
-    /// Returns `false` if some members have not arrived, in which case the last one to arrive
-    /// completes it.
+    /// Returns `false` if some members have not arrived yet. The last member to arrive will then
+    /// complete the generation.
     async fn try_pass(
         &self,
         progress: &Progress,
@@ -361,8 +365,8 @@ impl CyclicMember {
         let _ = multi
             .set_data(barrier.path(), next.to_string())
             .version(progress_version);
-        // A conflict means that another member completed the generation or withdrew its arrival.
-        // The caller rereads the barrier's state to find out what happened.
+        // A conflict means that another member completed the generation or stopped waiting. The
+        // caller rereads the barrier's state to find out what happened.
         check_committed(client, multi.commit().await).await?;
         Ok(true)
     }

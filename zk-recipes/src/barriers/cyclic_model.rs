@@ -1,8 +1,8 @@
 //! An exhaustive model check of the cyclic barrier protocol.
 //!
 //! The model explores every interleaving of requests from the members and from a spare client that
-//! is waiting to join. It injects three kinds of fault: session expiry, a timeout, and a canceled
-//! wait whose arrival node is deleted later.
+//! is waiting to join. It injects three kinds of fault: session expiry, timeouts and canceled
+//! waits. After a canceled wait, the member's arrival node is deleted in a later step.
 
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -11,7 +11,7 @@ use super::*;
 
 const MEMBER_COUNT: usize = 2;
 
-/// An actor's next step, along with the values it has read so far.
+/// The next step that a simulated client will take, along with the values it has read so far.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Step {
     ReadConfig,
@@ -35,7 +35,7 @@ enum Step {
     Arrive,
     ReadProgress,
     CheckMemberLoss(Progress, u32, usize),
-    /// Checks whether the stored config and the member count show that a member was lost.
+    /// Compares the member count with the stored config to detect a lost member.
     ///
     /// The last field is the version of the `members` node when it was last read.
     CheckConfig(Progress, u32, usize, u32),
@@ -47,7 +47,8 @@ enum Step {
         progress_version: u32,
         members_cversion: u32,
     },
-    /// Reads the outcome of the actor's generation. The flag is `true` if the wait timed out.
+    /// Reads the outcome of the generation that the client is waiting for. The flag is `true` if
+    /// the wait timed out.
     ReadOutcome(bool),
     Done,
 }
@@ -66,20 +67,22 @@ struct Actor {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     local_config: BarrierConfig,
-    /// The number of generations that each member tries to pass.
+    /// The number of generations that each member tries to complete.
     target_generations: usize,
     progress: (Progress, u32),
     config: (Option<BarrierConfig>, u32),
     members: BTreeSet<String>,
     /// The child version (`cversion`) of the `members` node.
     ///
-    /// It is tracked only with `break_on_loss`, because members do not watch the node otherwise.
+    /// The model tracks it only if `break_on_loss` is set, because members do not watch the node
+    /// otherwise.
     members_cversion: u32,
     arrivals: BTreeSet<String>,
     /// Arrival nodes that the background worker has yet to delete.
     pending_deletes: BTreeSet<String>,
     actors: Vec<Actor>,
-    /// For each finished generation, `true` if it passed and `false` if it broke.
+    /// The outcome of each finished generation: `true` if it completed, or `false` if it was
+    /// broken.
     outcomes: Vec<bool>,
     fault_budget: usize,
 }
@@ -132,7 +135,8 @@ impl World {
         self.members_cversion += u32::from(removed && self.local_config.break_on_loss);
     }
 
-    /// Returns the state after the actor's next step, or `None` if the actor is blocked or done.
+    /// Runs one step of the given actor and returns the resulting state. Returns `None` if the
+    /// actor is blocked or has finished.
     fn step(&self, actor_id: usize) -> Option<Self> {
         let mut next = self.clone();
         let actor = self.actors[actor_id].clone();
@@ -154,7 +158,7 @@ impl World {
                 names,
             } => match self.local_config.decide_join(config, &names) {
                 JoinDecision::ConfigMismatch(_) => {
-                    panic!("config mismatch, although all actors use the same config")
+                    panic!("unexpected config mismatch: all actors use the same config")
                 }
                 JoinDecision::Full => Step::AwaitVacancy,
                 JoinDecision::Join {
@@ -342,7 +346,7 @@ impl World {
         Some(next)
     }
 
-    /// Returns the states reachable by injecting one fault into the actor.
+    /// Returns all states that can result from a single fault in the given actor.
     fn fault_successors(&self, actor_id: usize) -> Vec<Self> {
         let actor = &self.actors[actor_id];
         let mut worlds = Vec::new();
@@ -377,8 +381,8 @@ impl World {
         worlds
     }
 
-    /// Checks a terminal state, asserting that the members are not deadlocked and that no waiting
-    /// member has missed the loss of another member.
+    /// Asserts that a terminal state is valid. The members must not be deadlocked, and no member
+    /// may still be waiting if a member loss should have broken the generation.
     fn check_terminal(&self) {
         let is_waiting = |actor: &Actor| matches!(actor.step, Step::AwaitWatch { .. });
         let waiting = self.actors.iter().filter(|actor| is_waiting(actor)).count();
@@ -429,8 +433,8 @@ fn explore(initial: World) -> usize {
     seen.len()
 }
 
-/// Checks two scenarios: two members and a spare that pass one generation, and two members that
-/// pass two generations.
+/// Checks a two-member barrier in several configurations: with and without a spare client, with and
+/// without `break_on_loss`, and for one or two generations.
 #[test]
 #[ignore = "slow: explores every interleaving"]
 fn barrier_never_opens_early_or_deadlocks() {

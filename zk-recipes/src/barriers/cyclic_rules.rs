@@ -1,8 +1,9 @@
-//! The node layout and decision logic of a [`CyclicBarrier`](super::CyclicBarrier), free of I/O.
+//! The node layout and decision logic of a [`CyclicBarrier`](super::CyclicBarrier). This module
+//! performs no I/O.
 //!
 //! The model check in `cyclic_model.rs` verifies three invariants over all interleavings:
 //!
-//! * A generation passes only if every member arrived in it.
+//! * A generation completes only after every member has arrived.
 //! * All members observe the same outcome for a generation.
 //! * No member stays blocked once all members have arrived.
 //!
@@ -13,23 +14,24 @@
 //! | `<path>/members/<index>-<uuid>` | One ephemeral node per member |
 //! | `<path>/<index>-<uuid>.<generation>.<attempt>` | One ephemeral node per arrival |
 //!
-//! An arrival's name includes the generation, so that a late arrival cannot count toward another
-//! generation. It includes the attempt number, so that the node of an abandoned wait can be deleted
-//! in the background while its member waits again.
+//! The name of an arrival node includes the generation, so that a late arrival cannot count toward
+//! another generation. The name also includes the attempt number. This lets a member wait again
+//! while the node from a canceled wait is still being deleted in the background.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use uuid::Uuid;
 
-/// The barrier's generation state, stored in the node at the barrier's path.
+/// The current generation and the last completed generation, as stored in the barrier's node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Progress {
     /// The current generation. It never decreases.
     pub(super) generation: u64,
-    /// The last generation that passed, and the member that completed it.
+    /// The last generation that completed successfully, and the name of the member that completed
+    /// it.
     ///
-    /// Every generation between that generation and the current one was broken.
+    /// Any later generations before the current one were broken.
     pub(super) last_passed: Option<(u64, String)>,
 }
 
@@ -40,7 +42,7 @@ pub(super) enum GenerationOutcome {
 }
 
 impl Progress {
-    /// Parses the barrier node's data. A newly created parent node is empty, which means
+    /// Parses the barrier node's data. A newly created node has no data, which is parsed as
     /// generation 0.
     pub(super) fn parse(data: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(data).ok()?;
@@ -67,7 +69,7 @@ impl Progress {
         }
     }
 
-    /// Returns the state after the current generation breaks.
+    /// Returns the state after the current generation is broken.
     pub(super) fn after_break(&self) -> Self {
         Self {
             generation: self.generation + 1,
@@ -77,8 +79,8 @@ impl Progress {
 
     /// Returns the outcome of `generation` for `member`, or `None` if it is still in progress.
     ///
-    /// `generation` must be the generation that `member` is waiting for. This guarantees that no
-    /// later generation has passed, because `member` has not arrived in any of them.
+    /// `generation` must be the generation that `member` is waiting for. No later generation can
+    /// have completed, because that would require `member` to arrive.
     pub(super) fn outcome_of(&self, generation: u64, member: &str) -> Option<GenerationOutcome> {
         if generation >= self.generation {
             return None;
@@ -109,8 +111,8 @@ pub(super) struct BarrierConfig {
     pub(super) members: usize,
     /// Whether losing a member breaks the current generation.
     pub(super) break_on_loss: bool,
-    /// Whether all slots have been filled since the last detected loss. If so, a free slot means
-    /// that a member was lost.
+    /// Whether the barrier has been full since the last member loss was detected. If it has, a free
+    /// slot means that another member has been lost.
     pub(super) was_full: bool,
 }
 
@@ -154,14 +156,16 @@ impl BarrierConfig {
         fields.next().is_none().then_some(Some(config))
     }
 
-    /// Returns `true` if the generation must be broken because a member was lost, given that
-    /// `members` members remain.
+    /// Returns `true` if the generation must be broken because a member was lost. `members` is the
+    /// current number of members.
     pub(super) fn is_broken(&self, members: usize) -> bool {
         self.break_on_loss && self.was_full && members < self.members
     }
 
-    /// Decides how a client with this config should join, given the stored config and the current
-    /// member names.
+    /// Decides whether and how a client can join the barrier.
+    ///
+    /// `self` is the client's config, `existing` is the stored config, and `names` lists the
+    /// current members.
     pub(super) fn decide_join(self, existing: Option<Self>, names: &[String]) -> JoinDecision {
         let breaks_generation = existing.is_some_and(|existing| existing.is_broken(names.len()));
         if let (Some(existing), false) = (existing, names.is_empty()) {
@@ -175,7 +179,7 @@ impl BarrierConfig {
         let taken: BTreeSet<_> = names.iter().filter_map(|name| member_index(name)).collect();
         let free = (0..).find(|index| !taken.contains(index));
         JoinDecision::Join {
-            index: free.expect("a finite member list always leaves a free slot index"),
+            index: free.expect("there is always an unused slot index"),
             config: Self {
                 was_full: names.len() + 1 == self.members,
                 ..self
@@ -210,15 +214,16 @@ pub(super) fn arrival_name(member: &str, generation: u64, attempt: u64) -> Strin
     format!("{member}.{generation}.{attempt}")
 }
 
-/// Returns the member that created the arrival node `name`, if the node belongs to `generation`.
+/// Extracts the member name from the name of an arrival node. Returns `None` if the node does not
+/// belong to `generation`.
 pub(super) fn arrived_member(name: &str, generation: u64) -> Option<&str> {
     let (rest, _attempt) = name.rsplit_once('.')?;
     let (member, number) = rest.rsplit_once('.')?;
     (number.parse() == Ok(generation)).then_some(member)
 }
 
-/// Returns the current members' arrival nodes for `generation`, if the barrier is full and every
-/// member has arrived.
+/// Returns the members' arrival nodes for `generation`, or `None` if the barrier is not full or a
+/// member has not arrived yet.
 pub(super) fn arrivals_if_complete<'c>(
     count: usize,
     members: &[String],

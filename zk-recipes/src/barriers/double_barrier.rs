@@ -1,25 +1,25 @@
 //! A barrier that members enter together and leave together.
 //!
 //! Each member has an ephemeral node `<path>/<uuid>`. The first member to see enough of these nodes
-//! opens the round by creating `<path>/ready`, which admits all members. The protocol is Curator's,
-//! with these differences, which are transparent to Curator members:
+//! opens the round by creating `<path>/ready`, which admits all members. This module follows
+//! Curator's protocol and remains compatible with Curator clients, but differs in these ways:
 //!
 //! * Children whose names are not UUIDs are ignored.
 //! * The multi that creates `ready` also writes to the node of every counted member, so a round
 //!   never opens with too few members. A member that missed the watch event can tell from its
 //!   node's version that it was admitted. A member that times out deletes its node only if the
-//!   version is still 0, so a failed delete shows that it was admitted.
+//!   version is still 0, so if the delete fails, the member knows that it was admitted.
 //! * A member enters as soon as it learns that `ready` was created, regardless of the current
 //!   children, because the others may already have left.
-//! * A member that joins an open round writes to `ready`. A member has therefore entered if its
-//!   node is older than the last write to `ready`. If there is no such member, all members of the
-//!   previous round crashed and `ready` is stale. A stale `ready` node admits no members and is
-//!   deleted.
+//! * A member that joins an open round writes to `ready`. As a result, every member that has
+//!   entered has a node that is older than the last write to `ready`. If no such node exists, all
+//!   members of the previous round have crashed and `ready` is stale. A stale `ready` node admits
+//!   no members and is deleted.
 //! * The last member to leave deletes `ready` and its own node in one multi. The multi fails if
 //!   another member has entered since the children were listed.
 //! * Every round reuses the name `ready`, so a delayed delete could remove the node of a later
 //!   round. To prevent this, the multi that deletes `ready` also checks the member's own node. If
-//!   the member has already left, the multi checks the version of `<path>` instead, which is
+//!   the member has already left, the multi checks the version of `<path>` instead. That version is
 //!   incremented whenever a round opens.
 
 use std::pin::pin;
@@ -74,10 +74,10 @@ const READY_NODE: &str = "ready";
 /// does in Curator. The next member to arrive detects that the node is stale and deletes it instead
 /// of entering.
 ///
-/// A slow member never deletes the `ready` node of a later round that was opened by this crate. To
-/// guarantee this, the member that opens a round increments the version of `<path>` by rewriting
-/// its data. If Curator opens the round, or `<path>` is not writable, a delete that is already in
-/// flight can still remove the new `ready` node.
+/// As long as rounds are opened by clients that use this crate, a slow member cannot delete the
+/// `ready` node of a later round. To guarantee this, the member that opens a round increments the
+/// version of `<path>` by rewriting its data. If a Curator client opens the round, or `<path>` is
+/// not writable, a delete that is already in flight can still remove the new `ready` node.
 ///
 /// For work with multiple steps, prefer [`CyclicBarrier`](crate::CyclicBarrier). It needs fewer
 /// requests per step and tracks membership between steps.
@@ -120,8 +120,8 @@ impl DistributedDoubleBarrier {
 
     /// Returns the current members, in arrival order.
     ///
-    /// [`Participant::is_holder`] is `true` for members that have entered or are about to. The
-    /// others are waiting for the `ready` node.
+    /// [`Participant::is_holder`] is `true` for members that have entered the barrier or are about
+    /// to enter it. The others are waiting for the `ready` node.
     ///
     /// # Errors
     ///
@@ -160,8 +160,8 @@ impl DistributedDoubleBarrier {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. Dropping the future withdraws this member. If the round has just opened, the
-    /// other members continue without it.
+    /// Cancel safe. Dropping the future removes this member from the barrier. If the barrier has
+    /// just opened, the other members continue without this member.
     pub async fn enter(&self) -> Result<DoubleBarrierGuard, Error> {
         loop {
             if let Some(guard) = self.enter_with(&WaitTimeout::default()).await? {
@@ -172,8 +172,8 @@ impl DistributedDoubleBarrier {
 
     /// Enters the barrier, waiting at most `timeout` for all members to arrive.
     ///
-    /// If members are still missing or the client is disconnected at the timeout, this withdraws
-    /// the member and returns `None`.
+    /// If the timeout expires while some members have not arrived or the client is disconnected,
+    /// this member is removed from the barrier and `None` is returned.
     ///
     /// # Errors
     ///
@@ -208,8 +208,8 @@ impl DistributedDoubleBarrier {
         entered.map_err(|error| Error::from_attempt(self.path(), error))
     }
 
-    /// Creates one member node and attempts to enter the barrier with it. Fails if that node is
-    /// lost.
+    /// Creates a member node and makes one attempt to enter the barrier. Fails if the node is
+    /// deleted or its session ends.
     async fn try_enter(
         &self,
         deadline: &WaitTimeout,
@@ -294,7 +294,8 @@ impl DistributedDoubleBarrier {
         child_path(self.path(), name)
     }
 
-    /// Returns `true` if this member was counted when a round opened.
+    /// Returns `true` if this member was admitted when the barrier opened, that is, if its node has
+    /// a nonzero version.
     async fn is_counted(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
         match self.client.get_data(node.path()).send().await {
             Ok(node) => Ok(node.stat.version != 0),
@@ -303,7 +304,8 @@ impl DistributedDoubleBarrier {
         }
     }
 
-    /// Attempts to enter a round whose `ready` node already exists. Deletes `ready` if it is stale.
+    /// Attempts to enter the barrier when the `ready` node already exists. If `ready` is stale,
+    /// deletes it instead.
     ///
     /// If this returns `false`, the caller must list the children again.
     async fn try_enter_open_round(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
@@ -337,9 +339,9 @@ impl DistributedDoubleBarrier {
         check_committed(&self.client, multi.commit().await).await
     }
 
-    /// Attempts to open a round by creating `ready`.
+    /// Attempts to open the barrier by creating the `ready` node.
     ///
-    /// Returns `false` if too few members remain, another member opened the round first, or the
+    /// Returns `false` if too few members remain, another member opened the barrier first, or the
     /// reply was lost.
     async fn try_open_round(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
         let mut children = read_children(&self.client, self.path()).await?;
@@ -370,8 +372,8 @@ impl DistributedDoubleBarrier {
             }
             multi.create(self.child_path(READY_NODE), self.client.default_data());
             let committed = multi.commit().await;
-            // An ACL or schema may forbid writing to the parent, because Curator never writes to
-            // it. In that case, retry without the write.
+            // Curator never writes to the parent node, so an existing ACL or schema may forbid this
+            // write. If it is rejected, retry without it.
             let is_denied = committed.as_ref().is_err_and(|failed| {
                 let error = failed.error();
                 failed.failed_index() == Some(0) && !error.is_bad_version() && !error.is_no_node()
@@ -403,13 +405,13 @@ fn find_entered_member(children: &ChildMap) -> Option<&str> {
 /// deleted.
 struct ReadyWatch {
     watch: PersistentWatch,
-    /// Whether `ready` may have been created without this watch reporting it.
+    /// Whether the watch may have missed the creation of the `ready` node.
     may_have_missed: bool,
 }
 
 impl ReadyWatch {
-    /// Drains the buffered events, and returns `true` if any of them reports the creation of
-    /// `ready` and satisfies `is_relevant`.
+    /// Drains the buffered events. Returns `true` if there was a creation event for `ready` that
+    /// matches `is_relevant`.
     fn poll_created(
         &mut self,
         connection: &ConnectionMonitor,
@@ -423,7 +425,8 @@ impl ReadyWatch {
         Ok(was_created)
     }
 
-    /// Returns a buffered event without waiting, or `Some(None)` if the watch has ended.
+    /// Returns the next event without waiting. Returns `None` if no event is buffered, or
+    /// `Some(None)` if the watch has ended.
     fn try_next(&mut self) -> Option<Option<WatchedEvent>> {
         match pin!(self.watch.next()).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(event) => Some(event),
@@ -457,9 +460,10 @@ impl ReadyWatch {
 
 /// A guard for a member that has entered a [`DistributedDoubleBarrier`].
 ///
-/// Dropping it leaves the barrier in the background, without waiting for the other members.
+/// Dropping the guard removes the member from the barrier in the background, without waiting for
+/// the other members.
 #[derive(Debug)]
-#[must_use = "dropping the guard leaves the barrier immediately"]
+#[must_use = "dropping the guard removes the member from the barrier immediately"]
 pub struct DoubleBarrierGuard {
     barrier: DistributedDoubleBarrier,
     node: OwnedNode,
@@ -473,8 +477,8 @@ impl DoubleBarrierGuard {
     ///
     /// # Errors
     ///
-    /// * [`Lost`](ErrorKind::Lost) if the session ended or this member's node was deleted before it
-    ///   left. The other members did not wait for it.
+    /// * [`Lost`](ErrorKind::Lost) if the session ended or this member's node was deleted before
+    ///   the member could leave. In that case, the other members did not wait for this member.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
@@ -488,8 +492,8 @@ impl DoubleBarrierGuard {
 
     /// Leaves the barrier, waiting at most `timeout` for the other members to leave.
     ///
-    /// Returns `false` if other members remain or the client is disconnected at the timeout. This
-    /// member leaves either way.
+    /// Returns `false` if the timeout expires while other members remain or the client is
+    /// disconnected. This member leaves either way.
     ///
     /// # Errors
     ///
@@ -514,7 +518,7 @@ impl DoubleBarrierGuard {
         })
     }
 
-    /// Leaves using Curator's protocol, which avoids the herd effect.
+    /// Leaves the barrier using Curator's protocol, which avoids the herd effect.
     ///
     /// Members are ordered by node name. The first member watches the last member's node, and
     /// leaves after all the others. Every other member deletes its node immediately and watches the
@@ -588,7 +592,8 @@ impl DoubleBarrierGuard {
 
     /// Deletes this member's node, unless the member has already left.
     ///
-    /// The last member to leave also deletes `ready`, which would otherwise admit every new member.
+    /// The last member to leave also deletes the `ready` node. Otherwise, new members could enter
+    /// without waiting.
     async fn finish_leave(&self, has_left: bool) -> Result<(), AttemptError> {
         let client = &self.barrier.client;
         let ready = self.barrier.child_path(READY_NODE);

@@ -20,8 +20,8 @@ const NO_MEMBERS_MESSAGE: &str = "a barrier requires at least one member";
 
 /// Returns `true` if the multi is known to have committed.
 ///
-/// `false` means that it conflicted with a concurrent change, or hit a retryable error such as a
-/// lost reply. The caller must then read the nodes again.
+/// Returns `false` if the multi conflicted with a concurrent change or failed with a retryable
+/// error, such as a lost reply. In that case, the caller must read the nodes again.
 async fn check_committed<T>(
     client: &Client,
     committed: Result<T, MultiError>,
@@ -44,7 +44,8 @@ async fn check_committed<T>(
 /// Returns `true` if the failed attempt should be retried.
 ///
 /// `NotReadOnly` is treated like a connection loss, because a read-only server is partitioned from
-/// the quorum. For that error, this waits until the client is connected to a writable server.
+/// the quorum. In that case, this function first waits until the client is connected to a writable
+/// server.
 async fn should_retry(client: &Client, attempt_error: &AttemptError) -> bool {
     let AttemptError::Request(error) = attempt_error else {
         return false;

@@ -53,7 +53,8 @@ use crate::sync::Mutex;
 /// changes after the client reconnects.
 ///
 /// Clones share the same cache. Its watches are removed once all clones and change streams are
-/// dropped. The cache holds a handle to the client, which keeps the client open.
+/// dropped. The cache holds a clone of the client, so the client is not closed automatically while
+/// the cache exists.
 #[must_use = "dropping the cache stops it"]
 #[doc(alias = "ServiceCacheBuilder")]
 pub struct ServiceCache<T = Value> {
@@ -100,7 +101,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         self.tree_cache.watcher().state()
     }
 
-    /// Waits until the cache has loaded all registered instances, initially or after a reconnect.
+    /// Waits until the cache is in sync with the server.
+    ///
+    /// After the cache starts or the client reconnects, this waits for all registered instances to
+    /// be loaded.
     ///
     /// # Errors
     ///
@@ -143,8 +147,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// Returns an error for each node that cannot be parsed as an instance with a payload of type
     /// `T`.
     ///
-    /// The errors are sorted by node name. All other methods skip these nodes, and a warning is
-    /// logged for each.
+    /// The errors are sorted by node name. The cache logs a warning for each invalid node, and all
+    /// other methods ignore such nodes.
     pub fn invalid_instances(&self) -> Vec<Error> {
         self.with_view(|view| {
             let errors = view
@@ -155,7 +159,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         })
     }
 
-    /// Refreshes the view and calls `f` on it.
+    /// Brings the parsed instances up to date, then passes them to `f`.
     fn with_view<R>(&self, f: impl FnOnce(&View<T>) -> R) -> R {
         let mut view = self.view.lock();
         view.refresh();
@@ -181,9 +185,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     }
 }
 
-/// The changes to a service's instances since the previous item of the stream.
+/// A set of changes to a service's instances, yielded by [`ServiceChanges`].
 ///
-/// The first item reports all instances as added.
+/// Each item describes what has changed since the previous one. The first item reports all
+/// instances as added.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct ServiceChange<T = Value> {
@@ -214,7 +219,8 @@ impl<T> ServiceChange<T> {
 
 /// A stream of changes to a [`ServiceCache`], created by [`ServiceCache::changes`].
 ///
-/// The stream keeps the cache running. When the client is closed, it yields a final error and ends.
+/// The stream keeps the cache running. When the client is closed, the stream yields a final error
+/// and ends.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct ServiceChanges<T = Value> {
@@ -222,8 +228,8 @@ pub struct ServiceChanges<T = Value> {
 }
 
 stream! {
-    /// Waits for the next change. Returns `None` once the stream has ended; an error is always the
-    /// last item.
+    /// Waits for the next change. Returns `None` once the stream has ended. The stream always ends
+    /// after an error.
     for[T] ServiceChanges<T>, Result<ServiceChange<T>, Error>
 }
 
@@ -261,7 +267,7 @@ struct View<T> {
     instances: Instances<T>,
 }
 
-/// A non-empty node and the result of parsing it.
+/// A cached instance node and the result of parsing its data. Nodes without data are not stored.
 struct ParsedNode<T> {
     node: CachedNode,
     parsed: Result<Arc<ServiceInstance<T>>, Error>,

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The policy by which a [`ServiceProvider`](crate::ServiceProvider) marks instances as down.
+/// Controls when a [`ServiceProvider`](crate::ServiceProvider) considers an instance to be down.
 ///
-/// The provider skips an instance after enough [reported
-/// errors](crate::ServiceProvider::note_error). By default, an instance is marked as down after 2
-/// errors, and becomes available again 30 seconds after the first error.
+/// The provider skips an instance once the number of [reported
+/// errors](crate::ServiceProvider::note_error) reaches a threshold. By default, an instance is
+/// marked as down after 2 errors, and becomes available again 30 seconds after the first error.
 #[derive(Clone, Copy, Debug)]
 pub struct DownInstancePolicy {
     error_threshold: u32,
@@ -37,7 +37,8 @@ impl Default for DownInstancePolicy {
     }
 }
 
-/// Error counts, keyed by instance id and registration time.
+/// Tracks the number of errors reported for each instance, keyed by instance id and registration
+/// time.
 #[derive(Debug)]
 pub(super) struct DownInstances {
     policy: DownInstancePolicy,

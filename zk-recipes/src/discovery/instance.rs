@@ -1,4 +1,4 @@
-//! `ServiceInstance` and its JSON representation. Performs no I/O.
+//! The [`ServiceInstance`] type and its JSON representation. This module performs no I/O.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +15,7 @@ use crate::kit::children::child_path;
 
 /// A single instance of a service.
 ///
-/// Serializes to the same JSON format as Curator's.
+/// Instances are serialized in the JSON format that Curator uses.
 ///
 /// ```
 /// use zk_recipes::ServiceInstance;
@@ -55,12 +55,12 @@ pub struct ServiceInstance<T = Value> {
     /// The registration type, which determines how long the instance stays registered.
     #[serde(default, deserialize_with = "or_default")]
     pub service_type: ServiceType,
-    /// The template that [`uri`](Self::uri) expands.
+    /// The URI template that [`uri`](Self::uri) uses to build the instance's URI.
     pub uri_spec: Option<UriSpec>,
     /// Whether clients should use the instance. A disabled instance stays registered.
     ///
-    /// Serialized only when `false`, because Curator versions before 4.0 cannot parse an instance
-    /// that has this field.
+    /// This field is serialized only when it is `false`, because Curator versions before 4.0 cannot
+    /// parse an instance that contains it.
     #[serde(default = "yes", skip_serializing_if = "is_true")]
     #[doc(alias = "isEnabled")]
     pub enabled: bool,
@@ -70,16 +70,17 @@ pub struct ServiceInstance<T = Value> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ServiceType {
-    /// Registered until the process unregisters it or exits. If the process is killed, the instance
-    /// remains until its session expires.
+    /// The instance stays registered until the process unregisters it or exits. If the process is
+    /// killed, the instance remains until its session expires.
     #[default]
     Dynamic,
-    /// Registered until the process unregisters it or drops the
+    /// The instance stays registered until the process unregisters it or drops the
     /// [`ServiceRegistration`](crate::ServiceRegistration). The instance remains if the process is
     /// killed.
     Static,
-    /// Registered until explicitly unregistered, regardless of what happens to the process.
-    /// Intended for services that are not ZooKeeper clients themselves, such as a database.
+    /// The instance stays registered until it is explicitly unregistered, regardless of what
+    /// happens to the process. Use this for services that are not ZooKeeper clients themselves,
+    /// such as a database.
     Permanent,
     /// Like `Dynamic`, but with a sequence number appended to the node name.
     ///
@@ -88,7 +89,7 @@ pub enum ServiceType {
     DynamicSequential,
 }
 
-/// Deserializes `null` as the default value.
+/// Deserializes a value, treating `null` as the type's default value.
 fn or_default<'de, D, V>(deserializer: D) -> Result<V, D::Error>
 where
     D: Deserializer<'de>,
@@ -161,8 +162,8 @@ impl<T> ServiceInstance<T> {
         self.uri_with(|_| None)
     }
 
-    /// Returns the instance's URI like [`uri`](Self::uri), using `value` to look up custom
-    /// variables.
+    /// Returns the instance's URI, calling `value` to look up custom template variables. See
+    /// [`uri`](Self::uri).
     ///
     /// Custom variables take precedence over built-in variables.
     pub fn uri_with(&self, value: impl Fn(&str) -> Option<String>) -> Option<String> {
@@ -236,8 +237,8 @@ impl<T> ServiceInstanceBuilder<T> {
         self
     }
 
-    /// Sets the IP address or host name. Defaults to this host's address when the instance is
-    /// registered.
+    /// Sets the IP address or host name. If no address is set, the local host's address is filled
+    /// in when the instance is registered.
     pub fn address(mut self, address: impl Into<String>) -> Self {
         self.instance.address = Some(address.into());
         self
@@ -262,7 +263,8 @@ impl<T> ServiceInstanceBuilder<T> {
         self
     }
 
-    /// Sets the lifetime of the registration. Defaults to [`ServiceType::Dynamic`].
+    /// Sets the registration type, which determines how long the instance stays registered.
+    /// Defaults to [`ServiceType::Dynamic`].
     #[doc(alias = "serviceType")]
     pub fn service_type(mut self, service_type: ServiceType) -> Self {
         self.instance.service_type = service_type;
@@ -276,7 +278,8 @@ impl<T> ServiceInstanceBuilder<T> {
         self
     }
 
-    /// Marks the instance as disabled, so that it is registered but clients do not use it.
+    /// Marks the instance as disabled. A disabled instance is still registered, but clients do not
+    /// use it.
     #[doc(alias = "enabled")]
     pub fn disabled(mut self) -> Self {
         self.instance.enabled = false;
@@ -399,7 +402,8 @@ mod tests {
         }
     }
 
-    /// CURATOR-394: older clients reject the `enabled` field.
+    /// Regression test for CURATOR-394: older Curator clients reject instances that have an
+    /// `enabled` field.
     #[test]
     fn curator_394_enabled_is_serialized_only_when_false() {
         // Curator's output with `compatibleSerializationMode` disabled.

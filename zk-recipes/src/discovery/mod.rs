@@ -8,7 +8,7 @@
 //! └── mail
 //! ```
 //!
-//! The modules are:
+//! The implementation is split into these modules:
 //!
 //! * [`instance`] and [`uri_spec`] define instances and their serialized form.
 //! * [`registration`] keeps an instance registered, using a
@@ -19,12 +19,12 @@
 //! * [`provider`] selects an instance using a [`strategy`], and [`down`] temporarily excludes
 //!   failing instances.
 //!
-//! They provide these guarantees:
+//! Service discovery provides these guarantees:
 //!
 //! * An instance stays registered while its client is disconnected. After a session expiry, the
 //!   instance is registered again with its latest data.
 //! * Subscribers are notified of a re-registered instance only if its data has changed.
-//! * An invalid instance node does not hide the valid ones.
+//! * An invalid instance node does not prevent the valid instances from being discovered.
 //! * This crate reads instances written by any version of Curator, and Curator reads instances
 //!   written by this crate.
 
@@ -116,7 +116,7 @@ impl ServiceDiscovery {
 }
 
 impl<T> ServiceDiscovery<T> {
-    /// Returns a handle to the same registry with the payload type `P`.
+    /// Returns a handle to the same registry that uses `P` as the payload type.
     ///
     /// The default payload type accepts any JSON value.
     ///
@@ -145,10 +145,10 @@ impl<T> ServiceDiscovery<T> {
     /// # Ok(()) }
     /// ```
     ///
-    /// Java needs a class name for any payload other than a string, boolean, double or 32-bit
-    /// integer. For a JSON object, put the name in an `@class` field, as shown above. For any other
-    /// payload, use a pair with the class name first, such as `("java.lang.Long", 5_i64)`. Either
-    /// form can be deserialized into a type that omits the class name.
+    /// Java clients need the payload's class name, unless the payload is a string, boolean, double
+    /// or 32-bit integer. For a JSON object, put the name in an `@class` field, as shown above. For
+    /// any other payload, use a `(class name, value)` tuple, such as `("java.lang.Long", 5_i64)`.
+    /// Either form can be deserialized into a type that omits the class name.
     #[doc(alias("payloadClass", "JsonInstanceSerializer"))]
     pub fn with_payload<P>(&self) -> ServiceDiscovery<P> {
         ServiceDiscovery {
@@ -163,10 +163,10 @@ impl<T> ServiceDiscovery<T> {
         self.base.as_path()
     }
 
-    /// Returns the names of all services, sorted.
+    /// Returns the names of all services in sorted order.
     ///
-    /// A listed service may have no instances, because its node is deleted only some time after the
-    /// last instance is removed.
+    /// The list may include services that have no instances, because the server does not delete a
+    /// service's node immediately after its last instance is removed.
     ///
     /// # Errors
     ///
@@ -231,9 +231,9 @@ impl<T: DeserializeOwned> ServiceDiscovery<T> {
     /// The list is empty if the service has no instances. Every call queries the server, so use a
     /// [`cache`](Self::cache) for frequent lookups.
     ///
-    /// A node is skipped with a logged warning if it is not a valid instance, has a different
-    /// payload type, or is not readable by this client. Call [`instance`](Self::instance) to get
-    /// the error for such a node.
+    /// A node is skipped, and a warning is logged, if the node is not a valid instance, has a
+    /// different payload type, or is not readable by this client. Call [`instance`](Self::instance)
+    /// to get the error for such a node.
     ///
     /// # Errors
     ///
@@ -314,5 +314,5 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceDiscovery<T> {
     }
 }
 
-/// A list of shared instances, as returned by caches and providers.
+/// A list of reference-counted service instances, as returned by caches and providers.
 type Instances<T> = Vec<Arc<ServiceInstance<T>>>;

@@ -15,7 +15,7 @@ use crate::sync::Mutex;
 
 type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 
-/// A load balancer that picks an instance of a service for each call.
+/// A load balancer that picks a service instance for each request.
 ///
 /// Created by [`ServiceDiscovery::provider`].
 ///
@@ -39,9 +39,9 @@ type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 /// # Ok(()) }
 /// ```
 ///
-/// Pick an instance for each call instead of storing one, because an instance can disappear at any
-/// time. Report unreachable instances with [`note_error`](Self::note_error), because a killed
-/// process stays registered until its session expires.
+/// Pick a new instance for each request instead of reusing one, because an instance can disappear
+/// at any time. A killed process stays registered until its session expires, so report unreachable
+/// instances with [`note_error`](Self::note_error).
 ///
 /// Clones share the same provider. Instances come from a [`ServiceCache`], so picking one does not
 /// contact the server.
@@ -51,7 +51,7 @@ pub struct ServiceProvider<T = Value> {
     selector: Arc<Selector<T>>,
 }
 
-/// The selection state shared by all clones of a provider.
+/// The state that a provider uses to pick instances. All clones of the provider share it.
 struct Selector<T> {
     strategy: Box<dyn ProviderStrategy<T>>,
     filters: Vec<Filter<T>>,
@@ -79,7 +79,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     /// Picks an instance, or returns `None` if none is available.
     ///
     /// The first call waits for the cache's initial load. Later calls return immediately, even
-    /// while disconnected.
+    /// while the client is disconnected.
     ///
     /// # Errors
     ///
@@ -124,7 +124,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
         Ok(instances)
     }
 
-    /// Reports a failed call to `instance`. See [`DownInstancePolicy`].
+    /// Reports that a request to the given instance failed. See [`DownInstancePolicy`].
     #[doc(alias = "noteError")]
     pub fn note_error(&self, instance: &ServiceInstance<T>) {
         self.lock_down_instances()
@@ -193,7 +193,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
         self
     }
 
-    /// Sets the policy for skipping instances after reported errors.
+    /// Sets the policy that determines when a failing instance is considered down and skipped.
     #[doc(alias = "downInstancePolicy")]
     pub fn down_instance_policy(mut self, policy: DownInstancePolicy) -> Self {
         self.policy = policy;

@@ -15,15 +15,15 @@ use crate::nodes::NodeStateChanges;
 ///
 /// Created by [`ServiceDiscovery::register`](crate::ServiceDiscovery::register).
 ///
-/// The instance's node is kept in place like a [`PersistentNode`](crate::PersistentNode). The
-/// instance stays registered while the client is disconnected, and after a session expiry it is
-/// registered again with its latest data. If two running processes use the same id, the later
-/// registration replaces the earlier one. The earlier process registers again once the replacement
-/// node is gone.
+/// Like a [`PersistentNode`](crate::PersistentNode), the instance's node is recreated if it is
+/// lost. The instance stays registered while the client is disconnected, and after a session expiry
+/// it is registered again with its latest data. If two running processes use the same id, the later
+/// registration replaces the earlier one. The earlier process registers again once the later
+/// process's node has been deleted.
 ///
 /// Dropping the handle unregisters the instance in the background, unless it is
-/// [permanent](ServiceType::Permanent). The registration holds a handle to the client, which keeps
-/// the client open.
+/// [permanent](ServiceType::Permanent). The registration holds a clone of the client, so the client
+/// is not closed automatically while the registration exists.
 #[derive(Debug)]
 #[must_use = "dropping the registration unregisters the instance"]
 pub struct ServiceRegistration<T = Value> {
@@ -113,7 +113,8 @@ impl<T> ServiceRegistration<T> {
         self.node.path().name().unwrap_or_default()
     }
 
-    /// Returns the state of the instance's node, which determines whether clients can see it.
+    /// Returns the state of the instance's node. Use it to check whether clients can see the
+    /// instance.
     pub fn state(&self) -> NodeState {
         self.node.watcher().state()
     }
@@ -146,8 +147,8 @@ impl<T> ServiceRegistration<T> {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. The instance is unregistered in the background, except that a permanent
-    /// instance stays registered if the future was never polled.
+    /// Cancel safe. If the future is dropped, the instance is unregistered in the background.
+    /// However, a permanent instance stays registered if the future was never polled.
     #[doc(alias("unregisterService", "close"))]
     pub async fn unregister(self) -> Result<(), Error> {
         self.node.close().await

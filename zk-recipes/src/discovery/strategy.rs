@@ -29,11 +29,11 @@ use crate::sync::Mutex;
 /// }
 /// ```
 pub trait ProviderStrategy<T>: Send + Sync {
-    /// Picks one of `instances`, which is sorted by id and never empty.
+    /// Picks an instance from `instances`. The slice is sorted by id and is never empty.
     fn choose<'i>(&self, instances: &'i [Arc<ServiceInstance<T>>]) -> &'i Arc<ServiceInstance<T>>;
 }
 
-/// A strategy that cycles through the instances, starting at a random one.
+/// A strategy that picks each instance in turn, starting from a random one.
 #[derive(Debug)]
 pub struct RoundRobinStrategy {
     next: AtomicUsize,
@@ -65,8 +65,9 @@ impl<T> ProviderStrategy<T> for RandomStrategy {
 
 /// A strategy that keeps picking the same instance for as long as it is available.
 ///
-/// Instances are compared by id. When a new instance is needed, an inner strategy picks it, as in
-/// `StickyStrategy::new(RandomStrategy)`.
+/// Instances are compared by id. When the current instance becomes unavailable, an inner strategy
+/// picks a new one. For example, `StickyStrategy::new(RandomStrategy)` picks a random instance and
+/// then keeps using it.
 #[derive(Debug)]
 pub struct StickyStrategy<S> {
     inner: S,
@@ -74,7 +75,7 @@ pub struct StickyStrategy<S> {
 }
 
 impl<S> StickyStrategy<S> {
-    /// Creates a sticky strategy that uses `inner` whenever it needs a new instance.
+    /// Creates a sticky strategy that uses `inner` to pick the first instance and any replacements.
     pub fn new(inner: S) -> Self {
         Self {
             inner,
@@ -107,8 +108,8 @@ mod tests {
         ids.iter().map(instance).collect()
     }
 
-    /// Curator's round-robin counter turns negative after 2^31 picks. Picking then fails at
-    /// `Integer.MIN_VALUE`, because `Math.abs` returns a negative number for that value.
+    /// Curator's round-robin counter overflows after 2^31 calls. Curator then fails to pick an
+    /// instance, because `Math.abs(Integer.MIN_VALUE)` is negative.
     #[test]
     fn round_robin_keeps_order_when_counter_wraps() {
         let all = instances(&["a", "b"]);

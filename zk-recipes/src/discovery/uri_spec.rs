@@ -1,4 +1,4 @@
-//! `UriSpec`: URI templates for service instances. Performs no I/O.
+//! URI templates for service instances. This module performs no I/O.
 
 use std::fmt;
 
@@ -34,7 +34,7 @@ struct Part {
 }
 
 impl UriSpec {
-    /// Parses a template with variables in braces.
+    /// Parses a URI template. Variables are enclosed in braces, as in `{port}`.
     ///
     /// # Errors
     ///
@@ -68,7 +68,7 @@ impl UriSpec {
         Ok(Self { parts })
     }
 
-    /// Expands the template, looking up each variable with `value`.
+    /// Expands the template, calling `value` to look up each variable.
     pub(super) fn expand(&self, value: impl Fn(&str) -> Option<String>) -> String {
         let parts = self.parts.iter().map(|part| match &*part.value {
             text if !part.variable => text.to_owned(),

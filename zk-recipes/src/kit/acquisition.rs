@@ -1,9 +1,11 @@
-//! The acquire loop: join a queue, wait for our turn, and requeue after a recoverable error.
+//! The retry loop for acquiring a lock, lease or leadership.
 //!
-//! An [`Acquisition`] has at most one node in its queue. All queue-based recipes acquire through
-//! the functions at the end of this file, whether they need a lock, a lease or leadership. This
-//! module decides which errors lead to requeueing, and [`wait_timeout`](super::wait_timeout)
-//! decides how long to wait for other clients.
+//! The loop joins a queue and waits until no other contender blocks it. After a recoverable error,
+//! it rejoins the queue. An [`Acquisition`] has at most one node in the queue at a time.
+//!
+//! All queue-based recipes use the functions at the end of this file. This module decides which
+//! errors are recoverable, and [`wait_timeout`](super::wait_timeout) decides how long to wait for
+//! other clients.
 
 use std::fmt;
 use std::pin::Pin;
@@ -22,13 +24,14 @@ use super::queue::Queue;
 use super::wait_timeout::WaitTimeout;
 use crate::sync::Mutex;
 
-/// An in-progress acquisition, which may requeue several times.
+/// The state of an attempt to acquire a lock, lease or leadership. The attempt may rejoin the queue
+/// several times.
 #[derive(Debug)]
 pub(crate) struct Acquisition {
     queue: Arc<Queue>,
     contender: Option<Contender>,
-    /// The contender being created. Stored here so that it survives cancellation and `leave` can
-    /// wait for its node.
+    /// The in-flight request that creates the contender's node. It is stored here so that it
+    /// survives cancellation, and so that `leave` can wait for it to complete.
     pending: Option<PendingContender>,
 }
 
@@ -46,11 +49,11 @@ impl PendingContender {
         })))
     }
 
-    /// Waits for the contender to be created.
+    /// Waits for the contender's node to be created.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. The next call resumes the same create.
+    /// Cancel safe. The next call continues to wait for the same request.
     async fn wait(&mut self) -> Result<Contender, AttemptError> {
         let future = self.0.get_mut();
         future.await
@@ -76,12 +79,12 @@ impl Acquisition {
         &self.queue
     }
 
-    /// Returns our contender, if we are in the queue.
+    /// Returns the contender, or `None` if it is not currently in the queue.
     pub(crate) fn contender(&self) -> Option<&Contender> {
         self.contender.as_ref()
     }
 
-    /// Joins the queue if necessary, and refreshes our position.
+    /// Joins the queue if necessary, then updates the contender's queue position.
     ///
     /// # Cancellation
     ///
@@ -102,11 +105,11 @@ impl Acquisition {
         }
     }
 
-    /// Creates the contender.
+    /// Creates the contender's node.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. The next call resumes the same create.
+    /// Cancel safe. The next call continues to wait for the same request.
     async fn create_contender(&mut self) -> Result<(), AttemptError> {
         let start = || PendingContender::start(&self.queue);
         let created = self.pending.get_or_insert_with(start).wait().await;
@@ -115,12 +118,13 @@ impl Acquisition {
         Ok(())
     }
 
-    /// Waits for our turn, requeueing if our node is lost. Returns `None` if `timeout` expires
-    /// first.
+    /// Waits until the lock is acquired, rejoining the queue if the contender's node is lost.
+    ///
+    /// Returns `None` if `timeout` expires first.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. Our node stays in the queue until `self` is dropped.
+    /// Cancel safe. The node stays in the queue until `self` is dropped.
     pub(crate) async fn acquire(
         &mut self,
         timeout: &WaitTimeout,
@@ -133,7 +137,8 @@ impl Acquisition {
         }
     }
 
-    /// Like [`acquire`](Self::acquire), but returns the error instead of requeueing.
+    /// Like [`acquire`](Self::acquire), but returns an error instead of rejoining the queue if the
+    /// contender's node is lost.
     ///
     /// # Cancellation
     ///
@@ -179,7 +184,10 @@ impl Acquisition {
         }
     }
 
-    /// Drops our contender after `error` and decides whether to requeue. See [`Queue::recover`].
+    /// Drops the current contender after `error`. Returns `Ok` if the caller should rejoin the
+    /// queue.
+    ///
+    /// See [`Queue::recover`] for details.
     ///
     /// # Cancellation
     ///
@@ -215,7 +223,7 @@ impl Queue {
                     ?error,
                     "contender node lost; rejoining at the back of the queue"
                 );
-                // Requeueing needs a session, so wait for one before sending anything.
+                // Wait for a session before rejoining the queue.
                 match ConnectionMonitor::new(&self.client).wait_connected().await {
                     ConnectionState::Closed => Err(AttemptError::Closed),
                     _ => Ok(()),
@@ -226,12 +234,14 @@ impl Queue {
     }
 }
 
-/// Downgrades the lock `held` by creating a node with `queue`'s role, such as a reader, at the same
-/// queue position.
+/// Downgrades the lock `held`, for example from a write lock to a read lock.
 ///
-/// The new node shares the position, session and fencing token of `held`, so no waiter can acquire
-/// the lock in between. Returns `None` if the sequence counter has overflowed, because two nodes
-/// can then no longer share a position.
+/// This creates a node with the role configured in `queue`. The new node has the same queue
+/// position, session and fencing token as `held`, so no waiter can acquire the lock during the
+/// downgrade.
+///
+/// Returns `None` if the sequence counter has overflowed. After an overflow, two nodes cannot share
+/// a position.
 ///
 /// # Cancellation
 ///
@@ -258,7 +268,8 @@ pub(crate) async fn downgrade(
         )
     };
     let node = connection.retry_on_read_only(create).await?;
-    // The position is only ours if the original node still exists after the new one was created.
+    // Check that the original node still exists. Otherwise another client may have acquired the
+    // lock before the new node was created.
     match held.verify().await? {
         HoldState::Lost(LossReason::NodeDeleted) | HoldState::Released => {
             return Err(AttemptError::NodeGone);
@@ -272,11 +283,12 @@ pub(crate) async fn downgrade(
     Ok(Some(hold.with_token(held.token())))
 }
 
-/// Waits for our turn without a timeout.
+/// Joins `queue` and waits indefinitely until the lock is acquired.
 ///
 /// # Cancellation
 ///
-/// Cancel safe, like the variants below. Our node is deleted from the queue in the background.
+/// Cancel safe, as are [`acquire_timeout`] and [`try_acquire`]. The contender's node is deleted in
+/// the background.
 pub(crate) async fn acquire(queue: &Arc<Queue>) -> Result<Hold, AttemptError> {
     let (mut acquisition, timeout) = (Acquisition::new(queue), WaitTimeout::default());
     loop {
@@ -300,10 +312,11 @@ pub(crate) async fn acquire_timeout(
     bounded.await.unwrap_or(Ok(None))
 }
 
-/// Acquires the lock if no other contender blocks it, and returns `None` otherwise.
+/// Tries to acquire the lock without waiting. Returns `None` if another contender blocks the
+/// attempt.
 pub(crate) async fn try_acquire(queue: &Arc<Queue>) -> Result<Option<Hold>, AttemptError> {
     queue.pending_releases.wait_deleted(&queue.client).await;
-    // Checking first saves a create and a delete when the queue is contended.
+    // Check first, to avoid creating and deleting a node when the lock is contended.
     if queue.would_block().await? {
         return Ok(None);
     }
@@ -317,7 +330,8 @@ async fn acquire_or_leave(
     let mut acquisition = Acquisition::new(queue);
     let hold = acquisition.acquire(timeout).await?;
     if hold.is_none() {
-        // Wait for the delete, so that our node blocks neither other clients nor our next attempt.
+        // Wait until our node is deleted. Otherwise it could block other clients or our next
+        // attempt.
         acquisition.leave().await?;
     }
     Ok(hold)

@@ -12,11 +12,12 @@ use super::connection::ConnectionState;
 pub(crate) enum AttemptError {
     /// The session ended, so its ephemeral nodes are gone.
     SessionEnded,
-    /// Our node was deleted externally.
+    /// The recipe's node was deleted externally, for example by another client.
     NodeGone,
     /// The client is closed.
     Closed,
-    /// The named child belongs to a different recipe, whose contenders do not wait for ours.
+    /// An incompatible recipe is using the same path. Contains the name of the conflicting child
+    /// node.
     RecipeConflict(String),
     /// A request failed and will not be retried by the client.
     Request(Error),

@@ -1,4 +1,5 @@
-//! Results of background work whose caller may have been canceled.
+//! Error reporting for background tasks, so that an error is not lost if the caller stops waiting
+//! for it.
 
 use zk_client::Client;
 

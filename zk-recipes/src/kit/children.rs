@@ -1,8 +1,8 @@
 //! A cache of a node's children and their data.
 //!
-//! A single persistent recursive watch marks children as stale. After a reconnect or in a new
-//! session, all children are re-read and compared with the cached ones, so no change is missed. The
-//! data is not interpreted.
+//! The cache uses a single persistent recursive watch to detect which children have changed. After
+//! a reconnect or a session change, it re-reads all children and compares them with the cached
+//! copies, so no change is missed. Node data is treated as opaque bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Poll, Waker};
@@ -13,14 +13,16 @@ use zk_proto::{ZPath, ZPathBuf};
 use super::attempt_error::AttemptError;
 use super::persistent_watch::{ManagedWatch, WatchScope};
 
-/// The number of children per multi-read. Keeps the reply within the client's size limit even if
-/// every node has the maximum data size.
+/// The maximum number of children to read in one multi-read request.
+///
+/// This keeps the reply within the client's size limit, even if every node has the maximum data
+/// size.
 const MAX_BATCH_NODES: usize = 32;
 
 /// Child nodes, keyed by name.
 pub(crate) type ChildMap = BTreeMap<String, NodeData>;
 
-/// Reads all children of `path` with their data. A missing `path` has no children.
+/// Reads all children of `path` with their data. Returns an empty map if `path` does not exist.
 ///
 /// # Cancellation
 ///
@@ -63,7 +65,10 @@ async fn read_all(
     read_named(client, path, names, should_skip).await
 }
 
-/// Reads the named children in batches, omitting those whose error matches `should_skip`.
+/// Reads the children listed in `names`, in batches.
+///
+/// If a read fails and `should_skip` returns `true` for the error, that child is omitted from the
+/// result.
 async fn read_named(
     client: &Client,
     path: ZPath<'_>,
@@ -80,7 +85,7 @@ async fn read_named(
             .map(|name| (reads.get_data(child_path(path, &name)), name))
             .collect();
         let results = match reads.commit().await {
-            // Fall back to individual reads, whose replies may fit.
+            // The reply exceeded the size limit, so read the children one at a time.
             Err(error) if matches!(error.kind(), ErrorKind::ReplyTooLarge { .. }) => None,
             results => Some(results?),
         };
@@ -113,7 +118,7 @@ pub(crate) fn child_path(parent: ZPath<'_>, name: &str) -> String {
 pub(crate) struct ChildrenCache {
     client: Client,
     watch: ManagedWatch,
-    /// `None` until the first read.
+    /// The cached children, or `None` before the first read.
     cached: Option<ChildMap>,
     /// Whether all children must be re-read.
     all_stale: bool,
@@ -154,7 +159,9 @@ impl ChildrenDiff {
 }
 
 impl ChildrenCache {
-    /// Creates the cache without sending any requests. `client` must retry until connected.
+    /// Creates the cache without sending any requests.
+    ///
+    /// `client` must be configured to retry requests indefinitely on connection loss.
     pub(crate) fn new(client: Client, path: ZPathBuf) -> Self {
         Self {
             watch: ManagedWatch::new(client.clone(), WatchScope::recursive(path)),
@@ -225,7 +232,7 @@ impl ChildrenCache {
         Ok((is_first || !diff.is_empty()).then_some(diff))
     }
 
-    /// Processes all buffered events, so that a single refresh covers them.
+    /// Processes all buffered watch events, so that they can be handled with a single refresh.
     fn drain_events(&mut self) -> Result<(), AttemptError> {
         let mut cx = Context::from_waker(Waker::noop());
         while let Poll::Ready(Some(event)) = self.watch.poll_next(&mut cx) {

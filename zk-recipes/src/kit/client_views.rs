@@ -1,8 +1,8 @@
-//! The two client views that recipes use: one with unlimited retries and one with bounded retries.
+//! Helpers that configure a client with the retry policies that recipes use.
 //!
-//! The views override the retry policy, because a recipe may need to wait longer than the client's
-//! policy allows. They inherit the namespace, ACL and default data of the client passed to the
-//! recipe.
+//! Each helper returns a view of the client with either unlimited or bounded retries. Recipes
+//! override the retry policy because they may need to wait longer than the client's own policy
+//! allows. The view inherits the client's namespace, ACL and default data.
 
 use std::time::Duration;
 
@@ -26,10 +26,11 @@ pub(crate) fn with_unlimited_retry(client: &Client) -> Client {
     client.with_retry(Retry::new(RetryForever::new(RETRY_DELAY)))
 }
 
-/// Returns a view with bounded retries, for queries that the recipe's progress does not depend on.
+/// Returns a client view that retries for a limited time.
 ///
-/// Requests survive a flapping connection, but fail if no server is reachable within the client's
-/// connection timeout.
+/// Recipes use this view for queries that are allowed to fail. Requests are retried if the
+/// connection is flapping, but they fail if no server is reachable within the client's connection
+/// timeout.
 pub(crate) fn with_bounded_retry(client: &Client) -> Client {
     client.with_retry(Retry::new(RetryUntilElapsed::new(
         REPLY_TIMEOUT,

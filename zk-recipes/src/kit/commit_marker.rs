@@ -1,9 +1,12 @@
 //! Transactions whose outcome can be determined even if the reply is lost.
 //!
-//! If a transaction deletes or writes a node that only its sender modifies, reading that node
-//! reveals the outcome; see [`commit`]. For other transactions, [`CommitMarkers`] adds a write to a
-//! dedicated ephemeral node, the *commit marker*. The outcome stays unknown only if the session
-//! ends, in which case the error reports an unknown outcome.
+//! Some transactions write or delete a node that no other client modifies. For these, [`commit`]
+//! reads that node to find out whether the transaction committed. For all other transactions,
+//! [`CommitMarkers`] adds a write to a dedicated ephemeral node, the *commit marker*, and reads
+//! that node instead.
+//!
+//! If the session ends before the node can be read, the returned error reports that the outcome is
+//! unknown.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -29,15 +32,16 @@ pub(crate) fn is_commit_marker(name: &str) -> bool {
 /// The maximum number of markers kept for reuse.
 const MAX_IDLE_MARKERS: usize = 16;
 
-/// A way to check whether a transaction committed.
+/// Describes how to check whether a transaction committed after its reply was lost.
 ///
-/// It records the prior state of a node that only this transaction changes.
+/// Each variant identifies a node that only this transaction changes, and records the node's state
+/// before the transaction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CommitProof<'p> {
     /// The transaction deletes the node with this czxid.
     Deletes(&'p ZPathBuf, Zxid),
-    /// The transaction writes the node, which had this version beforehand. `None` means that the
-    /// transaction creates the node.
+    /// The transaction writes to the node. Contains the node's version before the transaction, or
+    /// `None` if the transaction creates the node.
     Version(&'p ZPathBuf, Option<i32>),
 }
 
@@ -63,12 +67,12 @@ impl CommitProof<'_> {
 /// Commits a transaction, using `proof` to decide whether to retry after a lost reply.
 ///
 /// `client` must be bound to a single session. Returns the transaction's zxid, or `None` if the
-/// reply was lost and `proof` showed that it committed.
+/// transaction committed but its reply was lost.
 ///
 /// # Errors
 ///
-/// Returns the transaction's error. Its [outcome](Error::outcome) is unknown only if `proof` could
-/// not be checked, as when the session ended first.
+/// Returns an error if the transaction fails. The error's [outcome](Error::outcome) is unknown only
+/// if `proof` could not be checked, for example because the session ended.
 ///
 /// # Cancellation
 ///
@@ -100,7 +104,7 @@ pub(crate) async fn commit(
     }
 }
 
-/// Returns whether the node created at `czxid` still exists.
+/// Returns whether the node at `path` exists and has the given `czxid`.
 ///
 /// Comparing the path and owner is not enough, because another task in this session may have
 /// re-created the node.
@@ -125,14 +129,16 @@ pub(crate) struct CommitMarkers {
 #[derive(Debug)]
 struct CommitMarker {
     node: OwnedNode,
-    /// The node's data version; `None` until it is created.
+    /// The node's data version, or `None` if the node has not been created yet.
     version: Option<i32>,
     /// The czxid of the marker's parent, once it has been read.
     parent_czxid: Option<Zxid>,
 }
 
 impl CommitMarkers {
-    /// Creates an empty pool. `client` must retry until connected.
+    /// Creates an empty pool.
+    ///
+    /// `client` must be configured to retry requests indefinitely on connection loss.
     pub(crate) fn new(client: Client, parent: ZPathBuf) -> Self {
         Self {
             client,
@@ -163,10 +169,10 @@ impl CommitMarkers {
         }
     }
 
-    /// Commits a transaction in the current session, waiting for one if necessary.
+    /// Commits a transaction in the current session. If there is no session, waits for one first.
     ///
-    /// The transaction's parent paths and the markers' parent must exist, unless the transaction
-    /// creates them.
+    /// All required parent nodes must already exist or be created by the transaction. This includes
+    /// the parent of the marker nodes.
     ///
     /// # Errors
     ///
@@ -179,12 +185,14 @@ impl CommitMarkers {
         self.commit_fenced(None, build).await.map(drop)
     }
 
-    /// Like [`commit`](Self::commit), but only commits if the markers' parent node has the czxid
-    /// `parent_czxid`.
+    /// Like [`commit`](Self::commit), but first checks that the parent of the marker nodes has not
+    /// been deleted or re-created.
     ///
-    /// Returns `false` without committing if `parent_czxid` is given and does not match. The check
-    /// is atomic because the transaction writes a marker that is known to be a child of that
-    /// parent. If the parent has been deleted, the marker is gone too and the write fails.
+    /// Returns `false` without committing if `parent_czxid` is `Some` and differs from the parent's
+    /// czxid.
+    ///
+    /// The check is atomic with the commit, because the transaction writes to a marker under that
+    /// parent. If the parent has been deleted, the marker has been deleted too, so the write fails.
     pub(crate) async fn commit_fenced(
         &self,
         parent_czxid: Option<Zxid>,

@@ -9,7 +9,8 @@ use std::time::Duration;
 use zk_client::{Client, Error, SessionState, StateChanges};
 use zk_proto::{ErrorCode, SessionId, ZPath};
 
-/// The state of the connection. The session id distinguishes one session from the next.
+/// The state of the client's connection. Variants include the session id, so that callers can
+/// detect a session change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionState {
     /// Connected to a read-write server.
@@ -77,8 +78,10 @@ impl ConnectionMonitor {
         ConnectionState::from(self.client.state())
     }
 
-    /// Returns whether the session must be treated as suspended, because the server has not
-    /// responded for too long or the [safety deadline](Client::safe_for) has passed.
+    /// Returns whether the session must be treated as suspended.
+    ///
+    /// This is the case if the server has not responded for too long, or if the [safety
+    /// deadline](Client::safe_for) has passed.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.time_left().0.is_zero()
     }
@@ -92,12 +95,12 @@ impl ConnectionMonitor {
 
     /// Runs `request` until it completes or `session` ends.
     ///
-    /// A reply may never arrive once the session has ended, so the request is then dropped and the
-    /// new state is returned as the error.
+    /// If the session ends first, this drops the request, because its reply may never arrive. The
+    /// error contains the new connection state.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe if `request` is.
+    /// Cancel safe if `request` is cancel safe.
     pub(crate) async fn run_in_session<T>(
         &self,
         session: SessionId,
@@ -111,15 +114,15 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Runs `requests` only as long as the current connection stays up.
+    /// Runs `requests` to completion, or returns `None` if the connection is lost first.
     ///
-    /// Use this for requests that depend on data read over that connection. Returns `None` if the
-    /// connection is lost first. Other clients may have changed the data in the meantime, so unsent
-    /// requests are dropped and the caller must read it again.
+    /// Use this for requests that depend on data that was read over the current connection. Other
+    /// clients may change that data while this client is disconnected. Any unsent requests are
+    /// therefore dropped, and the caller must read the data again.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe if `requests` is.
+    /// Cancel safe if `requests` is cancel safe.
     pub(crate) async fn run_while_connected<T>(
         &self,
         session: SessionId,
@@ -137,13 +140,14 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Runs `write`, retrying on `NotReadOnly` once a read-write server is connected.
+    /// Runs `write`. If it fails with `NotReadOnly`, waits for a connection to a read-write server
+    /// and retries.
     ///
-    /// Being connected to a read-only server is treated like being disconnected.
+    /// In effect, a connection to a read-only server is treated as a connection loss.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe if `write` is.
+    /// Cancel safe if `write` is cancel safe.
     pub(crate) async fn retry_on_read_only<T, F>(&self, write: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -184,7 +188,7 @@ impl ConnectionMonitor {
             && try_next(&mut self.changes.clone()).is_none()
     }
 
-    /// Waits for an unseen state change and returns the current state.
+    /// Waits for a state change that this monitor has not seen yet, then returns the current state.
     ///
     /// # Cancellation
     ///
@@ -223,12 +227,16 @@ impl ConnectionMonitor {
         state
     }
 
-    /// Returns whether `session` is certain to be alive, so that a reply that just arrived can be
-    /// trusted.
+    /// Checks that `session` is still alive, so that the caller can trust a reply that it just
+    /// received.
     ///
-    /// If the connection is suspended, waits until the session reconnects or ends, then returns
-    /// `false`. On `false`, the caller must retry the request. If the session has already ended,
-    /// returns the new state as the error.
+    /// Returns `true` if the session is known to be alive. Returns `false` if this cannot be
+    /// confirmed, in which case the caller must retry its request. If the connection is suspended,
+    /// this waits until the session reconnects or ends, and then returns `false`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the new connection state if the session has already ended.
     ///
     /// # Cancellation
     ///
@@ -264,7 +272,7 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Waits until the client is connected, in any session, or closed.
+    /// Waits until the client is connected or closed. The connection may belong to a new session.
     ///
     /// # Cancellation
     ///

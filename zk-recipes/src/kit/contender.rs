@@ -1,18 +1,21 @@
-//! A contender: a node that waits in the queue for a lock, lease or leadership.
+//! Waiting in the queue for a lock, lease or leadership.
 //!
-//! A contender creates its node and lists the queue. It then watches its predecessor and its own
-//! node until its turn comes or the attempt fails. [`order`](super::order) determines the order.
-//! The caller decides what the turn grants, and whether to requeue after an error.
+//! A *contender* is a participant in such a queue. It creates its node and lists the other nodes in
+//! the queue. It then watches its predecessor and its own node until it acquires the lock or the
+//! attempt fails. [`order`](super::order) determines the queue order. The caller decides whether
+//! the node represents a lock, a lease or leadership, and whether to rejoin the queue after an
+//! error.
 //!
 //! Invariants:
 //!
-//! * There are at most two watches, on our node and on its predecessor. No watch is left on a
-//!   nonexistent node.
-//! * The turn is granted only on the basis of a child list read in the session that owns our node.
-//!   Either the list showed our node first, or it showed a single node ahead whose deletion was
-//!   then reported on the same connection. (If the same transaction also deleted our node, the next
-//!   watch event reports the lock as lost, as for any later deletion.)
-//! * Every wait ends when our node's session ends, even if no server responds.
+//! * A contender has at most two watches: one on its own node and one on its predecessor. It never
+//!   leaves a watch on a node that does not exist.
+//! * A contender acquires the lock only after listing the children in the session that owns its
+//!   node. The list must show either that its node is first, or that exactly one node is ahead of
+//!   it. In the second case, the deletion of that node must then be reported on the same
+//!   connection. (If the same transaction also deleted the contender's node, the next watch event
+//!   reports the lock as lost.)
+//! * A contender stops waiting when its session ends, even if no server responds.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -29,11 +32,13 @@ use super::order::{Czxids, Turn};
 use super::queue::Queue;
 use super::wait_timeout::WaitTimeout;
 
-/// How long to wait on a node held by the same client before warning of a possible deadlock. Short
-/// waits are normal when tasks in one process take turns.
+/// How long to wait for a lock held by the same client before logging a deadlock warning.
+///
+/// Short waits are normal when several tasks in one process share a lock.
 const SELF_WAIT_WARN_DELAY: Duration = Duration::from_secs(10);
 
-/// Our node in a queue. Dropping it leaves the queue.
+/// A participant in the queue for a lock, lease or leadership. Dropping it deletes its node from
+/// the queue.
 #[derive(Debug)]
 pub(crate) struct Contender {
     queue: Arc<Queue>,
@@ -42,12 +47,13 @@ pub(crate) struct Contender {
     last_read: LastRead,
     /// The czxids of our node and of contenders that cannot be ordered by name.
     czxids: Czxids,
-    /// The child list that was requested together with the create. `None` once it has been used.
+    /// The list of children that was fetched when the node was created, or `None` if the list has
+    /// already been used.
     prefetched_children: Option<Vec<String>>,
     /// The number of contenders ahead of us as of the last check.
     position: usize,
-    /// Whether we have verified that no semaphore was using the path when we joined. The check runs
-    /// only once, so it misses a semaphore that arrives later.
+    /// Whether the path has been checked for semaphore leases. The check runs only once, when the
+    /// contender joins, so it does not detect a semaphore that starts using the path later.
     leases_checked: bool,
     /// Whether the warning about a non-contender child has been logged.
     warned_foreign_child: bool,
@@ -58,7 +64,7 @@ pub(crate) struct Contender {
 /// The result of the last read of our node.
 #[derive(Debug, Default)]
 pub(crate) struct LastRead {
-    /// The watch for the node's next change.
+    /// A watch that fires when the node next changes.
     pub(crate) watch: Option<OneshotWatch>,
     /// The node's version and data; `None` before the first read.
     pub(crate) data: Option<(i32, Bytes)>,
@@ -116,7 +122,7 @@ impl Contender {
         self.position
     }
 
-    /// Updates our position without waiting for other contenders.
+    /// Updates this contender's queue position without waiting for other contenders.
     ///
     /// # Cancellation
     ///
@@ -129,7 +135,7 @@ impl Contender {
             .map(drop)
     }
 
-    /// Waits for our turn. Returns `false` if `timeout` expires first.
+    /// Waits until no other contender blocks this one. Returns `false` if `timeout` expires first.
     ///
     /// # Cancellation
     ///
@@ -175,7 +181,7 @@ impl Contender {
         self.node.session()
     }
 
-    /// Returns the node to wait for, or `None` if it is our turn.
+    /// Returns the node that this contender must wait for, or `None` if no node blocks it.
     async fn find_predecessor(&mut self) -> Result<Option<ZPathBuf>, AttemptError> {
         loop {
             let prefetched = self.prefetched_children.take();
@@ -234,10 +240,10 @@ impl Contender {
         }
     }
 
-    /// Returns the node to wait for, or `None` if it is our turn and the session is confirmed to be
-    /// alive.
+    /// Returns the node that this contender must wait for, or `None` if it has acquired the lock.
     ///
-    /// Set `is_first` to skip listing the queue when our node is already known to be first.
+    /// Before returning `None`, this confirms that the session is alive. If the contender is
+    /// already known to be first, set `is_first` to avoid listing the queue again.
     async fn next_predecessor(
         &mut self,
         mut is_first: bool,
@@ -251,7 +257,7 @@ impl Contender {
             if self.last_read.watch.is_none() {
                 self.watch_own_node().await?;
             }
-            // Never grant the turn while the session is suspended or may have expired.
+            // Never acquire the lock while the session is suspended or may have expired.
             let session = self.session();
             if self.connection.confirm_session(session).await? {
                 return Ok(None);
@@ -272,7 +278,8 @@ impl Contender {
         }
     }
 
-    /// Reads and watches our node, and checks that it was not replaced.
+    /// Reads the contender's node and sets a watch on it. Fails if the node was deleted or
+    /// replaced.
     async fn watch_own_node(&mut self) -> Result<(), AttemptError> {
         let read = self.queue.client.get_data(self.node.path());
         let (node, watch) = match read.watch().send().await {
@@ -329,7 +336,8 @@ impl Contender {
                 is_own = node.stat.ephemeral_owner == self.session();
                 watch
             }
-            // Deleted between the list and the read. No watch was set, so list again.
+            // The predecessor was deleted after the children were listed. No watch was set, so list
+            // them again.
             Err(error) if error.is_no_node() => return Ok(false),
             Err(error) => return Err(error.into()),
         };

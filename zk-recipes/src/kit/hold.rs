@@ -1,8 +1,9 @@
-//! Ownership of a lock, lease or leadership node (a *hold*), until it is released or lost.
+//! Tracking of an acquired lock, lease or leadership until it is released or lost.
 //!
-//! A [`Hold`] owns the node. A background [`HoldTask`] watches the node and its session, and
-//! publishes the state computed by [`hold_state`](super::hold_state). A [`HoldWatcher`] observes
-//! that state without owning anything. This module is independent of any particular recipe.
+//! A [`Hold`] owns the underlying node. A background [`HoldTask`] watches the node and its session,
+//! and publishes the state computed by [`hold_state`](super::hold_state). A [`HoldWatcher`]
+//! observes that state without owning the node. This module is independent of any particular
+//! recipe.
 //!
 //! Invariants:
 //!
@@ -24,12 +25,12 @@ use super::contender::LastRead;
 use super::hold_state::{HoldEvent, HoldState, LossReason};
 use super::node::{OwnedNode, is_same_node};
 
-/// A held lock, lease or leadership. Dropping it releases the node in the background.
+/// An acquired lock, lease or leadership. Dropping it deletes the node in the background.
 #[derive(Debug)]
 pub(crate) struct Hold {
     shared: Arc<Shared>,
     watcher: HoldWatcher,
-    /// Deletes the node on drop, unless it is known to be gone.
+    /// The underlying node. It is deleted on drop, unless it is known to be deleted already.
     node: OwnedNode,
 }
 
@@ -59,10 +60,10 @@ pub(crate) struct HoldWatcher {
 }
 
 impl Hold {
-    /// Starts monitoring `node`.
+    /// Spawns a task that monitors `node`, and returns the `Hold` that owns the node.
     ///
-    /// Any state change since the node was last verified to be ours must still be unread in
-    /// `connection`.
+    /// The task must see every connection state change that happened after ownership of the node
+    /// was last verified. The caller must therefore not mark those changes as seen in `connection`.
     pub(crate) fn start(
         client: &Client,
         node: OwnedNode,
@@ -101,8 +102,8 @@ impl Hold {
 
     /// Replaces the fencing token, so that a downgraded lock keeps the token of the original lock.
     ///
-    /// The new node's czxid could be higher than the next holder's token. A fenced resource would
-    /// then reject the next holder.
+    /// A downgraded lock cannot use its own czxid, which may be higher than the next holder's
+    /// token. A resource that checks fencing tokens would then reject the next holder.
     pub(crate) fn with_token(mut self, token: Zxid) -> Self {
         self.watcher.token = token;
         self
@@ -120,7 +121,7 @@ impl Hold {
         self.watcher.token
     }
 
-    /// Reads the node to verify that it is still ours, and returns the resulting state.
+    /// Reads the node to verify that this client still owns it, and returns the updated state.
     ///
     /// # Cancellation
     ///
@@ -143,8 +144,8 @@ impl Hold {
                     if connection.has_stayed_connected(session) {
                         return Ok(shared.apply(HoldEvent::NodeVerified));
                     }
-                    // The reply came over a lost connection or from a partitioned server. Retry
-                    // after reconnecting.
+                    // The connection was lost, or the server is partitioned from the quorum, so the
+                    // reply may be stale. Retry after reconnecting.
                     let state =
                         shared.apply(HoldEvent::Connection(connection.wait_resolved().await));
                     if state.is_final() {
@@ -164,9 +165,9 @@ impl Hold {
         self.shared.apply(HoldEvent::HandedOver);
     }
 
-    /// Deletes the node, retrying across connection loss while its session is alive.
+    /// Deletes the node. If the connection is lost, retries for as long as the session is alive.
     ///
-    /// If the delete is not confirmed, the client's background worker takes over.
+    /// If the delete cannot be confirmed, the client's background worker keeps retrying it.
     ///
     /// # Cancellation
     ///
@@ -180,8 +181,9 @@ impl Hold {
 
     /// Sets the state to `Released`, or to `Lost` if the session has already ended.
     ///
-    /// A [`HoldWatcher`] can notice the end of the session before the task does. Once it has
-    /// reported `Lost`, the state must not change to `Released`.
+    /// The session is checked here because a [`HoldWatcher`] may report `Lost` before the
+    /// monitoring task notices that the session has ended. The state must not then change to
+    /// `Released`.
     fn mark_released(&self) -> HoldState {
         let connection = self.watcher.connection.state();
         self.shared.apply(HoldEvent::Connection(connection));
@@ -202,10 +204,12 @@ impl Drop for Hold {
 impl HoldWatcher {
     /// Returns the current state of the lock, lease or leadership.
     ///
-    /// Rechecks the session, because the task may not have run yet after a process pause. If the
-    /// server has not responded for too long, returns `Suspended` without storing that state.
-    /// Storing it is unnecessary because either the server will respond or the connection state
-    /// will change.
+    /// This also checks the session, because the monitoring task may not have run yet after a
+    /// process pause.
+    ///
+    /// If the server has not responded for too long, this returns `Suspended` but leaves the stored
+    /// state unchanged. That condition is temporary: either the server responds, or the connection
+    /// state changes.
     pub(crate) fn state(&self) -> HoldState {
         let event = HoldEvent::Connection(self.connection.state());
         let published = *self.state.borrow();
@@ -248,8 +252,10 @@ impl Shared {
         self.apply(HoldEvent::NodeGone)
     }
 
-    /// Updates the state if the read error means that ownership was lost. Returns any other error
-    /// unchanged.
+    /// Handles a failed read of the node.
+    ///
+    /// If `error` means that ownership was lost, this updates the state and returns it. Otherwise
+    /// it returns `error` unchanged.
     fn on_read_error(&self, error: Error, connection: ConnectionState) -> Result<HoldState, Error> {
         match error.kind() {
             ErrorKind::Server(ErrorCode::NO_NODE) => Ok(self.on_node_gone(connection)),
@@ -272,7 +278,7 @@ struct HoldTask {
     _heartbeat: QuorumHeartbeat,
 }
 
-/// An in-flight read of our node, which also sets a new watch if the previous one has fired.
+/// A future that reads the lock's node. It also sets a new watch if the previous watch has fired.
 type ReadFuture = Pin<Box<dyn Future<Output = ReadResult> + Send>>;
 type ReadResult = Result<(NodeData, Option<OneshotWatch>), Error>;
 
@@ -286,8 +292,7 @@ impl HoldTask {
                 biased;
                 state = self.connection.changed() => {
                     self.shared.apply(HoldEvent::Connection(state));
-                    // The session ended and took the node with it, so there is nothing left to
-                    // monitor.
+                    // The session ended, so the node is gone and there is nothing left to monitor.
                     if state.session() != Some(session) {
                         return;
                     }

@@ -1,15 +1,16 @@
-//! Futures that run work while a lock, lease or leadership is held, or wait for its state to
-//! change.
+//! Helpers for running work while a lock, lease or leadership is held, and for waiting on its
+//! state.
 //!
-//! Nodes that are held together, such as several leases, form one [`HoldSet`], which is lost as
-//! soon as any of its nodes is lost. [`stop`](super::stop) decides when to cancel the work; this
-//! module provides the timer and wakers.
+//! A [`HoldSet`] groups nodes that are held together, such as several leases. The set counts as
+//! lost as soon as any of its nodes is lost. [`stop`](super::stop) decides when to cancel the work,
+//! and this module provides the timer and wakers.
 //!
 //! Invariants:
 //!
 //! * The clock is checked before each poll of the work and after it completes. A missed deadline is
 //!   therefore always detected, even after a process pause or a blocking call.
-//! * The timer runs on the caller's runtime, not the monitoring task's.
+//! * The timer runs on the caller's runtime, which may differ from the runtime of the monitoring
+//!   task.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,10 +32,11 @@ const SUSPENDED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub(crate) struct HoldSet(Arc<[HoldWatcher]>);
 
-/// The result of checking a condition.
+/// The result of checking whether a wait is over.
 ///
-/// `Err` means that the condition is met, and carries the value to return. `Ok` carries the delay
-/// until the next check, or `None` to wait for a state change.
+/// * `Err(value)`: the condition is met, so return `value`.
+/// * `Ok(Some(delay))`: check again after `delay`.
+/// * `Ok(None)`: check again when the state changes.
 type CheckResult<T> = Result<Option<Duration>, T>;
 
 impl HoldSet {
@@ -53,8 +55,9 @@ impl HoldSet {
         states.fold(HoldState::Held, HoldState::worst)
     }
 
-    /// Returns how much longer all locks in the set are guaranteed to stay ours. Returns zero if
-    /// any of them is lost or released.
+    /// Returns how much longer every lock in the set is guaranteed to be held.
+    ///
+    /// Returns zero if any lock has been lost or released.
     pub(crate) fn safe_for(&self) -> Duration {
         let holds = self.0.iter().map(|hold| {
             // Read the deadline before the state. If the state shows that our session is still
@@ -74,7 +77,7 @@ impl HoldSet {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe if `work` is.
+    /// Cancel safe if `work` is cancel safe.
     pub(crate) async fn run<F: Future>(
         &self,
         when: StopWhen,
@@ -83,9 +86,10 @@ impl HoldSet {
         let mut stopped = pin!(self.wait_until(|| self.time_until_stop(when)));
         let mut work = pin!(work);
         std::future::poll_fn(|cx| {
-            // The session guards keep a runtime shutdown from closing the session in the middle of
-            // a poll. Shutdown marks the client closed and then checks for guards. This code takes
-            // the guards and then checks the state, so at least one side sees the other.
+            // The session guards prevent a runtime shutdown from closing the session during a poll.
+            // Shutdown marks the client as closed and then checks for guards. This code takes the
+            // guards and then checks the state. Either shutdown sees the guards, or this code sees
+            // that the client is closed.
             let mut session_guards = self.0.iter().map(|hold| hold.client.session_guard());
             let _guards = (session_guards.next(), session_guards.collect::<Vec<_>>());
             if let Poll::Ready(stop) = stopped.as_mut().poll(cx) {
@@ -98,7 +102,7 @@ impl HoldSet {
         .await
     }
 
-    /// Returns the shortest time until the stop condition `when` is met for any lock in the set.
+    /// Returns the time until the first lock in the set meets the stop condition `when`.
     fn time_until_stop(&self, when: StopWhen) -> CheckResult<StopReason> {
         let mut earliest = None;
         for hold in &*self.0 {
@@ -138,10 +142,10 @@ impl HoldSet {
         .await
     }
 
-    /// Waits until `check` returns `Err`, and returns the value inside.
+    /// Waits until `check` returns `Err(value)`, then returns `value`.
     ///
-    /// `check` runs on every poll, on every state change, and when the delay that it last returned
-    /// has elapsed.
+    /// `check` is called on every poll and on every state change. If it returns a delay, it is also
+    /// called after that delay.
     async fn wait_until<T>(&self, check: impl Fn() -> CheckResult<T>) -> T {
         let mut wait = pin!(async {
             let mut listeners: Vec<_> = self.0.iter().map(ChangeListener::new).collect();
@@ -173,7 +177,7 @@ impl HoldSet {
 
 /// A listener for the events that can change the state of one lock in a [`HoldSet`].
 struct ChangeListener {
-    /// `None` once the channel has closed.
+    /// The receiver for state changes, or `None` if the channel has closed.
     state: Option<watch::Receiver<HoldState>>,
     connection: Option<ConnectionMonitor>,
 }

@@ -1,12 +1,12 @@
-//! The state machine of a hold: a lock, lease or leadership held by a recipe.
+//! The state machine for an acquired lock, lease or leadership.
 //!
-//! The transition function is pure. A hold is tied to one node in one session.
+//! The transition function is pure. Each state machine tracks one node in one session.
 //!
 //! Invariants:
 //!
 //! * `Lost` and `Released` are final.
-//! * Only a successful read of the node leads from `Suspended` back to `Held`.
-//! * Any change of session leads to `Lost`.
+//! * The state changes from `Suspended` back to `Held` only after a successful read of the node.
+//! * The state becomes `Lost` whenever the session changes.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ use super::connection::ConnectionState;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HoldState {
-    /// The client is connected, and still owned the node when it was last checked.
+    /// The client is connected, and the most recent check confirmed that it owns the node.
     Held,
     /// The client cannot currently confirm that it still owns the node.
     ///
@@ -32,7 +32,7 @@ pub enum HoldState {
     /// No other client can take over until the server expires the session, but this client cannot
     /// know when that happens. Stop any work that requires mutual exclusion.
     Suspended,
-    /// Ownership was lost involuntarily. This state is final.
+    /// The lock, lease or leadership was lost before the owner released it. This state is final.
     Lost(LossReason),
     /// The owner released the lock, lease or leadership. The node's deletion may still be in
     /// flight. This state is final.
@@ -88,7 +88,8 @@ impl HoldState {
 pub(crate) enum HoldEvent {
     /// The connection state changed.
     Connection(ConnectionState),
-    /// A read on the current connection confirmed that the node exists and is ours.
+    /// A read on the current connection confirmed that the node exists and that this client owns
+    /// it.
     NodeVerified,
     /// The node no longer exists.
     NodeGone,
@@ -104,22 +105,22 @@ pub(crate) enum HoldEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LossReason {
-    /// The session expired, or this client presumes that it has. Its ephemeral nodes are gone or
-    /// about to be deleted.
+    /// The session expired, or the client assumes that it expired. The session's ephemeral nodes
+    /// have been deleted or will be deleted soon.
     SessionEnded,
-    /// The node was deleted, either by another client or by a session expiry that this client had
-    /// not yet noticed.
+    /// The node was deleted. Either another client deleted it, or the session expired and this
+    /// client had not noticed yet.
     NodeDeleted,
     /// The client was closed.
     ClientClosed,
-    /// The tokio runtime that ran the acquisition shut down, which stopped the task that monitored
-    /// the node.
+    /// The tokio runtime that was used to acquire the lock, lease or leadership was shut down. The
+    /// node can no longer be monitored.
     RuntimeShutdown,
     /// This process handed leadership over to another participant.
     ///
-    /// The successor takes over once the last guard is gone, so [releasing](crate::Guard::release)
-    /// a guard in this state is not an error. See
-    /// [`LeaderLatch::hand_over`](crate::LeaderLatch::hand_over).
+    /// The successor takes over once the last guard is released or dropped.
+    /// [Releasing](crate::Guard::release) a guard in this state is therefore not an error. See
+    /// [`LeaderLatch::hand_over`](crate::LeaderLatch::hand_over) for details.
     HandedOver,
 }
 
@@ -129,7 +130,7 @@ impl fmt::Display for LossReason {
             Self::SessionEnded => "the session ended",
             Self::NodeDeleted => "its node was deleted",
             Self::ClientClosed => "the client was closed",
-            Self::RuntimeShutdown => "the runtime it was acquired on shut down",
+            Self::RuntimeShutdown => "the runtime that acquired it was shut down",
             Self::HandedOver => "the leadership was handed over",
         })
     }
@@ -239,7 +240,7 @@ mod tests {
         );
         assert_eq!(
             LossReason::RuntimeShutdown.to_string(),
-            "the runtime it was acquired on shut down"
+            "the runtime that acquired it was shut down"
         );
         assert_eq!(
             LossReason::HandedOver.to_string(),

@@ -1,24 +1,25 @@
-//! A node that is re-created after session expiry or deletion for as long as its handle exists.
+//! A node that is automatically re-created if it is deleted or its session expires.
 //!
-//! [`Ownership::decide`] is a pure function that picks an action based on what exists at the path.
-//! A background [`NodeTask`] performs the action and publishes the [`NodeState`]. This module is
-//! independent of what the node is used for.
+//! The node is maintained for as long as its handle exists. [`Ownership::decide`] is a pure
+//! function that picks an action based on the node currently at the path. A background [`NodeTask`]
+//! performs the action and publishes the [`NodeState`]. This module is independent of any
+//! particular recipe.
 //!
 //! Invariants:
 //!
-//! * A node owned by the current session is never deleted and re-created, so connection loss alone
-//!   is invisible to other clients.
+//! * A node owned by the current session is never deleted and re-created. Other clients therefore
+//!   see no change after a mere connection loss.
 //! * A node from an earlier session is replaced in a single transaction, so other clients never see
 //!   it missing.
-//! * Two live clients with the same path do not keep replacing each other's node. The client that
-//!   started later keeps the path.
-//! * Writes and deletes are conditional on a version read over the same connection, because after
-//!   connection loss the node may belong to another client.
+//! * If two running clients use the same path, they do not keep replacing each other's node. The
+//!   client that started later keeps the path.
+//! * Every write and delete checks a version that was read over the same connection. After a
+//!   connection loss, the node may belong to another client.
 //! * A replacement has a different version than the node it replaces, so an in-flight write or
 //!   delete from the previous owner fails.
-//! * The most recently requested data is written once. Data written by other clients is not
-//!   reverted.
-//! * Data that the server rejected does not prevent the node from being re-created.
+//! * The latest data set by the caller is written only once. If another client overwrites it, that
+//!   change is not reverted.
+//! * The node is re-created even if the server rejected the latest data.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -49,19 +50,20 @@ pub enum NodeState {
     /// The node does not exist, or its creation has not been confirmed yet. It will be created as
     /// soon as possible.
     Absent,
-    /// The node exists and was created at this zxid. A re-created node therefore counts as a state
-    /// change.
+    /// The node exists. Contains the node's creation zxid, so that re-creating the node changes the
+    /// state.
     Present(Zxid),
-    /// The connection is lost. An ephemeral node remains while its session is alive; other nodes
-    /// remain regardless.
+    /// The connection is lost. An ephemeral node continues to exist until its session expires.
+    /// Other kinds of nodes are not affected.
     Suspended,
     /// Another client took over the path. This client re-creates its node once the other client's
     /// node is gone.
     TakenOver,
-    /// The server rejected the node, or a node of a different kind exists at the path.
+    /// The server refused to create or update the node, or a node of a different kind exists at the
+    /// path.
     ///
-    /// After a rejection, the create is retried with backoff. After a conflict, it is retried once
-    /// the conflicting node is gone.
+    /// If the server refused the request, it is retried with backoff. If a conflicting node exists,
+    /// the client waits for that node to be deleted and then retries.
     Refused(Error),
     /// The node is no longer kept alive, because its handle was closed or dropped, the client was
     /// closed, or the runtime shut down.
@@ -99,31 +101,31 @@ pub(crate) enum NodeKind {
         expect(dead_code, reason = "only service discovery creates permanent nodes")
     )]
     Permanent,
-    /// Expires after this TTL once the handle is gone or the process has exited.
+    /// Kept alive while the handle exists. After the handle is closed or dropped, or the process
+    /// exits, the node expires when this TTL elapses.
     Ttl(Duration),
 }
 
-/// The action to take, given what exists at the path.
+/// The next action to take, based on the node that currently exists at the path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
     Create,
     Keep,
     /// Delete and re-create the node in one transaction.
     Replace,
-    /// Wait for the node to be deleted, because a client that started later has taken over the
-    /// path.
+    /// Wait for the existing node to be deleted, because a newer client has taken over the path.
     Yield,
-    /// Wait for the node to be deleted, because it is of a different kind and deleting it could
-    /// destroy data.
+    /// Wait for the existing node to be deleted. It is a different kind of node, so replacing it
+    /// could destroy data.
     Conflict,
 }
 
-/// The history needed to recognize our own nodes at the path.
+/// The state used to decide whether an existing node was created by this client.
 #[derive(Debug, Default)]
 struct Ownership {
-    /// The sessions in which we may have created a node that still exists.
+    /// The ids of this client's sessions that may own the existing node.
     sessions: Vec<SessionId>,
-    /// Whether our node has ever existed.
+    /// Whether this client has created or adopted the node at least once.
     was_present: bool,
 }
 
@@ -153,15 +155,15 @@ impl Ownership {
         }
     }
 
-    /// Records that our node exists in `session`, which rules out nodes from earlier sessions.
+    /// Records that the node exists in `session`, and forgets all earlier sessions.
     fn confirm(&mut self, session: SessionId) {
         self.sessions = vec![session];
         self.was_present = true;
     }
 }
 
-/// The data that the caller most recently requested for the node. The generation increases with
-/// each request.
+/// The latest data that the caller has set for the node. `generation` is incremented on every
+/// `set_data` call.
 #[derive(Clone, Debug)]
 struct Desired {
     generation: u64,
@@ -170,7 +172,8 @@ struct Desired {
     is_closed: bool,
 }
 
-/// A pending `set_data` call: its generation and the channel for its result.
+/// A pending `set_data` call, stored as the generation of its data and the channel that receives
+/// its result.
 type PendingWrite = (u64, oneshot::Sender<BackgroundResult>);
 
 #[derive(Clone, Debug)]
@@ -187,7 +190,8 @@ enum TaskStatus {
 #[derive(Debug)]
 pub(crate) struct ManagedNode {
     path: ZPathBuf,
-    /// The requested data. Dropping this sender signals the task to clean up and exit.
+    /// The data that the node should contain. Dropping this sender tells the task to clean up and
+    /// exit.
     desired: watch::Sender<Desired>,
     writes: mpsc::UnboundedSender<PendingWrite>,
     delete_result: oneshot::Receiver<BackgroundResult>,
@@ -272,7 +276,9 @@ impl ManagedNode {
         }
     }
 
-    /// Sets the node's data and waits until it is written, either now or when the node is created.
+    /// Sets the node's data and waits until it has been written.
+    ///
+    /// If the node does not exist yet, the data is written when the node is created.
     ///
     /// # Cancellation
     ///
@@ -319,7 +325,9 @@ impl ManagedNode {
 }
 
 impl ManagedNodeWatcher {
-    /// Returns the current state, rechecking the session in case the task has not run yet.
+    /// Returns the current state of the node.
+    ///
+    /// This also checks the session, because the background task may not have noticed a change yet.
     pub(crate) fn state(&self) -> NodeState {
         let connection = self.connection.state();
         if connection == ConnectionState::Closed || self.status.has_changed().is_err() {
@@ -385,13 +393,13 @@ struct NodeTask {
     /// The czxid of our node; `None` if it does not exist or its create is still in flight.
     czxid: Option<Zxid>,
     ownership: Ownership,
-    /// The last write, as the czxid of the node and the generation of the data.
+    /// The node's czxid and the data generation at the time of the last write.
     written: Option<(Zxid, u64)>,
     /// The last data that was successfully written.
     last_data: Option<Bytes>,
-    /// The generation of the last data that the server rejected.
+    /// The most recent data generation that the server rejected.
     refused_generation: u64,
-    /// When the child that keeps a TTL node alive was last written.
+    /// The time of the last write to the `touch` child, which keeps a TTL node from expiring.
     last_touch: Option<Instant>,
     backoff: Backoff,
 }
@@ -451,8 +459,10 @@ impl NodeTask {
         }
     }
 
-    /// Returns the data to write. If the server rejected the most recently requested data, returns
-    /// the last data that it accepted.
+    /// Returns the data to write to the node.
+    ///
+    /// This is normally the latest data set by the caller. If the server rejected that data, this
+    /// returns the last data that the server accepted.
     fn desired_data(&mut self) -> Desired {
         let mut desired = self.desired.borrow_and_update().clone();
         if let Some(last_data) = self
@@ -476,8 +486,8 @@ impl NodeTask {
         let ConnectionState::Connected(session) = self.connection.wait_connected().await else {
             return Err(AttemptError::Closed);
         };
-        // Cancel the work if the connection is lost, because it is based on a read that may then be
-        // out of date.
+        // Stop reconciling if the connection is lost, because the node may change while the client
+        // is disconnected.
         let connection = self.connection.clone();
         let result = connection
             .run_while_connected(session, self.reconcile(session))
@@ -652,7 +662,7 @@ impl NodeTask {
         }
     }
 
-    /// Waits until new data is requested.
+    /// Waits until the caller sets new data for the node.
     async fn wait_data_change(&mut self) {
         if self.desired.changed().await.is_err() {
             // The handle was dropped. `run` detects the drop separately and cancels this future.
@@ -663,8 +673,8 @@ impl NodeTask {
     /// Refreshes a TTL node by writing to its `touch` child, and returns the time of the next
     /// refresh.
     ///
-    /// Skips the write if less than half the TTL has passed since the last one. The other half is a
-    /// margin for connection loss.
+    /// The node is refreshed only after half of the TTL has elapsed. This leaves the remaining half
+    /// to recover from a connection loss.
     async fn touch(&mut self, client: &Client, ttl: Duration) -> Result<Instant, AttemptError> {
         if let Some(next) = self.last_touch.map(|last_touch| last_touch + ttl / 2)
             && next > Instant::now()
@@ -685,8 +695,10 @@ impl NodeTask {
         Ok(now + ttl / 2)
     }
 
-    /// Deletes the node if its kind requires it. An ephemeral node is left to the server if its
-    /// session has ended.
+    /// Deletes the node if its [`NodeKind`] requires cleanup.
+    ///
+    /// Does nothing for an ephemeral node whose session has ended, because the server deletes that
+    /// node.
     async fn delete_node(&mut self) -> Result<(), zk_client::Error> {
         let is_closed = self.desired.borrow().is_closed;
         match self.kind {
@@ -737,7 +749,7 @@ impl NodeTask {
     }
 
     async fn delete_own(&self, client: &Client) -> Result<(), zk_client::Error> {
-        // A canceled create may still be in flight through another server.
+        // Sync first, because a canceled create request may still be in flight on another server.
         client.sync(&self.path).await?;
         match client.exists(&self.path).send().await? {
             Some(stat) if self.ownership.sessions.contains(&stat.ephemeral_owner) => {

@@ -1,7 +1,8 @@
 //! Building blocks shared by all recipes.
 //!
-//! A recipe is a type that takes a client and a path, and defines its node names, ordering rules
-//! and options. Logic that more than one recipe needs lives here. Pure modules perform no I/O.
+//! Each recipe takes a client and a path, and defines its own node names, ordering rules and
+//! options. This module contains the logic that several recipes need. The submodules marked as pure
+//! perform no I/O.
 //!
 //! | Module | Responsibility | Pure |
 //! |---|---|---|
@@ -9,7 +10,7 @@
 //! | [`sequence`] | Parsing of sequence numbers in node names | yes |
 //! | [`order`] | Queue order, based on a [`Role`](order::Role) for each kind of node | yes |
 //! | [`hold_state`] | State machine of a held lock, lease or leadership | yes |
-//! | [`stop`] | When to stop work because its lock may be lost | yes |
+//! | [`stop`] | Deciding when to cancel work because its lock may be lost | yes |
 //! | [`connection`] | Connection state: connected, suspended or without a session | |
 //! | [`client_views`] | Retry policies | |
 //! | [`backoff`] | Delays after a rejected request | yes |
@@ -19,13 +20,13 @@
 //! | [`background_result`] | Reporting errors after the caller was canceled | |
 //! | [`queue`] | Listing the contenders in a queue | |
 //! | [`movable`] | Marking contenders that can be moved to the back of a queue | yes |
-//! | [`contender`] | Waiting for our turn | |
+//! | [`contender`] | Waiting in a queue to acquire a lock, lease or leadership | |
 //! | [`acquisition`] | Requeueing or failing after session expiry | |
 //! | [`hold`] | Monitoring the holder's node | |
 //! | [`managed_node`] | Keeping a node alive across sessions | decision logic |
 //! | [`wait_until`] | Waiting for a condition on a node or its children | |
 //! | [`persistent_watch`] | Persistent watches that survive session expiry | |
-//! | [`tree_cache`] | In-memory cache of a subtree | all but its task |
+//! | [`tree_cache`] | In-memory cache of a subtree | except for its task |
 //! | [`children`] | Reading, caching and diffing a node's children | |
 //! | [`hold_set`] | Canceling work and waking waiters when a lock's state changes | |
 //!

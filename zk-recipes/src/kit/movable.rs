@@ -1,6 +1,6 @@
-//! Node names that show whether a contender can safely be moved to the back of a queue.
+//! Node names that indicate whether a contender can safely be moved to the back of a queue.
 //!
-//! A contender is *movable* if it rejoins the queue when another client deletes its waiting node.
+//! A waiting contender is *movable* if it rejoins the queue when another client deletes its node.
 //! Its node name follows Curator's format, `_c_<uuid>-latch-<number>`, but uses a version 8
 //! (custom) UUID. Java Curator and other clients use random version 4 UUIDs, so their nodes are
 //! never mistaken for movable ones.

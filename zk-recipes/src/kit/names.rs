@@ -1,11 +1,12 @@
 //! Contender node names used by Curator, kazoo and this crate.
 //!
-//! Each name ends in a *marker*, such as `lock-`, followed by a sequence number. Knowing all the
-//! markers lets a recipe detect that its path is in use by an incompatible recipe; see
+//! A contender's node name ends with a fixed string, such as `lock-`, followed by a sequence
+//! number. The fixed string is called the *marker*. Recipes use the known markers to detect that an
+//! incompatible recipe is using the same path. See
 //! [`QueueRules::reject_other_recipes`](super::order::QueueRules::reject_other_recipes).
 
-/// The node name used by Curator's mutex, and therefore by `LeaderSelector` and a semaphore's
-/// internal lock.
+/// The node name used by Curator's mutex. `LeaderSelector` and the semaphore's internal lock use
+/// the same name.
 pub(crate) const LOCK_NAME: &str = "lock-";
 /// The node name used by Curator's `LeaderLatch`.
 pub(crate) const LATCH_NAME: &str = "latch-";
@@ -27,7 +28,8 @@ pub(super) const CONTENDER_NAMES: [&str; 6] = [
     KAZOO_READER_NAME,
 ];
 
-/// The children of a semaphore's path: the queue of waiters and the parent of the leases.
+/// The names of the two nodes under a semaphore's path. `locks` contains the waiters, and `leases`
+/// contains the leases.
 pub(crate) const SEMAPHORE_CHILDREN: [&str; 2] = ["locks", "leases"];
 /// The node name used by Curator's semaphore leases.
 pub(crate) const LEASE_NAME: &str = "lease-";

@@ -1,14 +1,14 @@
 //! An owned ephemeral node that is deleted on drop. It is created exactly once, even if a reply is
 //! lost.
 //!
-//! The client's protected create handles creation. It puts a UUID in the name, searches for the
-//! node after a lost reply, checks its owner, and cleans up if the create is canceled. After that,
-//! an [`OwnedNode`] owns the node.
+//! The node is created with the client's protected mode, which adds a UUID to the name. If the
+//! reply is lost, the client searches for the node and checks its owner. If the request is
+//! canceled, the client deletes the node. Once the node has been created, an [`OwnedNode`] owns it.
 //!
-//! An `OwnedNode` is dropped when the future or guard that holds it is dropped or fails, or when
-//! its runtime shuts down. The client's background worker then deletes the node, retrying across
-//! connection loss until the node or the session is gone. All drop-based cleanup in this crate uses
-//! this mechanism, regardless of what the node is used for.
+//! An `OwnedNode` is dropped together with the future or guard that holds it, for example after an
+//! error or a runtime shutdown. The client's background worker then deletes the node. If the
+//! connection is lost, the worker retries until the node is deleted or the session ends. All
+//! drop-based cleanup in this crate uses this mechanism.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,9 +24,9 @@ use super::attempt_error::AttemptError;
 use super::children::child_path;
 use super::connection::{ConnectionMonitor, ConnectionState};
 
-/// The maximum total data size of one request, across all nodes that it writes.
+/// The maximum total size of the node data in a single request.
 ///
-/// This is the server's default frame limit, minus room for paths and ACLs.
+/// This is the server's default frame size limit, minus an allowance for paths and ACLs.
 pub(crate) const MAX_DATA_BYTES: usize = DEFAULT_MAX_FRAME_BYTES - (64 << 10);
 /// The wildcard that matches any node version.
 pub(crate) const ANY_VERSION: i32 = -1;
@@ -86,8 +86,8 @@ impl OwnedNode {
         };
         let create = client.create(node.path(), client.default_data());
         let create = create.mode(CreateMode::Ephemeral).with_container_parents();
-        // If canceled from here on, dropping `node` deletes the path. That is safe because the name
-        // is unique.
+        // If this future is canceled after this point, dropping `node` deletes the path. That is
+        // safe because the name is unique.
         node.stat = match create.idempotent().send().await {
             Ok(created) => created.stat,
             // The reply was lost, and another client wrote to the node before the retry found it.
@@ -100,13 +100,16 @@ impl OwnedNode {
         Ok(node)
     }
 
-    /// Takes ownership of a uniquely named node that a transaction will create in `session`.
+    /// Creates an `OwnedNode` for a node that does not exist yet. The caller must create the node
+    /// in `session`, and its name must be unique.
     ///
-    /// If the transaction definitely fails, call [`mark_gone`](Self::mark_gone) to skip the delete.
+    /// If the caller's transaction is known to have failed, call [`mark_gone`](Self::mark_gone) so
+    /// that no delete is sent on drop.
     pub(crate) fn planned(client: &Client, path: String, session: SessionId) -> Self {
         Self {
             client: client.clone(),
-            path: ZPathBuf::new(path).expect("the path is a valid parent plus a generated name"),
+            path: ZPathBuf::new(path)
+                .expect("a valid parent path and a generated name form a valid path"),
             stat: Stat {
                 ephemeral_owner: session,
                 ..Stat::default()
@@ -123,7 +126,9 @@ impl OwnedNode {
         self.path.name().unwrap_or_default()
     }
 
-    /// Returns the node's `Stat` at creation, or when it was found after a lost reply.
+    /// Returns the `Stat` from when the node was created.
+    ///
+    /// If the create reply was lost, the `Stat` comes from the read that found the node.
     pub(crate) fn stat(&self) -> &Stat {
         &self.stat
     }
@@ -132,14 +137,15 @@ impl OwnedNode {
         self.stat.ephemeral_owner
     }
 
-    /// Marks the node as deleted, so that drop does not delete a later node with the same name.
+    /// Marks the node as already deleted, so that dropping `self` does not delete a newer node with
+    /// the same name.
     pub(crate) fn mark_gone(&self) {
         self.gone.store(true, Ordering::Release);
     }
 
-    /// Deletes the node, retrying across connection loss while its session is alive.
+    /// Deletes the node. If the connection is lost, retries for as long as the session is alive.
     ///
-    /// Returns [`NodeGone`](AttemptError::NodeGone) if it was already deleted externally.
+    /// Returns [`NodeGone`](AttemptError::NodeGone) if the node was already deleted externally.
     ///
     /// # Cancellation
     ///

@@ -1,17 +1,17 @@
 //! Ordering of the contenders in a queue.
 //!
 //! Given the children of a path and the name of our node, these functions determine whether our
-//! node holds the lock, must wait for another node, or is gone. They are pure and shared by all
-//! queue-based recipes. They use only node names, plus czxids once the sequence counter has
-//! overflowed.
+//! node holds the lock, must wait for another node, or has been deleted. They are pure and shared
+//! by all queue-based recipes. They normally need only the node names. After the sequence counter
+//! overflows, they also need czxids.
 //!
 //! Invariants:
 //!
-//! * Contenders are ordered by creation. All clients see the same order at all times.
-//! * Children that are not contenders are ignored. Counting one could block all clients or let two
-//!   hold the lock.
-//! * Each waiter waits for exactly one node, the last of those that block it. A release therefore
-//!   wakes a single waiter, or a group that can hold the lock together.
+//! * Contenders are ordered by creation time. All clients see the same order at all times.
+//! * Children that are not contenders are ignored. Treating such a child as a contender could block
+//!   all clients, or let two clients hold the lock at once.
+//! * Each waiter watches only the closest node that blocks it. A release therefore wakes either a
+//!   single waiter, or a group of waiters that can share the lock.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,9 @@ use zk_proto::Zxid;
 use super::names::CONTENDER_NAMES;
 use super::sequence::{self, Sequence};
 
-/// A kind of contender, defined by its node name and by which contenders it waits for.
+/// A type of contender, such as a reader or a writer.
+///
+/// The role determines the contender's node name and which other contenders it waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Role {
     /// The part of the node name directly before the sequence number.
@@ -30,8 +32,9 @@ pub(crate) struct Role {
 }
 
 impl Role {
-    /// Creates a role that waits for all earlier contenders, such as a mutex, writer or leader
-    /// candidate.
+    /// Creates an exclusive role, which waits for all earlier contenders.
+    ///
+    /// Mutexes, writers and leader candidates use an exclusive role.
     pub(crate) fn exclusive(marker: impl Into<String>) -> Self {
         Self {
             marker: marker.into(),
@@ -39,7 +42,9 @@ impl Role {
         }
     }
 
-    /// Creates a role that waits only for earlier exclusive contenders, such as a reader.
+    /// Creates a shared role, which waits only for earlier exclusive contenders.
+    ///
+    /// The readers of a read-write lock use a shared role.
     pub(crate) fn shared(marker: impl Into<String>) -> Self {
         Self {
             marker: marker.into(),
@@ -48,8 +53,9 @@ impl Role {
     }
 }
 
-/// The rules of a queue: the [`Role`]s that can join it, and therefore which children count as
-/// contenders.
+/// The set of [`Role`]s that can join a queue.
+///
+/// A child node counts as a contender only if its name matches one of these roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct QueueRules {
     own: Role,
@@ -85,24 +91,24 @@ impl Czxids {
     }
 }
 
-/// The children whose czxids are needed to determine the order.
+/// The names of the children that cannot be ordered until their czxids are known.
 ///
-/// The caller should [insert](Czxids::insert) them and retry, omitting any children that no longer
-/// exist.
+/// The caller should fetch the czxids, [insert](Czxids::insert) them, and retry without any
+/// children that no longer exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MissingCzxids<'c>(pub(crate) Vec<&'c str>);
 
-/// A node's rank in creation order.
+/// A sort key that orders nodes by creation time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     /// Created before the parent's sequence counter overflowed.
     BySequence(i32),
-    /// Created after the overflow. Nodes from the same transaction are ordered by their wrapped
-    /// sequence numbers.
+    /// Created after the parent's sequence counter overflowed. These nodes are ordered by czxid.
+    /// Nodes with the same czxid are ordered by their wrapped sequence numbers.
     ByCzxid(Zxid, u32),
 }
 
-/// A contender with its rank. Ties are broken by name, so that all clients agree on the order.
+/// A contender and its sort key. Ties are broken by name, so that all clients agree on the order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Ranked<'c> {
     rank: Rank,
@@ -125,12 +131,13 @@ impl Ranked<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct QueueEntry<'c> {
     pub(crate) name: &'c str,
-    /// The index of the last contender that blocks this one; `None` for a holder.
+    /// The index of the closest contender that blocks this one, or `None` if this contender holds
+    /// the lock.
     pub(crate) waits_for: Option<usize>,
 }
 
 impl QueueRules {
-    /// Creates rules for a queue with the single role `own`.
+    /// Creates the rules for a queue in which every contender has the role `own`.
     pub(crate) fn new(own: Role) -> Self {
         Self {
             own,
@@ -139,17 +146,20 @@ impl QueueRules {
         }
     }
 
-    /// Adds another role to the queue. All sequential children of a path share one counter, so they
-    /// are ordered across roles.
+    /// Adds another role to the queue.
+    ///
+    /// All sequential children of a path share one counter, so contenders with different roles can
+    /// be ordered by sequence number.
     #[must_use]
     pub(crate) fn with_role(mut self, other: Role) -> Self {
         self.others.push(other);
         self
     }
 
-    /// Makes a contender fail if a node of another known recipe is ahead of it.
+    /// Makes a contender fail if a node from a different recipe is ahead of it in the queue.
     ///
-    /// Different recipes do not wait for each other, so both would otherwise hold the lock.
+    /// Different recipes do not wait for each other. Without this check, two of them could hold the
+    /// lock at the same time. Only known recipes are detected.
     #[must_use]
     pub(crate) fn reject_other_recipes(mut self) -> Self {
         self.rejects_other_recipes = true;
@@ -190,9 +200,11 @@ impl QueueRules {
         &self.own.marker
     }
 
-    /// Returns the name for a node of our role at the same position as the contender `name`.
+    /// Returns a node name for this client's role that has the same sequence number as the
+    /// contender `name`.
     ///
-    /// Returns `None` if the sequence number of `name` does not determine its position.
+    /// Returns `None` if `name` is not a contender, or was created after the sequence counter
+    /// overflowed.
     pub(crate) fn name_at_position_of(&self, name: &str) -> Option<String> {
         let (_, number) = self.parse(name)?;
         let marker = self.marker();
@@ -201,15 +213,16 @@ impl QueueRules {
             .then(|| format!("{marker}{:010}", number.number()))
     }
 
-    /// Returns whether the child `name` has our role.
+    /// Returns whether the child `name` has the same role as this client's contenders.
     pub(crate) fn has_own_role(&self, name: &str) -> bool {
         sequence::split(name, self.marker()).is_some()
     }
 
-    /// Returns whether our role's name prefix (the marker) can be distinguished from any sequence
-    /// number that follows it.
+    /// Returns whether node names that use this client's marker can be parsed unambiguously.
     ///
-    /// A marker that is empty or all dashes cannot, so a contender would never find its own node.
+    /// The marker is the part of the name that precedes the sequence number. It is invalid if it is
+    /// empty, consists only of dashes, or contains a slash. A contender with such a marker would
+    /// never find its own node.
     pub(crate) fn has_valid_marker(&self) -> bool {
         let marker = self.marker();
         let round_trips = |number: i32| {
@@ -222,21 +235,22 @@ impl QueueRules {
                 .all(round_trips)
     }
 
-    /// Returns whether new nodes always join behind existing contenders.
+    /// Returns whether new nodes are always added to the back of the queue.
     ///
-    /// This is false if the queue has shared roles, because a downgrading writer inserts a reader
-    /// node [at its own position](Self::name_at_position_of).
+    /// This is `false` if the queue has shared roles. When a writer downgrades its lock, it inserts
+    /// a reader node [at its own position](Self::name_at_position_of).
     pub(crate) fn is_append_only(&self) -> bool {
         let mut roles = std::iter::once(&self.own).chain(&self.others);
         !roles.any(|role| role.is_shared)
     }
 
-    /// Returns whether the child `name` has any of the queue's roles.
+    /// Returns whether the child `name` is a contender, meaning that it matches one of the queue's
+    /// roles.
     pub(crate) fn is_contender(&self, name: &str) -> bool {
         self.parse(name).is_some()
     }
 
-    /// Returns whether a new contender with our role would have to wait for any of `children`.
+    /// Returns whether any of `children` would block a new contender from this client.
     pub(crate) fn would_block<'c>(&self, children: impl IntoIterator<Item = &'c str>) -> bool {
         let mut roles = children.into_iter().filter_map(|name| self.parse(name));
         roles.any(|(role, _)| !(role.is_shared && self.own.is_shared))
@@ -271,10 +285,10 @@ impl QueueRules {
         Ok(contenders.iter().enumerate().map(to_entry).collect())
     }
 
-    /// Determines the position of the node `own_name` among `children`.
+    /// Determines the queue position of the node `own_name` among `children`.
     ///
-    /// Fails with [`MissingCzxids`] if it is one of several nodes created after the sequence
-    /// counter overflowed and their czxids are unknown.
+    /// Fails with [`MissingCzxids`] if czxids are needed but unknown. They are needed if `own_name`
+    /// and at least one other contender were created after the sequence counter overflowed.
     pub(crate) fn assess<'c>(
         &self,
         children: impl IntoIterator<Item = &'c str>,
@@ -357,24 +371,25 @@ fn rank_all<'c>(
         .collect())
 }
 
-/// Whether a contender has its turn or must wait.
+/// Whether a contender can acquire the lock or must wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Turn<'c> {
-    /// No contender blocks ours.
+    /// The contender can acquire the lock, because no other contender blocks it.
     Granted,
-    /// Our contender must wait until this child is deleted.
+    /// The contender must wait until this child is deleted.
     WaitFor(&'c str),
-    /// Our node is not among the children. It was deleted, or its session ended.
+    /// The contender's node is missing, because it was deleted or its session ended.
     NodeGone,
 }
 
-/// Our contender's status, derived from a list of children.
+/// The status of a contender in the queue, computed from the list of children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Assessment<'c> {
     pub(crate) turn: Turn<'c>,
-    /// The number of contenders that block ours; 0 if our node is missing.
+    /// The number of contenders that block this one, or 0 if its node is missing.
     pub(crate) position: usize,
-    /// A child that is not a contender, if any. It warrants a warning but is never waited for.
+    /// The name of a child that is not a contender, if there is one. The caller logs a warning
+    /// about this child and otherwise ignores it.
     pub(crate) foreign: Option<&'c str>,
 }
 
@@ -481,8 +496,8 @@ mod tests {
         assert_eq!(mutex(&["stray"], A).foreign, Some("stray"));
     }
 
-    /// After the sequence counter overflows, both Apache ZooKeeper and `zk-server` assign
-    /// 2147483647 repeatedly, mixed with negative numbers that have wrapped around.
+    /// After the sequence counter overflows, Apache ZooKeeper and `zk-server` assign 2147483647 to
+    /// most new nodes. Other nodes get negative numbers because the counter wraps around.
     #[test]
     fn contenders_are_sorted_by_czxid_after_sequence_overflow() {
         const SENIOR: &str = "_c_ffffffff-0000-4000-8000-000000000000-lock-2147483647";
@@ -496,7 +511,7 @@ mod tests {
             locks.assess(children, JUNIOR, &czxids),
             Err(MissingCzxids(vec![IN_FLIGHT, SENIOR]))
         );
-        // A node created before the overflow needs no czxids.
+        // A node that was created before the overflow can find its position without czxids.
         assert_eq!(mutex(&children, A).turn, Turn::Granted);
         czxids.insert(SENIOR, Zxid(7));
         czxids.insert(IN_FLIGHT, Zxid(8));
@@ -578,7 +593,8 @@ mod tests {
         (found.turn, found.position)
     }
 
-    /// kazoo issue 649: a reader that waited for later writers would deadlock with them.
+    /// Regression test for kazoo issue 649. If a reader waited for writers that joined after it,
+    /// they would deadlock.
     #[test]
     fn readers_wait_only_for_earlier_writers() {
         let queue = [
@@ -604,8 +620,8 @@ mod tests {
         assert_eq!(assess(&readers(), &others, others[1]), (Turn::Granted, 0));
     }
 
-    /// CURATOR-276, CURATOR-621: a downgrading writer creates a reader node with the same sequence
-    /// number.
+    /// Regression test for CURATOR-276 and CURATOR-621. When a writer downgrades its lock, it
+    /// creates a reader node with the same sequence number.
     #[test]
     fn curator_276_downgraded_writer_keeps_queue_position() {
         for (writer, reader) in [
@@ -626,7 +642,8 @@ mod tests {
         }
     }
 
-    /// After the overflow, nodes are ordered by czxid, so a new node is always last.
+    /// After the sequence counter overflows, nodes are ordered by czxid, so a new node is always
+    /// last.
     #[test]
     fn position_cannot_be_shared_after_sequence_overflow() {
         for name in ["__WRIT__2147483647", "__WRIT__-2147483648", "other"] {

@@ -1,9 +1,10 @@
 //! A persistent watch that is re-registered in each new session.
 //!
-//! A single [`Gap`](EventKind::Gap) event marks any period in which events may have been missed:
-//! connection loss, a session change or a buffer overflow. A consumer that re-reads the nodes after
-//! a gap never misses their final state. There is no background task, so events have no overhead
-//! beyond the client's.
+//! Events can be missed during a connection loss, a session change or a buffer overflow. The watch
+//! then yields a single [`Gap`](EventKind::Gap) event. A consumer that re-reads the nodes after
+//! each gap always sees their latest state.
+//!
+//! The watch does not use a background task, so it adds no overhead per event.
 
 use std::fmt;
 use std::pin::Pin;
@@ -15,7 +16,7 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use super::attempt_error::AttemptError;
 
-/// The default number of buffered events, which amounts to a few megabytes.
+/// The default capacity of the event buffer. A full buffer uses a few megabytes of memory.
 pub(crate) const DEFAULT_BUFFER_EVENTS: usize = 10_000;
 
 type RegisterFuture = Pin<Box<dyn Future<Output = Result<PersistentWatch, AttemptError>> + Send>>;
@@ -55,7 +56,7 @@ enum WatchState {
 impl ManagedWatch {
     /// Creates a watch that is registered on the first poll. Its first event is a `Gap`.
     ///
-    /// `client` must retry until connected.
+    /// `client` must be configured to retry requests indefinitely on connection loss.
     pub(crate) fn new(client: Client, scope: WatchScope) -> Self {
         let state = WatchState::Registering(Box::pin(register(client.clone(), scope.clone())));
         Self {
@@ -83,8 +84,10 @@ impl ManagedWatch {
         self.scope.path.as_path()
     }
 
-    /// Polls for the next event, which is never [`Closed`](EventKind::Closed). An error ends the
-    /// stream.
+    /// Polls for the next watch event.
+    ///
+    /// This never yields a [`Closed`](EventKind::Closed) event. The stream ends after the first
+    /// error.
     pub(crate) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
@@ -116,7 +119,7 @@ impl ManagedWatch {
     }
 }
 
-/// Registers the watch, retrying across sessions.
+/// Registers the watch. Retries after a connection loss or session expiry.
 async fn register(client: Client, scope: WatchScope) -> Result<PersistentWatch, AttemptError> {
     loop {
         let watch = client.watch(&scope.path).buffer(scope.buffer);

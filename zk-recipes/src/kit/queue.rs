@@ -1,4 +1,4 @@
-//! A path whose children form a queue of contenders.
+//! The queue of contenders for a lock, lease or leadership, stored as the children of a path.
 //!
 //! This module reads the queue from the server. [`order`](super::order) determines the order, and
 //! [`contender`](super::contender) implements waiting.
@@ -30,7 +30,7 @@ use crate::sync::Mutex;
 /// The maximum number of pipelined node reads.
 const MAX_CONCURRENT_READS: usize = 256;
 
-/// A queue's path and our settings for joining it.
+/// A queue of contenders, along with the settings that this client uses to join it.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) client: Client,
@@ -38,7 +38,8 @@ pub(crate) struct Queue {
     pub(crate) bounded_client: Client,
     pub(crate) path: ZPathBuf,
     pub(crate) rules: QueueRules,
-    /// The data for our nodes; `None` uses the client's default data at the time of each create.
+    /// The data to store in contender nodes. If `None`, each node gets the client's current default
+    /// data.
     data: Option<Bytes>,
     /// Whether a waiter fails instead of requeueing when its session or node is lost.
     pub(crate) fail_on_session_loss: bool,
@@ -115,8 +116,8 @@ impl Queue {
 
     /// Returns whether `child` currently holds the lock.
     ///
-    /// For logging only: returns `false` if the request fails or the order cannot be determined
-    /// from the names.
+    /// Use this only for logging. It also returns `false` if the request fails, or if the order
+    /// cannot be determined from the node names.
     pub(crate) async fn is_held_by(&self, child: &str) -> bool {
         let Ok(children) = self.children(&self.bounded_client).await else {
             return false;
@@ -142,7 +143,7 @@ impl Queue {
         u32::try_from(contenders.count()).unwrap_or(u32::MAX)
     }
 
-    /// Lists the children. A missing parent has none.
+    /// Lists the children of the queue's path. Returns an empty list if the path does not exist.
     pub(crate) async fn children(&self, client: &Client) -> Result<Vec<String>, zk_client::Error> {
         match client.get_children(self.path()).send().await {
             Ok(children) => Ok(children.names),
@@ -204,7 +205,7 @@ impl Queue {
         Ok(queue.first().map(|first| path(first.name)))
     }
 
-    /// Lists the children, along with any czxids needed to order them.
+    /// Lists the children and fetches any czxids that are needed to sort them.
     async fn list(&self, client: &Client) -> Result<(Vec<String>, Czxids), zk_client::Error> {
         let mut children = self.children(client).await?;
         let mut czxids = Czxids::default();
@@ -285,9 +286,10 @@ impl Queue {
         Ok(nodes)
     }
 
-    /// Fetches the `missing` czxids and returns the children that no longer exist.
+    /// Fetches the czxids of the children in `missing` and adds them to `czxids`.
     ///
-    /// Names are never reused, so those children cannot reappear.
+    /// Returns the names of any children that no longer exist. Names are never reused, so those
+    /// children cannot reappear.
     pub(crate) async fn fetch_czxids(
         &self,
         client: &Client,
@@ -322,10 +324,10 @@ impl Queue {
     }
 }
 
-/// The nodes that a recipe instance has released but that may not be deleted yet.
+/// Tracks released locks whose nodes may not have been deleted yet.
 ///
-/// The next acquire attempt waits for these deletes, so that it is not blocked by its own previous
-/// node.
+/// A recipe waits for these nodes to be deleted before it tries to acquire the lock again.
+/// Otherwise its own previous node could block the attempt.
 #[derive(Debug, Default)]
 pub(crate) struct PendingReleases(Mutex<Vec<watch::Receiver<HoldState>>>);
 
@@ -367,7 +369,8 @@ impl PendingReleases {
     }
 }
 
-/// Runs `requests` concurrently, sending them in order.
+/// Runs `requests` concurrently and returns their results. The requests are sent in iteration
+/// order.
 async fn join_all<F: Future>(requests: impl Iterator<Item = F>) -> Vec<F::Output> {
     let mut requests: Vec<_> = requests.map(|request| (Box::pin(request), None)).collect();
     std::future::poll_fn(|cx| {

@@ -21,7 +21,10 @@ impl Sequence {
         self.0
     }
 
-    /// Parses a complete suffix: ten digits, or a minus sign followed by nine or ten digits.
+    /// Parses a sequence number suffix.
+    ///
+    /// The suffix must consist of exactly ten digits, or a minus sign followed by nine or ten
+    /// digits.
     pub(crate) fn parse(suffix: &str) -> Option<Self> {
         let digits = suffix.strip_prefix('-').unwrap_or(suffix);
         let negative = digits.len() != suffix.len();
@@ -48,9 +51,10 @@ impl Sequence {
         i32::try_from(number).ok().map(Self)
     }
 
-    /// Returns whether the number is in `0..i32::MAX`, where it reflects creation order.
+    /// Returns whether this number was assigned before the sequence counter overflowed.
     ///
-    /// Nodes with such numbers were created before all other sequential children.
+    /// Such numbers are in the range `0..i32::MAX` and reflect creation order. A node with a number
+    /// in this range is older than any sibling with a number outside it.
     pub(crate) const fn is_ordered(self) -> bool {
         0 <= self.0 && self.0 < i32::MAX
     }

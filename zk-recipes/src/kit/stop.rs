@@ -7,32 +7,33 @@ use std::time::Duration;
 
 use super::hold_state::{HoldState, LossReason};
 
-/// The point at which work that requires a lock is canceled after a connection problem.
+/// Specifies when to cancel work that runs under a lock if there is a connection problem.
 ///
-/// The variants are listed from earliest to latest. Each variant also stops the work at the later
-/// points:
+/// The variants are listed from earliest to latest:
 ///
 /// * `Suspended`: the connection is lost, the server stops responding, or the server is partitioned
 ///   from its quorum. No other client can hold the lock yet.
 /// * `MayHaveExpired`: the [safety deadline](zk_client::Client::safe_for) passes. Another client
 ///   may acquire the lock from this point on.
-/// * `Lost`: the session is known to have ended, or 4/3 of the session timeout has passed on the
-///   client's clock since the server last responded. Another client may already hold the lock.
+/// * `Lost`: the session is known to have ended, or the server has not responded for 4/3 of the
+///   session timeout, as measured by the client's clock. Another client may already hold the lock.
 ///
-/// If the session recovers before the chosen point, the work is not interrupted.
+/// The work is canceled when the chosen condition or any later one is met. If the session recovers
+/// before then, the work continues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StopWhen {
     /// Stop as soon as the lock is suspended. Every connection loss interrupts the work, so use
     /// this only for work that is cheap to interrupt.
     Suspended,
-    /// Stop at the last safe moment, before the server could grant the lock to another client.
+    /// Stop just before the session could expire, which is the earliest time that another client
+    /// could acquire the lock.
     #[default]
     MayHaveExpired,
-    /// Stop only when the loss is certain.
+    /// Stop only when the lock is known to be lost.
     ///
-    /// Another holder may run concurrently until then, for a third of the session timeout or more.
-    /// Use this only for work that tolerates the overlap or is protected by the fencing token.
+    /// By then, another client may have held the lock for a third of the session timeout or more.
+    /// Use this only if the work tolerates concurrent holders or is protected by the fencing token.
     Lost,
 }
 
@@ -45,11 +46,12 @@ pub(crate) enum StopReason {
 }
 
 impl StopWhen {
-    /// Returns how long work may continue if the server does not respond, or `None` if only a state
-    /// change can stop the work.
+    /// Returns how much longer the work may run if the server stops responding.
+    ///
+    /// Returns `Ok(None)` if there is no deadline, and `Err` if the work must stop now.
     ///
     /// `until_suspended` is the time until the session must be treated as suspended. `safe_for` is
-    /// the time until its safety deadline.
+    /// the time until the session's safety deadline.
     pub(crate) fn time_until_stop(
         self,
         state: HoldState,
@@ -114,7 +116,8 @@ mod tests {
         }
     }
 
-    /// After a process pause, the deadline has passed but the state has not been updated yet.
+    /// Simulates a process pause, after which the deadline has passed but the state has not been
+    /// updated yet.
     #[test]
     fn work_stops_after_safety_deadline_even_if_state_is_held() {
         let unnoticed = times_until_stop(HoldState::Held, Duration::ZERO, Duration::ZERO);

@@ -1,8 +1,8 @@
 //! A timeout that applies only to waiting for other clients or for a connection.
 //!
-//! Request round trips do not start the clock, so an uncontended lock can be acquired even with a
-//! zero timeout. Requests have a [separate timeout](REPLY_TIMEOUT) because the client is slow to
-//! detect an unresponsive server.
+//! Sending a request does not start the timer, so an uncontended lock can be acquired even with a
+//! zero timeout. Requests have a [separate timeout](REPLY_TIMEOUT), because the client takes a long
+//! time to detect an unresponsive server.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -11,18 +11,19 @@ use tokio::time::Instant;
 
 use super::connection::{ConnectionMonitor, ConnectionState};
 
-/// The total time allowed for the requests of one attempt, on top of the wait timeout.
+/// How long an attempt may wait for server replies, in addition to the caller's timeout.
 ///
-/// This is far longer than the requests take unless the server is unresponsive.
+/// A responsive server replies much faster than this.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A timeout that starts when the caller first has to wait for another client or for a connection.
 /// The default value never expires.
 #[derive(Debug, Default)]
 pub(crate) struct WaitTimeout {
-    /// `None` means no timeout.
+    /// The length of the timeout, or `None` to wait indefinitely.
     duration: Option<Duration>,
-    /// The deadline, set when the clock starts. Contains `None` if it would overflow `Instant`.
+    /// The deadline, which is set when the timer starts. The inner value is `None` if the deadline
+    /// is too far in the future to represent.
     deadline: OnceLock<Option<Instant>>,
 }
 
@@ -34,7 +35,7 @@ impl WaitTimeout {
         }
     }
 
-    /// Starts the clock if it is not already running, and returns the deadline.
+    /// Starts the timer if it is not already running, and returns the deadline.
     fn deadline(&self) -> Option<Instant> {
         let duration = self.duration?;
         *self
@@ -46,17 +47,17 @@ impl WaitTimeout {
         self.duration.is_none()
     }
 
-    /// Returns `true` if the deadline has passed. Starts the clock if it is not already running.
+    /// Returns `true` if the deadline has passed. Starts the timer if it is not already running.
     pub(crate) fn is_expired(&self) -> bool {
         self.deadline()
             .is_some_and(|deadline| deadline <= Instant::now())
     }
 
-    /// Waits until the deadline, starting the clock if it is not already running.
+    /// Waits until the deadline, starting the timer if it is not already running.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. The clock keeps running.
+    /// Cancel safe. The timer keeps running.
     pub(crate) async fn expired(&self) {
         match self.deadline() {
             Some(deadline) => tokio::time::sleep_until(deadline).await,
@@ -64,11 +65,12 @@ impl WaitTimeout {
         }
     }
 
-    /// Runs `work`, or returns `None` if it times out waiting for a connection or for replies.
+    /// Runs `work` and returns its output. Returns `None` if the timeout expires while waiting for
+    /// a connection or for a server reply.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe if `work` is.
+    /// Cancel safe if `work` is cancel safe.
     pub(crate) async fn run<T>(
         &self,
         connection: ConnectionMonitor,
@@ -81,10 +83,10 @@ impl WaitTimeout {
         }
     }
 
-    /// Completes when the wait for a connection or for replies times out.
+    /// Completes when the client has waited too long for a connection or for a server reply.
     ///
-    /// A closed client does not count as disconnected, so that the pending operation can report
-    /// that the client was closed.
+    /// A closed client is not treated as disconnected. This lets the pending operation fail with a
+    /// `Closed` error instead of timing out.
     async fn expired_while_unresponsive(&self, mut connection: ConnectionMonitor) {
         let reply_timeout = async {
             match self

@@ -1,8 +1,10 @@
 //! Helpers that wait for a node, or its list of children, to satisfy a predicate.
 //!
-//! Each helper reads with a watch, evaluates the predicate, and reads again when the watch fires.
-//! The wait survives connection loss, and also session expiry unless the client view is bound to
-//! one session. At most one watch is set at a time.
+//! Each helper reads the node and sets a watch, evaluates the predicate, and reads again when the
+//! watch fires. At most one watch is set at a time.
+//!
+//! The helpers keep waiting after a connection loss. They also keep waiting after session expiry,
+//! unless the client is bound to a single session.
 
 use zk_client::{Client, EventKind, NodeData, OneshotWatch};
 use zk_proto::ZPath;
@@ -66,7 +68,8 @@ pub(crate) async fn node<T>(
     }
 }
 
-/// Sets a creation watch on a missing node. Returns `None` if the node has since been created.
+/// Sets a watch that fires when the node at `path` is created. Returns `None` if the node already
+/// exists.
 async fn watch_creation(
     client: &Client,
     path: ZPath<'_>,

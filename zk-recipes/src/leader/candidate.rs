@@ -201,8 +201,9 @@ async fn next_state((mut state_rx, mut reported): Source) -> Option<(LeaderState
     }
 }
 
-/// Implements the methods common to the latch and the selector. `$what` names the type in the
-/// generated docs.
+/// Implements the methods that the latch and the selector have in common.
+///
+/// `$what` is the phrase that the generated docs use to refer to the type.
 macro_rules! candidate {
     ($type:ty, $what:literal) => {
         impl $type {
@@ -217,15 +218,18 @@ macro_rules! candidate {
                 self.candidate.state()
             }
 
-            /// Returns `true` if the state is `Leading`, meaning that leadership is held and is not
-            /// suspended.
+            /// Returns `true` if this participant is the leader, that is, if its state is
+            /// `Leading`.
+            ///
+            /// Returns `false` while leadership is suspended.
             #[doc(alias = "hasLeadership")]
             pub fn is_leading(&self) -> bool {
                 self.state().is_leading()
             }
 
-            /// Returns a stream that yields the current state and then every change, including the
-            /// reason whenever leadership is lost.
+            /// Returns a stream that yields the current state and then every state change.
+            ///
+            /// If leadership is lost, the new state includes the reason.
             #[doc(alias = "addListener")]
             #[doc(alias = "LeaderLatchListener")]
             pub fn state_changes(&self) -> crate::LeaderStateChanges {
@@ -283,13 +287,13 @@ macro_rules! candidate {
             ///
             /// Returns the successor once it is next in the queue and the current term has ended.
             ///
-            /// The current term is [lost](crate::LossReason::HandedOver), which cancels any work in
-            /// [`run`](crate::Guard::run). The successor becomes leader only after that work and
-            /// all guards for the term have been dropped, or this process dies. If the successor
-            /// dies first, the participant after it becomes leader.
+            /// The current term ends with [`HandedOver`](crate::LossReason::HandedOver), which
+            /// cancels any work started with [`run`](crate::Guard::run). The successor becomes
+            /// leader once that work and all guards for the term have been dropped, or this process
+            /// dies. If the successor dies first, the next participant in the queue becomes leader.
             ///
-            /// This participant and any that were waiting ahead of the successor rejoin at the back
-            /// of the queue, so fencing tokens keep increasing from term to term.
+            /// This participant rejoins at the back of the queue, as do any participants that were
+            /// waiting ahead of the successor. This ensures that fencing tokens keep increasing.
             ///
             /// The successor and the participants after it may be Java Curator clients. A Java
             /// client ahead of the successor cannot be moved to the back of the queue reliably, so

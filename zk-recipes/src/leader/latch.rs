@@ -1,7 +1,7 @@
-//! `LeaderLatch`, which participates in an election until it is closed.
+//! The [`LeaderLatch`] recipe, which participates in an election until it is closed.
 //!
-//! A background task waits in the election queue and rejoins it whenever leadership is lost.
-//! Leadership itself is owned by the latch and its guards. The task exits when the latch is closed
+//! A background task waits in the election queue and rejoins it whenever leadership is lost. Once
+//! elected, the latch and its guards own the leader's node. The task exits when the latch is closed
 //! or dropped.
 
 use std::sync::Arc;
@@ -111,8 +111,8 @@ use crate::kit::wait_timeout::WaitTimeout;
 pub struct LeaderLatch {
     candidate: Arc<Candidate>,
     id: String,
-    /// The background task, which returns its `Acquisition` when the latch is closed. `None` once
-    /// `close` has taken it.
+    /// The handle of the background task, or `None` after `close` has been called. The task returns
+    /// its `Acquisition` when the latch is closed.
     task: Option<JoinHandle<Acquisition>>,
 }
 
@@ -128,7 +128,8 @@ pub struct LeaderLatchBuilder {
 }
 
 impl LeaderLatchBuilder {
-    /// Sets the id that other participants see for this latch, such as the host name.
+    /// Sets the id that identifies this latch to other participants. A host name is a typical
+    /// choice.
     ///
     /// The id is stored as the data of the latch's node and does not need to be unique. Defaults to
     /// an empty string.
@@ -195,7 +196,7 @@ impl LeaderLatch {
         }
     }
 
-    /// Returns the id that other participants see for this latch.
+    /// Returns the id that identifies this latch to other participants.
     #[doc(alias = "getId")]
     pub fn id(&self) -> &str {
         &self.id
@@ -204,8 +205,8 @@ impl LeaderLatch {
     /// Waits until this latch is the leader and returns a guard for the current term.
     ///
     /// Returns immediately if the latch is already the leader. Use [`lost`](Guard::lost) or
-    /// [`run`](Guard::run) to react to the end of the term. Releasing the guard does not give up
-    /// leadership, which stays with the latch.
+    /// [`run`](Guard::run) to react to the end of the term. The latch remains the leader after the
+    /// guard is released.
     ///
     /// # Errors
     ///
@@ -215,7 +216,7 @@ impl LeaderLatch {
     /// * [`Request`](ErrorKind::Request) if the server rejects a request, for example because of an
     ///   ACL or a quota, or because the path is an ephemeral node.
     /// * [`RecipeConflict`](ErrorKind::RecipeConflict) if another kind of recipe is using the path.
-    /// * [`Lost`](ErrorKind::Lost) if the runtime that the latch was started on has shut down.
+    /// * [`Lost`](ErrorKind::Lost) if the tokio runtime that started the latch has shut down.
     ///
     /// # Cancellation
     ///
@@ -387,8 +388,8 @@ impl LatchTask {
                         "leadership ended"
                     );
                     if end == HoldState::Released {
-                        // The latch was closed, which `run` is about to notice. Rejoining the queue
-                        // would briefly leave a stray node.
+                        // The latch was closed, and `run` will cancel this future. Do not rejoin
+                        // the queue, because that would briefly create an unneeded node.
                         std::future::pending::<()>().await;
                     }
                 }

@@ -1,11 +1,12 @@
 //! Leader election recipes.
 //!
-//! A [`LeaderLatch`] holds leadership until it is closed, and a [`LeaderSelector`] holds it while
-//! its work runs. A [`LeaderObserver`] tracks the leader without participating.
+//! A [`LeaderLatch`] holds leadership until it is closed. A [`LeaderSelector`] holds leadership
+//! only while it runs a task. A [`LeaderObserver`] tracks the leader without participating in the
+//! election.
 //!
 //! The latch and the selector are both built on a [`candidate`], which joins the election queue and
-//! publishes its state. The state transitions and subscriber notifications are implemented without
-//! I/O in [`state`]. Leadership transfer is in [`succession`].
+//! publishes its state. [`state`] implements the state transitions and subscriber notifications,
+//! and performs no I/O. [`succession`] implements leadership transfer.
 
 mod candidate;
 mod latch;

@@ -1,7 +1,7 @@
-//! `LeaderObserver`, which tracks the leader without joining the election.
+//! The [`LeaderObserver`] recipe, which tracks the leader without joining the election.
 //!
-//! The observer watches the leader's node, and watches the election path only while there is no
-//! leader. Participants that join the queue therefore do not wake observers.
+//! The observer watches the leader's node. It watches the election path only while there is no
+//! leader, so it is not woken each time a participant joins the queue.
 
 use std::sync::Arc;
 
@@ -81,7 +81,7 @@ impl LeaderObserver {
         Ok(participants.into_iter().find(Participant::is_holder))
     }
 
-    /// Makes the first waiting participant with the given id the next leader.
+    /// Chooses the next leader. The successor is the first waiting participant with the given id.
     ///
     /// Returns the successor once it is next in the queue. The current term is not interrupted. The
     /// successor takes over when that term ends normally, for example when the leader exits.
@@ -106,8 +106,8 @@ impl LeaderObserver {
     /// ```
     ///
     /// Participants that were waiting ahead of the successor rejoin at the back of the queue. If
-    /// several calls compete, including a concurrent [`hand_over`](crate::LeaderLatch::hand_over)
-    /// by the leader, the last one wins.
+    /// there are several concurrent calls, the last one wins. This includes calls to
+    /// [`hand_over`](crate::LeaderLatch::hand_over) by the leader.
     ///
     /// # Errors
     ///

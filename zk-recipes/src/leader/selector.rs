@@ -1,5 +1,5 @@
-//! `LeaderSelector`, a leader election that holds leadership only while a caller-supplied future
-//! runs.
+//! The `LeaderSelector` recipe, in which the elected participant remains the leader only while a
+//! caller-supplied future runs.
 //!
 //! As in Curator, a selector uses the same queue nodes as a mutex. The election is driven entirely
 //! by the task that calls `run`.
@@ -24,10 +24,10 @@ use crate::kit::wait_timeout::WaitTimeout;
 
 /// A leader election participant that holds leadership only while a caller-supplied future runs.
 ///
-/// Participants become leader one at a time, in the order they joined. The leader then runs its
-/// *work*, the future produced by the closure passed to [`run`](Self::run). When the work finishes,
-/// the next participant takes over. The node layout matches Curator's `LeaderSelector`, so Java and
-/// Rust programs can join the same election.
+/// Participants become leader one at a time, in the order they joined. The leader calls the closure
+/// passed to [`run`](Self::run) and runs the resulting future, which is called the *work*. When the
+/// work finishes, the next participant takes over. The node layout matches Curator's
+/// `LeaderSelector`, so Java and Rust programs can join the same election.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -53,8 +53,9 @@ use crate::kit::wait_timeout::WaitTimeout;
 ///
 /// To hold leadership until you explicitly give it up, use a [`LeaderLatch`](crate::LeaderLatch).
 /// Latches and selectors must not share a path; whichever joins second fails with
-/// [`RecipeConflict`](ErrorKind::RecipeConflict). For other recipes, the path-sharing rules of
-/// [`InterProcessMutex`](crate::InterProcessMutex) apply.
+/// [`RecipeConflict`](ErrorKind::RecipeConflict). See
+/// [`InterProcessMutex`](crate::InterProcessMutex) for what happens if another recipe uses the same
+/// path.
 #[derive(Clone, Debug)]
 pub struct LeaderSelector {
     candidate: Arc<Candidate>,
@@ -96,12 +97,12 @@ impl LeaderSelectorBuilder {
         self
     }
 
-    /// Makes the selector rejoin the queue after every term, even if leadership was lost or
-    /// interrupted.
+    /// Makes the selector rejoin the election each time its leadership ends, including when
+    /// leadership is lost or the work is interrupted.
     ///
-    /// [`run`](LeaderSelector::run) then continues until the work returns an error or the election
-    /// fails. Unlike Curator, the selector does not requeue after an error from the work, so return
-    /// `Ok` to stay in the election.
+    /// With this option, [`run`](LeaderSelector::run) continues until the work returns an error or
+    /// the election fails. Unlike in Curator, the selector does not requeue if the work fails. The
+    /// work must return `Ok` for the selector to stay in the election.
     #[doc(alias = "autoRequeue")]
     pub fn auto_requeue(mut self) -> Self {
         self.auto_requeue = true;
@@ -136,8 +137,9 @@ impl LeaderSelectorBuilder {
 }
 
 impl LeaderSelector {
-    /// Creates a selector on `path` with no id and no automatic requeue, without contacting the
-    /// server.
+    /// Creates a selector on `path` without contacting the server.
+    ///
+    /// The selector has no id and does not requeue automatically.
     ///
     /// # Errors
     ///
@@ -171,10 +173,10 @@ impl LeaderSelector {
     /// With [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), the selector then rejoins the
     /// queue and calls `work` again for each new term.
     ///
-    /// `work` receives a [watcher](GuardWatcher) for its term. Its future is dropped at its current
-    /// await point before another participant can become leader; see [`Guard::run`] for the limits
-    /// of this guarantee. If the work panics, leadership is released and the panic propagates to
-    /// the caller.
+    /// `work` receives a [watcher](GuardWatcher) for the current leadership term. The future that
+    /// `work` returns is canceled before another participant can become leader; see [`Guard::run`]
+    /// for the limits of this guarantee. If the work panics, leadership is released and the panic
+    /// propagates to the caller.
     ///
     /// Because `work` may be called again for each new term, its future cannot mutably borrow
     /// captured variables. The compiler reports this as "async closure does not implement `FnMut`".
@@ -204,9 +206,9 @@ impl LeaderSelector {
     ///
     /// # Errors
     ///
-    /// The inner error comes from `work`. The method returns it even if
-    /// [`auto_requeue`](LeaderSelectorBuilder::auto_requeue) is set, and logs a warning in that
-    /// case. The outer error is one of:
+    /// This method returns a nested `Result`. The inner error comes from `work`. It is returned
+    /// even if [`auto_requeue`](LeaderSelectorBuilder::auto_requeue) is set, in which case a
+    /// warning is also logged. The outer error is one of:
     ///
     /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) or [`Lost`](ErrorKind::Lost) if the work was
     ///   canceled because another participant may be the leader, or because of
@@ -217,8 +219,8 @@ impl LeaderSelector {
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if the server rejects a request, for example because of an
     ///   ACL or a quota, or because the path is an ephemeral node.
-    /// * [`RecipeConflict`](ErrorKind::RecipeConflict) if the path is in use by latches, or by a
-    ///   kind of lock that can be held while a selector is the leader.
+    /// * [`RecipeConflict`](ErrorKind::RecipeConflict) if the path is in use by a latch, or by a
+    ///   kind of lock that is not mutually exclusive with a selector.
     ///
     /// # Panics
     ///
@@ -230,8 +232,9 @@ impl LeaderSelector {
     /// Cancel safe. The work is dropped first, and then the selector releases leadership or leaves
     /// the queue in the background.
     ///
-    /// This method returns only after releasing leadership, so canceling it can discard the output
-    /// of work that has already finished. Record important results from within the work.
+    /// After the work finishes, this method releases leadership before it returns. If the method is
+    /// canceled during the release, the work's output is lost. The work should therefore save any
+    /// important results itself.
     #[doc(alias = "takeLeadership")]
     #[doc(alias = "LeaderSelectorListener")]
     pub async fn run<T, E, F>(
@@ -272,11 +275,11 @@ impl LeaderSelector {
     /// # Ok(()) }
     /// ```
     ///
-    /// The timeout counts only the time spent waiting for earlier participants, for a concurrent
-    /// call to `run` on this selector, or for a connection. Request round trips do not count
-    /// against it, unless the server is unresponsive for five seconds. With
-    /// [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), the timeout applies to the first term
-    /// only.
+    /// The timeout applies only to time spent waiting for earlier participants, for a concurrent
+    /// call to `run` on this selector, or for a connection. Time spent waiting for server replies
+    /// is not counted, unless the server is unresponsive for five seconds. With
+    /// [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), the timeout applies only until the
+    /// selector is first elected.
     ///
     /// # Errors
     ///
@@ -372,8 +375,8 @@ impl LeaderSelector {
     ) -> Result<Option<(Acquisition, GuardWatcher)>, AttemptError> {
         let queue = &self.candidate.queue;
         let acquired = async {
-            // Wait until any node from an earlier, canceled `run` is deleted, so that this call
-            // does not queue behind it.
+            // If an earlier call to `run` was canceled, its node may still exist. Wait until that
+            // node is deleted, so that this call does not queue behind it.
             queue.pending_releases.wait_deleted(&queue.client).await;
             let mut acquisition = Acquisition::new(queue);
             let Some(term) = self
@@ -413,14 +416,17 @@ impl LeaderSelector {
         }
     }
 
-    /// Makes [`run`](Self::run) rejoin the queue once more after the current term.
+    /// Makes the selector rejoin the election when its current leadership term ends.
     ///
-    /// This is the one-time equivalent of [`auto_requeue`](LeaderSelectorBuilder::auto_requeue).
-    /// Returns `false` if the selector would already requeue, or if it is not the leader. A
-    /// selector that is not the leader is either still queued or needs a new call to `run`.
+    /// Unlike [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), this applies to the current
+    /// term only.
+    ///
+    /// Returns `false` if the selector is already set to requeue, or if it is not the leader. In
+    /// the latter case, the selector is either still in the queue or must be restarted by calling
+    /// [`run`](Self::run).
     pub fn requeue(&self) -> bool {
-        // Hold the state lock until the requeue request is recorded. `run` needs this lock to end
-        // the term and checks for a request only afterwards, so it cannot miss the request.
+        // Hold the state lock until the requeue request is recorded. `run` takes the same lock to
+        // end the term before it checks for a request, so it cannot miss this one.
         let state = self.candidate.state.borrow();
         let CandidateState::Leading(guard) = &*state else {
             return false;
@@ -429,10 +435,10 @@ impl LeaderSelector {
         !self.control.auto_requeue && self.control.requeue.send_replace(term) != term
     }
 
-    /// Cancels the work of the current term and releases leadership.
+    /// Cancels the leader's running work and releases leadership.
     ///
-    /// Returns `false` if this selector is not the leader. Later terms are unaffected, no matter
-    /// how many times this is called.
+    /// Returns `false` if this selector is not the leader. This affects only the current leadership
+    /// term, even if it is called more than once.
     #[doc(alias = "CancelLeadershipException")]
     pub fn interrupt_leadership(&self) -> bool {
         let term = match &*self.candidate.state.borrow() {

@@ -5,8 +5,8 @@
 //! invariants are:
 //!
 //! * A closed candidate never becomes leader, regardless of which replies arrive later.
-//! * If a subscriber was notified of a term, it is also notified that the term ended, and why,
-//!   before it is notified of the next term.
+//! * A subscriber that has seen a leadership term start is always notified that the term ended, and
+//!   why, before it sees the next term.
 //! * A term that has ended is never reported as active.
 
 use crate::error::Error;
@@ -24,7 +24,7 @@ pub enum LeaderState {
     /// The participant is the leader. Each term has a higher fencing token than all earlier terms.
     #[doc(alias = "isLeader")]
     Leading(FencingToken),
-    /// The participant is the leader but is disconnected, so it cannot confirm that it still leads.
+    /// The participant is the leader but is disconnected, so it cannot confirm its leadership.
     ///
     /// No other participant has taken over yet. See [`HoldState::Suspended`].
     Suspended(FencingToken),
@@ -32,7 +32,7 @@ pub enum LeaderState {
     Lost {
         /// The fencing token of the lost term.
         token: FencingToken,
-        /// The reason the term was lost.
+        /// The reason why leadership was lost.
         reason: LossReason,
     },
     /// The participant is not in the election, because it was closed or failed permanently.
@@ -67,7 +67,7 @@ pub(super) trait Term {
     fn state(&self) -> HoldState;
 }
 
-/// A candidate's progress in the election. `T` is the guard that owns leadership.
+/// The state of a candidate in the election. `T` is the type of the leadership guard.
 #[derive(Debug)]
 pub(super) enum CandidateState<T> {
     /// The candidate has no queue node and is about to create one.
@@ -84,8 +84,8 @@ pub(super) enum CandidateState<T> {
 /// An input to the candidate state machine.
 #[derive(Debug)]
 pub(super) enum CandidateEvent<T> {
-    /// The candidate has no queue node, either because it is just joining or because the node is
-    /// gone.
+    /// The candidate needs a new queue node, either because it is joining the election or because
+    /// its previous node is gone.
     Enqueuing,
     /// The candidate's node was created at this path, and other participants are ahead of it.
     Queued(String),
@@ -96,7 +96,7 @@ pub(super) enum CandidateEvent<T> {
 }
 
 impl<T: Term> CandidateState<T> {
-    /// Applies `event` and returns the term that the caller must release, if any.
+    /// Applies `event` to the state. Returns a leadership guard if the caller must release one.
     pub(super) fn apply(&mut self, event: CandidateEvent<T>) -> Option<T> {
         let next = match (&*self, event) {
             // The candidate was elected after it was closed, so release leadership immediately.
@@ -122,7 +122,9 @@ impl<T: Term> CandidateState<T> {
     }
 }
 
-/// The state and term last reported to a subscriber. `W` is a non-owning watcher of a term.
+/// Tracks what was last reported to a subscriber.
+///
+/// `W` is a handle that observes a leadership term without keeping it alive.
 #[derive(Debug)]
 pub(super) struct ReportedState<W> {
     term: Option<W>,
@@ -139,7 +141,7 @@ impl<W: Term> ReportedState<W> {
 
     /// Returns the next state to report, or `None` if nothing has changed.
     ///
-    /// `watch` creates a watcher for a term.
+    /// The `watch` closure is called to create a watcher for the current leadership term.
     pub(super) fn next<T: Term>(
         &mut self,
         current: &CandidateState<T>,
@@ -163,8 +165,10 @@ impl<W: Term> ReportedState<W> {
         changed.then_some(state)
     }
 
-    /// Returns the watcher of the last reported term and whether the term was reported as held or
-    /// suspended. Returns `None` if the last report was not of an active term.
+    /// Returns the watcher for the last reported leadership term, along with the state that was
+    /// reported (held or suspended).
+    ///
+    /// Returns `None` if the last reported state was neither `Leading` nor `Suspended`.
     pub(super) fn term(&self) -> Option<(&W, HoldState)> {
         let state = match self.last? {
             LeaderState::Leading(_) => HoldState::Held,
@@ -200,18 +204,18 @@ mod tests {
         }
     }
 
-    /// An event in the model.
+    /// An event that the test model can apply to a candidate.
     ///
-    /// The candidate's task has one request in flight at a time. Meanwhile, in any order, the
-    /// session can change state, the node can be deleted, the latch can be closed and a subscriber
-    /// can poll.
+    /// The candidate's task has one request in flight at a time. While a request is in flight, any
+    /// of the following can happen, in any order: the session changes state, the node is deleted,
+    /// the latch is closed, or a subscriber polls.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     enum Event {
         /// The task's request completed, and other participants are ahead of the candidate.
         Queued,
         /// The task's request completed with the candidate at the front of the queue.
         Elected,
-        /// The task noticed that its queue node or term is gone.
+        /// The task noticed that its queue node was deleted or its leadership has ended.
         Requeue,
         Suspended,
         Resumed,

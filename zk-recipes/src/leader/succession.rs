@@ -1,4 +1,4 @@
-//! Leadership transfer, which makes a chosen participant next in line after the leader.
+//! Leadership transfer: making a chosen participant next in line to become the leader.
 //!
 //! The participants between the leader and the successor move to the back of the queue, so fencing
 //! tokens keep increasing from term to term. A single transaction deletes their nodes. A waiter
@@ -7,13 +7,14 @@
 //! [`next_step`] is a pure function that plans the transaction from the participant list. The
 //! invariants are:
 //!
-//! * The leader's node is never modified. The transaction checks that this node still exists, so
-//!   the leader cannot have changed. The transaction therefore never starts or ends a term.
-//! * The transaction is atomic. Every retry reads the participant list and plans again, so it
-//!   detects an earlier attempt that committed but returned an error.
+//! * The leader's node is never modified, so the transaction never starts or ends a term. The
+//!   transaction checks that the leader's node still exists, which guarantees that the leader has
+//!   not changed.
+//! * The transaction is atomic. Every retry reads the participant list and makes a new plan. A
+//!   retry therefore notices if an earlier attempt committed despite returning an error.
 //! * Participants after the successor are unaffected.
-//! * A participant is moved only if its node name [shows](crate::kit::movable) that it rejoins the
-//!   queue when its node is deleted.
+//! * A participant is moved only if its node name marks it as [movable](crate::kit::movable),
+//!   meaning that it rejoins the queue when its node is deleted.
 
 use zk_client::{ErrorCode, Multi};
 use zk_proto::ZPath;
@@ -38,9 +39,11 @@ enum Step<'p> {
     },
 }
 
-/// Plans the next step from `participants`, which must be in queue order.
+/// Determines what must be done to make the participant with the given `id` next in line for
+/// leadership.
 ///
-/// If `leader` is given, fails with `NotLeader` unless the node at that path is first in the queue.
+/// `participants` must be in queue order. If `leader` is `Some`, it must be the path of the first
+/// node in the queue; otherwise this returns `NotLeader`.
 fn next_step<'p>(
     participants: &'p [Participant],
     leader: Option<ZPath<'_>>,
@@ -78,8 +81,10 @@ fn next_step<'p>(
     })
 }
 
-/// Makes the waiting participant with the given id next in line for leadership, and returns that
-/// participant. If several waiters have this id, the earliest is chosen.
+/// Makes the participant with the given id next in line for leadership.
+///
+/// Returns the chosen participant. If several waiting participants have this id, the one closest to
+/// the front of the queue is chosen.
 ///
 /// # Cancellation
 ///
@@ -146,8 +151,8 @@ pub(super) async fn set_successor(
 
 /// Returns `true` if the request was rejected by a read-only server.
 ///
-/// Such a server has lost its quorum. It still serves reads while the client looks for another
-/// server.
+/// A server becomes read-only when it loses contact with the quorum. It keeps serving reads while
+/// the client looks for another server.
 fn is_read_only_error(error: &zk_client::Error) -> bool {
     error.code() == Some(ErrorCode::NOT_READ_ONLY)
 }
@@ -167,11 +172,11 @@ mod tests {
     use crate::guard::FencingToken;
     use crate::kit::movable::new_id;
 
-    /// The initial leader, which is also the client that hands over.
+    /// The index of the client that starts as the leader and hands over leadership.
     const LEADER: usize = 0;
     const CLIENTS: usize = 4;
-    /// The successors chosen by two concurrent requests. The leader sends the first request, and a
-    /// client that is not the leader sends the second.
+    /// The successor that each of two concurrent handover requests asks for. The first request
+    /// comes from the leader, and the second from another client.
     const SUCCESSORS: [usize; 2] = [3, 2];
 
     #[derive(Clone, Copy, Debug)]
@@ -183,8 +188,10 @@ mod tests {
         /// The handover request with this index reads the participant list and plans its
         /// transaction.
         Plans(usize),
-        /// The transaction of the request with this index commits or fails. Lost replies are not
-        /// modeled, because a request always reads the list again afterwards.
+        /// The handover request with this index tries to commit its transaction.
+        ///
+        /// Lost replies are not modeled, because the participant list is always read again after a
+        /// commit attempt.
         Commits(usize),
         /// The leader's handover completes and its term ends.
         TermEnds,
@@ -203,7 +210,8 @@ mod tests {
         /// The participants in creation order. The first is the leader.
         nodes: Vec<Participant>,
         created: i64,
-        /// The client that runs Java Curator, if any. A handover must not delete its node.
+        /// The index of the simulated Java Curator client, if any. A handover must not delete this
+        /// client's node.
         java: Option<usize>,
         leader_path: ZPathBuf,
         requests: [Plan; 2],

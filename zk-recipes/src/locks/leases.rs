@@ -6,7 +6,7 @@
 //! a result, only the mutex holder waits for a lease to be returned, while all other clients wait
 //! for the mutex.
 //!
-//! Invariant: a lease node is always created in the session that holds the internal mutex.
+//! Invariant: a lease node is always created by the session that holds the internal mutex.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +62,8 @@ impl LeaseCount {
         }
     }
 
-    /// Waits until the count differs from `last`. Never completes for a fixed count.
+    /// Waits until the lease count differs from `last`. If the count is fixed, this never
+    /// completes.
     async fn changed(&self, last: i64) -> Result<i64, Error> {
         match (&self.0, i32::try_from(last)) {
             (Count::Shared(leases), Ok(last)) => Ok(leases.wait_changed(last).await?.into()),
@@ -80,7 +81,7 @@ pub(super) struct Semaphore {
 #[derive(Debug)]
 struct Inner {
     path: ZPathBuf,
-    /// The queue of the internal mutex, which serializes lease acquisition.
+    /// The wait queue for the internal mutex, which lets only one client acquire leases at a time.
     locks: Arc<Queue>,
     leases: Queue,
     count: LeaseCount,
@@ -130,8 +131,8 @@ impl Semaphore {
         let path = ZPathBuf::new(path).map_err(bad_path)?;
         let child = |name: &str| path.join(name).map_err(bad_path);
         let [locks_name, leases_name] = SEMAPHORE_CHILDREN;
-        // Only the lease nodes store custom node data. As in Curator, the mutex nodes hold the
-        // default data.
+        // Custom node data is stored only in the lease nodes. As in Curator, the mutex nodes
+        // contain the default data.
         let mut locks = Queue::new(
             client,
             child(locks_name)?.as_path().as_str(),
@@ -158,7 +159,7 @@ impl Semaphore {
         })
     }
 
-    /// Returns the queue of the internal mutex.
+    /// Returns the wait queue for the semaphore's internal mutex.
     pub(super) fn queue(&self) -> &Queue {
         &self.inner.locks
     }
@@ -264,11 +265,12 @@ impl Semaphore {
         }
     }
 
-    /// Completes when `timeout` expires, but starts the timeout only once fewer than `requested`
-    /// leases are available.
+    /// Waits until fewer than `requested` leases are available, and then waits for `timeout` to
+    /// expire.
     ///
-    /// While enough leases are available, each client ahead in the mutex queue holds the mutex for
-    /// only a few round trips, so that wait does not count against the timeout.
+    /// The timeout does not start while enough leases are available. In that case, the clients
+    /// ahead of this one each hold the internal mutex for only a few round trips, so the wait is
+    /// short.
     async fn time_out_when_full(
         &self,
         requested: u32,
@@ -286,7 +288,8 @@ impl Semaphore {
         Ok(())
     }
 
-    /// Takes `requested` leases in `session`, which must hold the internal mutex.
+    /// Acquires `requested` leases using `session`. That session must already hold the internal
+    /// mutex.
     ///
     /// On timeout, releases any leases taken so far and returns `None`.
     async fn take_leases(
@@ -311,8 +314,8 @@ impl Semaphore {
                     leases.data(),
                 )
             };
-            // `biased` sends the create before the request for the children, so the list of
-            // children normally includes the new node. This saves a round trip.
+            // `biased` ensures that the create request is sent first, so the list of children
+            // normally includes the new node. Pipelining the two requests saves a round trip.
             let (node, prefetched_children) = tokio::join!(biased; connection.retry_on_read_only(create), leases.children(&client));
             let node = node?;
             if !self
@@ -332,11 +335,11 @@ impl Semaphore {
         Ok(Some(holds))
     }
 
-    /// Waits until the number of lease nodes is within the semaphore's limit. Returns `false` on
-    /// timeout.
+    /// Waits until the lease for `node` is granted. Returns `false` on timeout.
     ///
-    /// `prefetched_children` is the list of lease nodes that was requested right after the create
-    /// of `node`.
+    /// The lease is granted once the number of lease nodes is within the semaphore's limit.
+    /// `prefetched_children` contains the names of the lease nodes, as listed right after `node`
+    /// was created.
     async fn wait_granted(
         &self,
         client: &Client,
@@ -372,8 +375,8 @@ impl Semaphore {
                 found => found,
             };
             let status = match found {
-                // Start the timeout only now, so that it covers only the wait for other lease
-                // holders.
+                // Start the timeout here, so that it only counts time spent waiting for other
+                // clients to release their leases.
                 LeaseStatus::Waiting => tokio::select! {
                     biased;
                     status = self.wait_until(client, resolved) => status?,
@@ -392,8 +395,10 @@ impl Semaphore {
         }
     }
 
-    /// Waits until `predicate` returns `Some`. The predicate receives the current names of the
-    /// lease nodes and the semaphore's limit.
+    /// Waits until `predicate` returns `Some`.
+    ///
+    /// The predicate is called with two arguments: the names of the current lease nodes, and the
+    /// maximum number of leases.
     async fn wait_until<T>(
         &self,
         client: &Client,

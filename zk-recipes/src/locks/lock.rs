@@ -1,5 +1,7 @@
-//! Code shared by all queue-based locks: the queue handle, reentrant locking with an [`Owner`], and
-//! the public methods.
+//! Code shared by all queue-based locks.
+//!
+//! This module provides the common lock type, reentrant locking with an [`Owner`], and the macros
+//! that generate each lock's public methods.
 //!
 //! Each lock type stores a [`QueueLock`] in a field named `lock` and gets its methods from
 //! [`queueing_lock`]. The protocols for waiting in the queue and holding the lock are in
@@ -62,7 +64,7 @@ impl QueueLock {
 
     /// Returns `true` if `owner` holds the lock and its guard is neither suspended nor lost.
     ///
-    /// `side` selects whether to check the owner's shared or exclusive lock.
+    /// `side` selects which of the owner's locks to check: the shared lock or the exclusive lock.
     pub(super) fn is_held_by(
         &self,
         owner: &Owner,
@@ -87,8 +89,8 @@ impl QueueLock {
 
 /// Implements the methods common to all locks and semaphores.
 ///
-/// `$what` names the acquired resource in the generated docs. `$who` is the start of the first
-/// sentence in the docs for `participants`.
+/// `$what` and `$who` are inserted into the generated docs. `$what` names the resource being
+/// acquired, such as "a lease". `$who` begins the summary line of the `participants` method.
 macro_rules! acquiring {
     ($type:ty, $what:literal, $who:literal) => {
         impl $type {
@@ -115,14 +117,15 @@ macro_rules! acquiring {
             ///
             /// # Panics
             ///
-            /// Panics if polled outside a tokio runtime. A task on the runtime monitors the guard.
-            /// If the runtime shuts down before the guard is dropped, the guard is lost with
+            /// Panics if polled outside a tokio runtime, because the guard is monitored by a
+            /// background task. If the runtime shuts down before the guard is dropped, the guard is
+            /// marked as lost with the reason
             /// [`RuntimeShutdown`](crate::LossReason::RuntimeShutdown).
             ///
             /// # Cancellation
             ///
-            /// Cancel safe. Dropping the future gives up the place in the queue and deletes the
-            /// node in the background.
+            /// Cancel safe. If the future is dropped, the caller loses its place in the queue and
+            /// its node is deleted in the background.
             pub async fn acquire(&self) -> Result<crate::Guard, crate::Error> {
                 self.lock.acquire().await
             }
@@ -130,12 +133,12 @@ macro_rules! acquiring {
             /// Like [`acquire`](Self::acquire), but leaves the queue and returns `None` after
             /// `timeout`.
             ///
-            /// The timeout counts only the time spent waiting for holders, for earlier waiters, or
-            /// for a connection. Request round trips do not count against it, so a connected client
-            /// can acquire an uncontended lock even with a zero timeout.
+            /// The timeout applies only to time spent waiting for holders, for earlier waiters, or
+            /// for a connection. Time spent waiting for server replies is not counted, so a
+            /// connected client can acquire an uncontended lock even with a zero timeout.
             ///
-            /// If the server is unresponsive, the call waits up to five more seconds in total for
-            /// replies. It then returns `None` and leaves the queue in the background.
+            /// If the server is unresponsive, the call waits for replies for up to five extra
+            /// seconds in total. It then returns `None` and leaves the queue in the background.
             ///
             /// # Errors
             ///
@@ -219,7 +222,7 @@ macro_rules! queueing_lock {
         impl $type {
             /// Joins the queue without waiting for the lock.
             ///
-            /// Returns once the place in the queue is confirmed. Call
+            /// Returns as soon as the caller has a place in the queue. Call
             /// [`wait`](crate::PendingAcquire::wait) on the result to wait for the lock.
             ///
             /// # Errors
@@ -241,7 +244,8 @@ pub(super) use queueing_lock;
 macro_rules! queueing_options {
     ($type:ty) => {
         impl $type {
-            /// Sets the data stored in the lock's nodes, which helps operators identify contenders.
+            /// Sets the data to store in the lock's nodes. Operators can use this data to identify
+            /// who holds the lock or is waiting for it.
             ///
             /// Defaults to the client's [default data](zk_client::Client::default_data), which is
             /// this host's address, as in Curator. Keep the data short.
@@ -252,9 +256,9 @@ macro_rules! queueing_options {
 
             /// Creates the lock's nodes with empty data, as Curator does for revocable locks.
             ///
-            /// Use this to indicate that the holder listens for
-            /// [revocations](crate::Guard::revocations). A guard can also receive revocations
-            /// without this option.
+            /// Use this to signal to other clients that the holder listens for [revocation
+            /// requests](crate::Guard::revocations). A guard receives these requests whether or not
+            /// this option is set.
             pub fn revocable(self) -> Self {
                 self.node_data(bytes::Bytes::new())
             }

@@ -113,8 +113,8 @@ fn time_until(deadline: Instant) -> Duration {
 
 /// Releases the locks acquired so far, so that they do not block other clients or the next attempt.
 ///
-/// The caller's timeout has already expired, so this does not wait for a disconnected client to
-/// reconnect. The release then finishes in the background.
+/// If the client is disconnected, this does not wait for it to reconnect, because the caller's
+/// timeout has already expired. The locks are released in the background instead.
 async fn release_partial(held: Guard) -> Result<(), Error> {
     let connection = ConnectionMonitor::new(held.client());
     let timeout = WaitTimeout::new(Duration::ZERO);
@@ -124,7 +124,7 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
     }
 }
 
-/// A group of locks that are acquired and released together, all or nothing.
+/// A group of locks that are acquired and released as a single unit.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -147,11 +147,14 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
 /// example by sorting on path. Two clients that acquire the same locks in opposite orders can
 /// deadlock.
 ///
-/// A single [`Guard`] holds all the locks and is lost as soon as any one of them is lost. Each lock
-/// has a separate fencing token, and [`fencing_tokens`](Guard::fencing_tokens) returns them in lock
-/// order. [`fencing_token`](Guard::fencing_token) returns only the last lock's token, so do not
-/// pass it to a resource protected by one of the other locks. [`fenced_multi`](Guard::fenced_multi)
-/// checks every lock, so it works only if all the locks are on the same ensemble.
+/// A single [`Guard`] holds all the locks. The guard is lost as soon as any one of the locks is
+/// lost.
+///
+/// Each lock has its own fencing token. [`fencing_tokens`](Guard::fencing_tokens) returns all the
+/// tokens in acquisition order. [`fencing_token`](Guard::fencing_token) returns only the last
+/// lock's token, so do not pass it to a resource protected by one of the other locks.
+/// [`fenced_multi`](Guard::fenced_multi) checks every lock, so it works only if all the locks are
+/// on the same ensemble.
 #[derive(Clone, Debug)]
 pub struct InterProcessMultiLock {
     members: Arc<[LockMember]>,
@@ -178,7 +181,7 @@ impl MultiLockBuilder {
     /// # Errors
     ///
     /// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) if no locks were added, if two locks
-    /// have the same path, or if the locks' clients have different roots.
+    /// have the same path, or if the locks were created from clients with different root paths.
     pub fn build(self) -> Result<InterProcessMultiLock, Error> {
         let lock = InterProcessMultiLock {
             members: self.members.into(),
@@ -210,7 +213,7 @@ impl MultiLockBuilder {
 }
 
 impl InterProcessMultiLock {
-    /// Returns a builder with no locks.
+    /// Returns an empty builder for a multi-lock.
     pub fn builder() -> MultiLockBuilder {
         MultiLockBuilder::default()
     }
@@ -228,13 +231,14 @@ impl InterProcessMultiLock {
 
     /// Acquires all the locks in order, waiting for each as needed.
     ///
-    /// If an acquired lock is lost during the wait for a later lock, this method releases all the
-    /// locks and starts over.
+    /// If one of the locks is lost while this method is waiting for a later one, the method
+    /// releases all the locks and starts over.
     ///
     /// # Errors
     ///
-    /// If a member lock fails, releases the locks acquired so far and returns that error. Returns
-    /// [`Lost`](ErrorKind::Lost) only if a member was built with `fail_on_session_loss`.
+    /// If acquiring any lock fails, this method releases the locks acquired so far and returns the
+    /// error. [`Lost`](ErrorKind::Lost) is returned only if one of the locks was built with
+    /// `fail_on_session_loss`.
     ///
     /// # Panics
     ///
@@ -254,7 +258,8 @@ impl InterProcessMultiLock {
     /// Like [`acquire`](Self::acquire), but returns `None` if the locks are not all acquired within
     /// `timeout`.
     ///
-    /// The timeout covers all the locks together. None of them is held after a timeout.
+    /// The timeout applies to the whole operation, not to each lock. On timeout, any locks acquired
+    /// so far are released.
     ///
     /// # Errors
     ///
@@ -270,7 +275,8 @@ impl InterProcessMultiLock {
             .await
     }
 
-    /// Acquires all the locks if they are available without waiting, or returns `None`.
+    /// Tries to acquire all the locks without waiting. Returns `None` if any of them is
+    /// unavailable.
     ///
     /// # Errors
     ///
@@ -283,10 +289,10 @@ impl InterProcessMultiLock {
         self.acquire_all(WaitMode::NoWait).await
     }
 
-    /// Acquires each member in order, starting over if a held lock is lost along the way.
+    /// Acquires the member locks in order, and starts over if an already acquired lock is lost.
     ///
-    /// If a member cannot be acquired within the wait allowed by `mode`, releases the locks
-    /// acquired so far and returns `None`.
+    /// `mode` specifies how long to wait. If a lock cannot be acquired in time, this releases the
+    /// locks acquired so far and returns `None`.
     async fn acquire_all(&self, mode: WaitMode) -> Result<Option<Guard>, Error> {
         loop {
             let mut held = None::<Guard>;

@@ -41,10 +41,10 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// # Ok(()) }
 /// ```
 ///
-/// Clones refer to the same instance. Two instances on the same path are separate contenders even
-/// if they share a process and a session, so a task deadlocks if it acquires one instance while
-/// holding the other. To acquire the lock reentrantly, use [`Guard::reenter`] or an [`Owner`] with
-/// a single instance.
+/// Clones refer to the same instance. Two instances on the same path compete with each other, even
+/// within the same process and session. A task therefore deadlocks if it acquires one instance
+/// while holding the other. To acquire the lock reentrantly, call [`Guard::reenter`], or use a
+/// single instance together with an [`Owner`].
 ///
 /// The lock's nodes, and any parents created for them, use the [client's ACL](Client::with_acl).
 /// All contenders need permission to create and delete nodes under the path. They must also be able
@@ -52,9 +52,9 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 ///
 /// # Other recipes on the same path
 ///
-/// A [`LeaderSelector`](crate::LeaderSelector), including Curator's, uses the same nodes as a
-/// mutex. The two exclude each other, so the mutex cannot be held while a selector on the same path
-/// is the leader.
+/// A [`LeaderSelector`](crate::LeaderSelector), from either this crate or Curator, uses the same
+/// nodes as a mutex. The two are mutually exclusive: the mutex cannot be held while a selector on
+/// the same path is the leader.
 ///
 /// [`LeaderLatch`](crate::LeaderLatch),
 /// [`InterProcessReadWriteLock`](crate::InterProcessReadWriteLock),
@@ -62,17 +62,17 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// mutex does not wait for. If a mutex finds such a node ahead of its own node, the acquire fails
 /// with [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
 ///
-/// A conflicting recipe that arrives later does not affect the current holder. If the later recipe
-/// is from this crate, it fails with `RecipeConflict`. Semaphores are the exception, because they
-/// do not check the direct children of the path. Java and kazoo recipes do not detect the conflict
-/// and acquire their lock while the mutex is still held.
+/// If a conflicting recipe starts using the path while the mutex is held, the holder is not
+/// affected. Recipes from this crate detect the conflict and fail with `RecipeConflict`. Semaphores
+/// are the exception, because they do not check the direct children of the path. Java and kazoo
+/// recipes do not detect the conflict, so they acquire their lock while the mutex is still held.
 ///
 /// # Connection loss and session expiry
 ///
 /// While the lock is held:
 ///
-/// * If the connection is lost, the guard becomes `Suspended`. [`run`](Guard::run) continues for as
-///   long as no other client can have acquired the lock.
+/// * If the connection is lost, the guard becomes `Suspended`. Work started with
+///   [`run`](Guard::run) keeps running as long as the lock is guaranteed to be held.
 /// * If the client reconnects with the same session, the guard verifies its node and returns to
 ///   `Held`.
 /// * If the session expires, the guard is permanently `Lost`, and `release` reports the loss.
@@ -123,24 +123,28 @@ pub struct MutexBuilder {
 queueing_options!(MutexBuilder);
 
 impl MutexBuilder {
-    /// Sets the part of the node name that precedes the sequence number. Defaults to Curator's
-    /// `lock-`.
+    /// Sets the part of the node name that precedes the sequence number.
     ///
-    /// Children with other names are not treated as contenders. Use `__lock__` to share the path
-    /// with kazoo's `Lock` instead of with Curator. To share it with kazoo's `ReadLock` as well,
-    /// pass `__rlock__` to [`extra_lock_name`](Self::extra_lock_name).
+    /// Defaults to `lock-`, as in Curator. Child nodes with other names are not treated as
+    /// contenders.
+    ///
+    /// Set this to `__lock__` to interoperate with kazoo's `Lock` instead of Curator. To
+    /// interoperate with kazoo's `ReadLock` as well, pass `__rlock__` to
+    /// [`extra_lock_name`](Self::extra_lock_name).
     pub fn lock_name(mut self, name: impl Into<String>) -> Self {
         self.rules = mutex_rules(name);
         self
     }
 
-    /// Makes the mutex also wait for nodes whose names end in `name` followed by a sequence number.
+    /// Adds another node name that the mutex recognizes as a contender.
     ///
-    /// This works in one direction only: the clients that create those nodes, such as Curator,
-    /// might not wait for this mutex. Without this option, an acquire that finds a kazoo lock ahead
-    /// of it fails with [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
+    /// The mutex then also waits for nodes whose names end in `name` followed by a sequence number.
+    /// Without this option, an acquire that finds a kazoo lock ahead of it fails with
+    /// [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
     ///
-    /// Call this after [`lock_name`](Self::lock_name), which resets the extra names.
+    /// This option does not make other clients, such as Curator, wait for this mutex.
+    ///
+    /// Calling [`lock_name`](Self::lock_name) clears the extra names, so call that method first.
     pub fn extra_lock_name(mut self, name: impl Into<String>) -> Self {
         self.rules = self.rules.with_role(Role::exclusive(name));
         self

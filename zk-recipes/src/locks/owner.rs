@@ -12,11 +12,12 @@ use crate::sync::Mutex;
 
 static NEXT_OWNER_ID: AtomicU64 = AtomicU64::new(1);
 
-/// An identity for reentrant locking.
+/// A token that identifies the holder of a lock, so that the lock can be acquired reentrantly.
 ///
 /// An owner that holds a lock can acquire it again through the same lock instance without waiting.
-/// The token takes the place of Java's thread identity, because tasks move between threads. Clones
-/// represent the same owner; each call to [`new`](Self::new) creates a distinct one.
+/// Java identifies the holder by its thread, but async tasks move between threads, so an explicit
+/// token is needed. Clones represent the same owner; each call to [`new`](Self::new) creates a
+/// distinct one.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -48,28 +49,28 @@ impl Owner {
     }
 }
 
-/// The state of a single owner on a single lock instance.
+/// The state that a lock instance keeps for one [`Owner`].
 #[derive(Debug, Default)]
 pub(crate) struct OwnerState {
-    /// Held during an acquire, so that two tasks with the same owner do not queue behind each
-    /// other.
+    /// Serializes this owner's acquire calls, so that two tasks with the same owner do not each
+    /// join the lock's queue.
     pub(crate) acquire_lock: tokio::sync::Mutex<()>,
     pub(crate) exclusive: OwnerHold,
     pub(crate) shared: OwnerHold,
 }
 
-/// A weak reference to a lock that an owner has acquired. Valid while any guard for that
-/// acquisition exists.
+/// A weak reference to a lock that an owner has acquired.
 ///
-/// It can be read even while the owner has another acquire in progress.
+/// The reference is valid as long as at least one guard for the lock exists. It can be read even
+/// while the same owner is waiting in another acquire call.
 #[derive(Debug, Default)]
 pub(crate) struct OwnerHold(Mutex<Weak<GuardInner>>);
 
 impl OwnerHold {
     /// Returns another guard for the owner's lock, or `None` if the lock has been released or lost.
     ///
-    /// A suspended lock is also reentered. Its node may still exist, and a new acquire would have
-    /// to queue behind that node.
+    /// This also returns a guard if the lock is suspended. The lock's node may still exist, in
+    /// which case acquiring the lock again would block on that node.
     pub(crate) fn reenter(&self) -> Option<Guard> {
         let inner = self.lock().upgrade()?;
         (!inner.state().is_final()).then(|| Guard::new(inner))
@@ -89,8 +90,10 @@ impl OwnerHold {
 pub(crate) struct Owners(Mutex<BTreeMap<u64, Arc<OwnerState>>>);
 
 impl Owners {
-    /// Returns the state of `owner`. Also evicts every owner that neither holds the lock nor is
-    /// acquiring it.
+    /// Returns the state for `owner`.
+    ///
+    /// This also removes the entries of idle owners, which neither hold the lock nor are waiting
+    /// for it.
     pub(crate) fn state_of(&self, owner: &Owner) -> Arc<OwnerState> {
         let mut owners = self.0.lock();
         owners.retain(|_, state| {

@@ -1,7 +1,8 @@
 //! A distributed read-write lock, [`InterProcessReadWriteLock`].
 //!
-//! This module defines the node names, the ordering rules and when an owner may hold the read and
-//! write locks together. Everything else is shared with the other [locks](super::lock).
+//! This module defines the node names and the ordering rules. It also determines when an owner may
+//! hold the read and write locks at the same time. The rest of the implementation is shared with
+//! the other [locks](super::lock).
 
 use std::sync::Arc;
 
@@ -42,9 +43,9 @@ use crate::kit::queue::{Queue, QueueOptions};
 /// # Ok(()) }
 /// ```
 ///
-/// Clones refer to the same lock instance. The lock handles ACLs, session loss and other recipes on
-/// the same path in the same way as [`InterProcessMutex`](crate::InterProcessMutex). A mutex on the
-/// same path counts as a conflicting recipe.
+/// Clones refer to the same lock instance. See [`InterProcessMutex`](crate::InterProcessMutex) for
+/// how the lock handles ACLs, session loss and other recipes on the same path. A read-write lock
+/// and a mutex cannot share a path.
 ///
 /// # Downgrading and upgrading
 ///
@@ -53,17 +54,17 @@ use crate::kit::queue::{Queue, QueueOptions};
 /// [`write_lock`](Self::write_lock). The downgraded lock keeps the writer's [fencing
 /// token](Guard::fencing_token).
 ///
-/// A reader cannot upgrade to a writer, because two readers that both tried would deadlock. Release
-/// the read lock first. An owner that attempts an upgrade gets
-/// [`UpgradeWouldDeadlock`](ErrorKind::UpgradeWouldDeadlock). Without an owner the lock cannot
-/// identify the caller, so a task deadlocks if it waits for the write lock while holding the read
-/// lock.
+/// A reader cannot upgrade to a writer, because two readers that tried to upgrade at the same time
+/// would deadlock. Release the read lock first. If the locks are acquired with an `Owner`, an
+/// attempt to upgrade fails with [`UpgradeWouldDeadlock`](ErrorKind::UpgradeWouldDeadlock). Without
+/// an `Owner`, the attempt cannot be detected, so a task deadlocks if it waits for the write lock
+/// while holding the read lock.
 ///
 /// # Fencing tokens
 ///
 /// A writer's token is greater than the tokens of all earlier holders. Concurrent readers have
-/// different tokens, so a resource that rejects smaller tokens would reject an earlier reader that
-/// still holds the lock. Readers that need to write should use
+/// different tokens. A resource that accepts only the highest token it has seen would therefore
+/// reject an earlier reader that still holds the lock. Readers that need to write should use
 /// [`fenced_multi`](Guard::fenced_multi) instead.
 #[derive(Clone, Debug)]
 #[doc(alias = "ReadLock")]
@@ -173,13 +174,13 @@ impl InterProcessReadWriteLock {
 
     /// Atomically downgrades a write lock to a read lock.
     ///
-    /// Other readers may then acquire the lock, but no writer can get in between. The returned
-    /// guard keeps the writer's fencing token. If the write lock was reentered, it stays held until
-    /// all its other guards are dropped.
+    /// Other readers may then acquire the lock, but no other writer can acquire it during the
+    /// downgrade. The returned guard keeps the writer's fencing token. If the write lock was
+    /// acquired reentrantly, it remains held until its other guards are dropped.
     ///
-    /// After 2^31 creates under the lock's path, sequence numbers no longer reflect creation order,
-    /// so a read node cannot take over the write node's position. In that case the returned guard
-    /// still holds the write lock.
+    /// The sequence counter overflows after 2^31 nodes have been created under the lock's path.
+    /// From then on, a read node cannot take over the write node's position in the queue, so the
+    /// returned guard still holds the write lock.
     ///
     /// # Errors
     ///
@@ -199,12 +200,12 @@ impl InterProcessReadWriteLock {
         let rules = &self.write.lock.queue.rules;
         let is_ours = node.parent().is_some_and(|parent| parent == self.path())
             && rules.has_own_role(node.name().unwrap_or_default())
-            // A multi-lock guard also covers nodes of other locks, whose positions mean nothing in
-            // this queue.
+            // Reject multi-lock guards, because they also hold nodes that belong to other locks'
+            // queues.
             && writer.holds().len() == 1;
         // Read the session id before calling `is_held`. If this client has started a new session,
-        // `is_held` is then `false` for a guard from its old session, so that guard is not mistaken
-        // for another client's.
+        // `is_held` then returns `false` for a guard from the old session. In the opposite order,
+        // such a guard could appear to belong to another client.
         let session = self.write.lock.queue.client.session_id();
         let is_other_session = session != writer.session_id() && writer.is_held();
         if !is_ours || is_other_session {
@@ -255,8 +256,8 @@ impl ReadLock {
         self.lock.is_held_by(owner, |state| &state.shared)
     }
 
-    /// Returns a read guard at the queue position of `writer`, or `None` if a downgrade is not
-    /// possible.
+    /// Acquires a read lock that has the same queue position as `writer`. Returns `None` if the
+    /// write lock cannot be downgraded.
     async fn downgrade_from(&self, writer: &Guard) -> Result<Option<Guard>, Error> {
         let queue = &self.lock.queue;
         let held = &writer.holds()[0];

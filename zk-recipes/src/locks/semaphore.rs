@@ -39,12 +39,13 @@ use crate::kit::queue::QueueOptions;
 /// ```
 ///
 /// All clients that use the same path must agree on the number of leases. Lowering the limit does
-/// not revoke any lease; new leases are granted again once enough have been released.
+/// not revoke existing leases. Instead, no new leases are granted until enough existing ones have
+/// been released.
 ///
-/// Leases acquired together share one [`Guard`], which is lost as soon as any of them is lost. To
-/// write under a lease, use [`fenced_multi`](Guard::fenced_multi). Do not rely on comparing fencing
-/// tokens: concurrent holders have different tokens, so a resource that rejects smaller tokens
-/// would reject a valid holder.
+/// Leases that are acquired together share one [`Guard`], which is lost as soon as any of them is
+/// lost. To make a write conditional on holding a lease, use [`fenced_multi`](Guard::fenced_multi).
+/// Do not rely on comparing fencing tokens. Concurrent holders have different tokens, so a resource
+/// that accepts only the highest token it has seen would reject a valid holder.
 ///
 /// Clones refer to the same semaphore instance. The semaphore handles ACLs and session loss in the
 /// same way as [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but
@@ -120,8 +121,8 @@ impl InterProcessSemaphoreV2 {
 
     /// Acquires several leases and returns one guard for all of them.
     ///
-    /// While waiting for the remaining leases, the caller keeps the ones it already has and blocks
-    /// later waiters.
+    /// The leases are acquired one at a time. Until all of them are acquired, the caller keeps the
+    /// ones it already has, and later callers have to wait.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! An in-memory cache of a subtree, [`CuratorCache`].
+//! The [`CuratorCache`] recipe, which keeps an in-memory copy of a subtree.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
@@ -48,9 +48,9 @@ use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher
 /// omitted, along with their descendants. Data compressed by Java programs is decompressed if the
 /// client has compression enabled (`Client::with_gzip`).
 ///
-/// The atomic counter, typed node and configuration recipes create ephemeral children named
-/// `receipt-<uuid>`, one for each client that has modified the value. A client uses its child to
-/// find out whether a write committed. These children appear in the cache like any other node.
+/// The atomic counter, typed node and configuration recipes create an ephemeral child named
+/// `receipt-<uuid>` for each client that has modified the value. The client uses this node to find
+/// out whether a write committed. These nodes appear in the cache like any other node.
 ///
 /// # Curator equivalents
 ///
@@ -107,7 +107,7 @@ impl CuratorCache {
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with the timer enabled.
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     #[doc(alias = "build")]
     pub fn start<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
         Self::builder(client, path).start()
@@ -151,7 +151,8 @@ impl CuratorCache {
 
     /// Waits until the cache reflects every change that any client made before this call.
     ///
-    /// This queries the server to find out how far the cache has to catch up.
+    /// Use this before a read that must see the latest data. It requires a round trip to the
+    /// server.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -204,14 +205,14 @@ impl CuratorCache {
         }
     }
 
-    /// Returns an independent stream of changes to the cache.
+    /// Returns a new stream of changes to the cache. Each stream receives changes independently.
     ///
     /// The stream first yields the existing nodes, then [`Live`](CacheChange::Live), then each
     /// subsequent change.
     ///
-    /// If the reader falls behind, changes are coalesced and it sees only the latest one for each
-    /// node. No backlog builds up, because the stream stores only a snapshot of the state that it
-    /// last reported.
+    /// If the consumer falls behind, changes are coalesced so that only the latest change to each
+    /// node is reported. Unread changes do not accumulate, because the stream stores only a
+    /// snapshot of the last reported state.
     #[doc(alias("listenable", "CuratorCacheListener", "getListenable"))]
     pub fn changes(&self) -> CacheChanges {
         let watcher = self.cache.watcher().clone();
@@ -266,7 +267,7 @@ impl CuratorCacheBuilder {
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with the timer enabled.
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn start(self) -> Result<CuratorCache, Error> {
         let scope = CacheScope {
             path: validate_path(&self.path)?,
@@ -345,9 +346,10 @@ pub enum CacheChange {
     /// A node's data was updated.
     #[doc(alias("NODE_CHANGED", "NODE_UPDATED", "CHILD_UPDATED"))]
     Changed {
-        /// The node as this stream last reported it.
+        /// The previous state of the node, as last reported by this stream.
         ///
-        /// Compare `stat().version` of `old` and `new` to count the writes in between.
+        /// The difference in `stat().version` between `old` and `new` is the number of writes since
+        /// then.
         old: CachedNode,
         /// The current state of the node.
         new: CachedNode,
@@ -380,7 +382,7 @@ pub struct CacheChanges {
 stream! {
     /// Returns the next change, or `None` once the stream has ended.
     ///
-    /// An error is always the last item.
+    /// The stream ends after yielding an error.
     CacheChanges, Result<CacheChange, Error>
 }
 
@@ -405,7 +407,8 @@ impl ChangeBuffer {
     }
 }
 
-/// The state of a change stream, including the tree that it last reported.
+/// The internal state of a [`CacheChanges`] stream. It keeps the last reported snapshot in order to
+/// compute the next changes.
 #[derive(Debug)]
 struct Subscriber {
     watcher: TreeCacheWatcher,

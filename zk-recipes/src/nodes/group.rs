@@ -104,7 +104,7 @@ impl Group {
             .collect())
     }
 
-    /// Returns an independent stream of membership changes.
+    /// Returns a new stream of membership changes. Each stream receives changes independently.
     ///
     /// The first item lists all current members. The stream survives connection loss and session
     /// expiry. Changes in quick succession are coalesced, and a member that is restarted is not
@@ -117,9 +117,10 @@ impl Group {
     }
 }
 
-/// A membership update: the changes since the previous update, and the full member list.
+/// An update to a group's membership.
 ///
-/// The first update of a stream reports all members as joined.
+/// Contains the changes since the previous update, as well as the full list of members. The first
+/// update from a stream lists every member in `joined`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupChange {
@@ -168,7 +169,7 @@ pub struct GroupChanges {
 stream! {
     /// Returns the next change, or `None` once the stream has ended.
     ///
-    /// An error is always the last item.
+    /// The stream ends after yielding an error.
     GroupChanges, Result<GroupChange, Error>
 }
 
@@ -182,7 +183,8 @@ async fn next_change(
     })
 }
 
-/// A handle that keeps this process registered as a member of a [`Group`] until it is dropped.
+/// A handle that registers this process as a member of a [`Group`] for as long as the handle
+/// exists.
 ///
 /// The node layout is compatible with Curator's `GroupMember`.
 ///
@@ -203,11 +205,11 @@ async fn next_change(
 /// ```
 ///
 /// The member's node behaves like a [`PersistentNode`](crate::PersistentNode), so other clients do
-/// not see the member disappear when the connection is lost or the process restarts. If two live
-/// clients join with the same id, the client that joined later becomes the member.
+/// not see the member disappear when the connection is lost or the process restarts. If two running
+/// clients join with the same id, the one that joined later replaces the other.
 ///
-/// Dropping this value leaves the group in the background. The value holds a client handle, which
-/// keeps the client open.
+/// When this value is dropped, the member leaves the group in the background. The value holds a
+/// client handle, which keeps the client open.
 #[derive(Debug)]
 #[must_use = "the member leaves the group when it is dropped"]
 pub struct GroupMember {
@@ -228,7 +230,7 @@ impl GroupMember {
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with the timer enabled.
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     #[doc(alias = "start")]
     pub fn join<'p>(
         client: &Client,

@@ -1,4 +1,4 @@
-//! Recipes that keep nodes alive, watch them or cache them.
+//! Recipes for maintaining, watching and caching nodes.
 
 mod curator_cache;
 mod group;

@@ -1,4 +1,4 @@
-//! A node that is recreated whenever it disappears, [`PersistentNode`].
+//! The [`PersistentNode`] recipe, which recreates a node whenever it disappears.
 
 use zk_client::{Client, IntoData, IntoPath, ZPath, ZPathBuf};
 
@@ -30,10 +30,10 @@ use crate::kit::stream::{Unfold, stream};
 /// # Ok(()) }
 /// ```
 ///
-/// A connection loss does not affect the node. A node left by an earlier session or a previous
-/// process is replaced in a single transaction, so other clients never see it missing. If two live
-/// clients use the same path, the client that started later owns the node. The earlier client
-/// recreates its own node once the later client's node is gone.
+/// A connection loss does not affect the node. If an earlier session or process left a node at the
+/// path, that node is replaced in a single transaction, so other clients never see it disappear. If
+/// two running clients use the same path, the one that started later owns the node. The other
+/// client waits until that node is gone, and then recreates its own.
 ///
 /// Data written by other clients is kept until the node has to be recreated. Missing parents are
 /// created as container nodes. Each instance needs a unique path; to register several similar
@@ -41,13 +41,15 @@ use crate::kit::stream::{Unfold, stream};
 ///
 /// # Replaced nodes
 ///
-/// Writes and deletes apply only to the node that this instance last saw. When another
+/// Writes and deletes are conditional on the node version that this instance last saw. When another
 /// `PersistentNode` replaces an ephemeral node, it gives the new node a different version, so any
-/// in-flight request from the previous owner fails. This protection has a limit, because Curator's
-/// layout allows only a version check. A stale request still succeeds if the new node happens to
-/// have the expected version. That can happen if Curator or an operator created the node, or if the
-/// node has since been replaced or written again. The same limit applies to a
-/// [`GroupMember`](crate::GroupMember), a TTL node and a service registration.
+/// in-flight request from the previous owner fails.
+///
+/// This protection is not complete, because Curator's node layout allows only a version check. A
+/// stale request still succeeds if the new node happens to have the expected version. That can
+/// happen if Curator or an operator created the node, or if the node has since been replaced or
+/// written again. The same limitation applies to [`GroupMember`](crate::GroupMember), TTL nodes and
+/// service registrations.
 ///
 /// Dropping this value deletes the node in the background. The value holds a client handle, which
 /// keeps the client open.
@@ -82,7 +84,7 @@ impl PersistentNode {
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with the timer enabled.
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn start<'p>(
         client: &Client,
         path: impl IntoPath<'p>,
@@ -112,10 +114,10 @@ impl PersistentNode {
         self.node.watcher().state()
     }
 
-    /// Returns an independent stream of state changes, starting with the current state.
+    /// Returns a new stream that yields the current state, followed by each state change.
     ///
-    /// Recreating the node counts as a state change, so even a slow reader can tell that the node
-    /// was lost.
+    /// Each stream receives changes independently. Recreating the node counts as a state change, so
+    /// even a slow consumer can tell that the node was lost.
     #[doc(alias("PersistentNodeListener", "nodeCreated"))]
     pub fn state_changes(&self) -> NodeStateChanges {
         NodeStateChanges::new(self.node.watcher())
@@ -142,8 +144,8 @@ impl PersistentNode {
 
     /// Updates the node's data in place and waits for the write to complete.
     ///
-    /// The new data is also used whenever the node is recreated. If this method fails, the node is
-    /// recreated with the previous data instead.
+    /// The new data is also used if the node has to be recreated later. If this method fails, the
+    /// previous data is used instead.
     ///
     /// # Errors
     ///
@@ -199,7 +201,7 @@ impl PersistentNodeBuilder {
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with the timer enabled.
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn start(self) -> Result<PersistentNode, Error> {
         let path = validate_path(&self.path)?;
         let data = self.data.unwrap_or_else(|| self.client.default_data());
@@ -213,7 +215,8 @@ pub(crate) fn validate_path(path: &str) -> Result<ZPathBuf, Error> {
     ZPathBuf::new(path).map_err(|error| Error::new(path, ErrorKind::BadPath(error)))
 }
 
-/// Joins `parent` and a user-supplied name, which must be a single valid path segment.
+/// Returns the path of the child `name` under `parent`. Returns an error if `name` is not a single
+/// valid path segment.
 pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPathBuf, Error> {
     if name.contains('/') {
         let kind = ErrorKind::BadName(name.to_owned());
@@ -224,8 +227,8 @@ pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPath
 
 /// A stream of [`NodeState`] changes for a [`PersistentNode`] or a similar recipe.
 ///
-/// The stream yields the current state first and ends with [`Closed`](NodeState::Closed). States
-/// that are superseded before the next poll are skipped.
+/// The stream yields the current state first and ends with [`Closed`](NodeState::Closed). If the
+/// state changes several times between polls, only the latest state is yielded.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct NodeStateChanges {

@@ -1,4 +1,4 @@
-//! A TTL node that is kept alive while its process runs, [`PersistentTtlNode`].
+//! The [`PersistentTtlNode`] recipe, which keeps a TTL node alive while this process runs.
 
 use std::time::Duration;
 
@@ -27,9 +27,10 @@ use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
 /// # Ok(()) }
 /// ```
 ///
-/// As in Curator, the node is kept alive by writing to a child named `touch` twice per TTL. One TTL
-/// after the last write, the server deletes that child and then the node. By default the server
-/// checks for expired nodes once a minute. The node is not deleted while it has other children.
+/// As in Curator, the recipe keeps the node alive by writing to a child named `touch` twice per TTL
+/// period. If a full TTL period passes without a write, the server deletes that child and then the
+/// node itself. By default, the server checks for expired nodes once a minute. The node is not
+/// deleted while it has other children.
 ///
 /// TTL nodes require `extendedTypesEnabled` on the server. Without it, the server rejects the node
 /// and [`wait_created`](Self::wait_created) returns an error.
@@ -47,13 +48,13 @@ impl PersistentTtlNode {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed. A TTL outside the
-    /// supported range of 1 ms to 2^40 - 1 ms is reported later, by
-    /// [`wait_created`](Self::wait_created).
+    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed. The TTL must be
+    /// between 1 ms and 2^40 - 1 ms, but it is not checked here. An invalid TTL causes
+    /// [`wait_created`](Self::wait_created) to fail.
     ///
     /// # Panics
     ///
-    /// Panics if called outside a tokio runtime with the timer enabled.
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn start<'p>(
         client: &Client,
         path: impl IntoPath<'p>,

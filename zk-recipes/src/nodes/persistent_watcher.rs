@@ -1,4 +1,4 @@
-//! A watch that survives connection loss and session expiry, [`PersistentWatcher`].
+//! The [`PersistentWatcher`] recipe, a watch that survives connection loss and session expiry.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -100,11 +100,11 @@ impl PersistentWatcher {
 
     /// Returns the next event, or `None` once the stream has ended.
     ///
-    /// An error is always the last item.
+    /// The stream ends after yielding an error.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. Dropping the future loses no events.
+    /// Cancel safe. No events are lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Result<WatchedEvent, Error>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }

@@ -1,4 +1,5 @@
-//! Background acknowledgments, which the queue's `flush` method waits for.
+//! Tracks acknowledgments that are sent in the background, so that the queue's `flush` method can
+//! wait for them.
 
 use std::sync::Arc;
 
@@ -24,7 +25,9 @@ impl Default for BackgroundAcks {
 }
 
 impl BackgroundAcks {
-    /// Spawns `ack`, waiting first if [`MAX_IN_FLIGHT_ACKS`] acks are already in flight.
+    /// Runs `ack` in a background task.
+    ///
+    /// If [`MAX_IN_FLIGHT_ACKS`] acks are already in flight, this first waits for one to complete.
     ///
     /// # Cancellation
     ///

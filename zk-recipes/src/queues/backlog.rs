@@ -1,7 +1,7 @@
 //! A consumer's local view of a queue, and its policy for choosing which items to claim next.
 //!
-//! This module performs no I/O. The caller supplies node names, claim results, the time and random
-//! numbers.
+//! This module performs no I/O. The caller passes in the node names, claim results, current time
+//! and random numbers.
 //!
 //! Invariants:
 //!
@@ -17,9 +17,10 @@ use std::time::Duration;
 
 use super::names::{ItemKey, Kind};
 
-/// The upper bound on the random offset into the queue that is used under contention.
+/// The maximum range of the random offset at which a consumer starts claiming items under
+/// contention.
 const MAX_SPREAD: usize = 1024;
-/// How long this consumer waits before it claims an item again after releasing it. The delay
+/// The initial delay before a consumer tries to reclaim an item that it has released. The delay
 /// doubles with each release, up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
@@ -31,7 +32,8 @@ const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The current time on both the wall clock and the monotonic clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Now {
-    /// Milliseconds since the Unix epoch, as used in the names of delayed items.
+    /// The wall-clock time in milliseconds since the Unix epoch. The names of delayed items use the
+    /// same unit.
     pub(super) wall_ms: i64,
     pub(super) monotonic: Duration,
 }
@@ -52,11 +54,11 @@ struct Backoff {
 #[derive(Debug)]
 pub(super) struct Backlog {
     kind: Kind,
-    /// Items with no known claim.
+    /// The items that, as far as this consumer knows, are unclaimed.
     available: BTreeSet<ItemKey>,
     claimed: BTreeMap<ItemKey, Owner>,
     backoffs: BTreeMap<ItemKey, Backoff>,
-    /// The range of the random offset. Claim attempts start at one of the first `spread` items.
+    /// The number of items at the front of the queue from which a random starting point is chosen.
     spread: usize,
 }
 
@@ -71,9 +73,10 @@ impl Backlog {
         }
     }
 
-    /// Updates the backlog from a full listing of the queue's children.
+    /// Updates the backlog from a complete list of the queue's child nodes.
     ///
-    /// If any children are not queue items, returns the name of one of them.
+    /// Returns the name of a child that is not a valid queue item, or `None` if all children are
+    /// valid.
     pub(super) fn on_listed(&mut self, names: &[String]) -> Option<String> {
         let mut non_item = None;
         let mut all = BTreeSet::new();
@@ -119,9 +122,9 @@ impl Backlog {
         self.kind != Kind::Delay || key.rank <= now.wall_ms
     }
 
-    /// Reserves up to `count` items for claim attempts.
+    /// Selects up to `count` items for this consumer to claim, and marks them as reserved.
     ///
-    /// Each item stays reserved until the caller reports what happened to it.
+    /// Each item stays reserved until the caller reports the outcome of its claim.
     pub(super) fn reserve(&mut self, count: usize, now: Now, random: usize) -> Vec<ItemKey> {
         let offset = random % self.spread;
         // Delayed items are sorted by due time, so stop at the first one that is not due.
@@ -154,8 +157,10 @@ impl Backlog {
         self.claimed.insert(key, Owner::OtherConsumer);
     }
 
-    /// Widens the range of the random offset if a batch from [`reserve`](Self::reserve) met
-    /// contention, and narrows it if the batch was claimed without contention.
+    /// Adjusts the range of the random starting offset after a batch of claim attempts.
+    ///
+    /// The range grows if another consumer had already claimed any item in the batch. It shrinks if
+    /// the batch was claimed without contention.
     pub(super) fn adjust_spread(&mut self, won: usize, contended: usize) {
         if contended > 0 {
             self.spread = (self.spread * 2).min(MAX_SPREAD);
@@ -166,10 +171,11 @@ impl Backlog {
 
     /// Marks an item as available again after this consumer has released it.
     ///
-    /// If the item was delivered, the application may be unable to process it. This consumer
-    /// therefore backs off, which gives other consumers a chance to claim the item.
+    /// If the item was delivered before it was released, the application may have failed to process
+    /// it. In that case, this consumer waits before retrying, which gives other consumers a chance
+    /// to claim the item.
     pub(super) fn on_released(&mut self, key: ItemKey, was_delivered: bool, now: Now) {
-        // The item has been deleted, and its deletion event arrived before this release.
+        // Do nothing if a watch event has already reported that the item was deleted.
         if self.claimed.remove(&key).is_none() {
             return;
         }
@@ -194,8 +200,9 @@ impl Backlog {
             .any(|owner| *owner == Owner::OtherConsumer)
     }
 
-    /// Updates the backlog from a listing of the claim nodes. An item that another consumer had
-    /// claimed becomes available again if its claim is not in `names`.
+    /// Updates the backlog from a list of the existing claim nodes.
+    ///
+    /// If another consumer's claim is no longer in `names`, its item becomes available again.
     pub(super) fn on_claims_listed(&mut self, names: &[String]) {
         let claims: BTreeSet<_> = names.iter().map(String::as_str).collect();
         let (available, claimed) = (&mut self.available, &mut self.claimed);
@@ -289,8 +296,8 @@ mod tests {
         assert_eq!(backlog.reserve(2, at(0), 0), []);
         backlog.on_claims_listed(&names([1]));
         assert_eq!(key_names(&backlog.reserve(2, at(0), 0)), [name(2)]);
-        // A stale listing that lacks this consumer's own claim must not make the claimed item
-        // available.
+        // A stale listing may be missing this consumer's own claim. That must not make the item
+        // available again.
         backlog.on_claims_listed(&[]);
         assert_eq!(key_names(&backlog.reserve(2, at(0), 0)), [name(1)]);
         assert!(!backlog.has_foreign_claims());
@@ -346,7 +353,8 @@ mod tests {
         );
     }
 
-    /// CURATOR-115, CURATOR-116: the wall clock jumps forward and then back.
+    /// Regression test for CURATOR-115 and CURATOR-116. The test moves the wall clock forward and
+    /// then back.
     #[test]
     fn curator_116_clock_change_is_noticed_within_one_second() {
         let mut backlog = Backlog::new(Kind::Delay);
@@ -380,8 +388,8 @@ mod tests {
         assert_eq!(key_names(&backlog.reserve(1, at(0), 17)), [&*items[18]]);
     }
 
-    /// Simulates consumers that detect each other only through failed claims. Every item must go to
-    /// exactly one consumer, with few wasted attempts.
+    /// Simulates many consumers that compete for the same items without coordinating. Checks that
+    /// each item is claimed by exactly one consumer, and that few claim attempts fail.
     #[test]
     fn many_consumers_claim_each_item_once_with_few_conflicts() {
         const ITEMS: usize = 5_000;
@@ -394,7 +402,8 @@ mod tests {
             let (mut claims, mut done, mut conflicts) = (BTreeSet::new(), 0, 0);
             let mut random = 1_usize;
             while done < ITEMS {
-                // All consumers act on the same state, as they would within one round trip.
+                // All consumers choose their items before any of them sees the result of another's
+                // claim.
                 let attempts = consumers.iter_mut().map(|consumer| {
                     random = random
                         .wrapping_mul(6_364_136_223_846_793_005)

@@ -1,4 +1,4 @@
-//! The builder shared by the queue types, [`QueueBuilder`].
+//! The [`QueueBuilder`] type, which is shared by the queue recipes.
 
 use std::sync::Arc;
 
@@ -69,16 +69,16 @@ impl<Q: Queue> QueueBuilder<Q> {
         }
     }
 
-    /// Sets the path under which consumers create their claims on items.
+    /// Sets the parent path of the lock nodes that consumers create to claim items.
     ///
     /// Defaults to the queue's path followed by `-locks`. All consumers of a queue must use the
-    /// same lock path. Curator has no default, so set `lockPath` in Java consumers; otherwise they
-    /// take items that other consumers are processing.
+    /// same lock path. Curator has no default lock path, so Java consumers must set `lockPath`
+    /// explicitly. Otherwise, they take items that other consumers are still processing.
     ///
-    /// Curator's consumers look for items only when the queue changes. Releasing an item does not
+    /// Curator consumers check for items only when the queue changes. Releasing an item does not
     /// change the queue, so they do not notice a released item until the next change. Consumers
-    /// from this crate do notice it. A [requeued](super::Delivery::requeue) item is noticed by all
-    /// consumers.
+    /// from this crate do not have this limitation. All consumers notice an item that is
+    /// [requeued](super::Delivery::requeue).
     #[doc(alias = "lockPath")]
     pub fn lock_path(mut self, path: impl Into<String>) -> Self {
         self.lock_path = Some(path.into());
@@ -87,8 +87,8 @@ impl<Q: Queue> QueueBuilder<Q> {
 
     /// Sets the path of the dead-letter queue.
     ///
-    /// It receives [dead-lettered](super::Delivery::dead_letter) items and items that cannot be
-    /// decoded. Defaults to the queue's path followed by `-aside`.
+    /// Items are moved to this queue if they are [dead-lettered](super::Delivery::dead_letter) or
+    /// cannot be decoded. The default is the main queue's path followed by `-aside`.
     ///
     /// The dead-letter queue has the same type as this queue and can be
     /// [inspected](super::DistributedQueue::peek_many) and consumed like any other. Malformed items

@@ -29,8 +29,8 @@ use crate::kit::hold::HoldWatcher;
 use crate::kit::hold_state::{HoldState, LossReason};
 use crate::kit::node::ANY_VERSION;
 
-/// The error hint for a lost claim. It replaces the default advice to acquire the lock again, which
-/// does not apply to queue items.
+/// The hint attached to the error when a claim is lost. The default hint suggests acquiring the
+/// lock again, which does not apply to queue items.
 pub(super) const REDELIVERY_HINT: &str = "the item will be redelivered if it is still in the queue";
 
 /// The state shared by all claims of one consumer.
@@ -38,7 +38,7 @@ pub(super) const REDELIVERY_HINT: &str = "the item will be redelivered if it is 
 pub(super) struct Claimer {
     pub(super) store: Arc<ItemStore>,
     pub(super) connection: ConnectionMonitor,
-    /// Sends dropped claims to the consumer task, which releases them.
+    /// A channel that asks the consumer task to release a claim when the claim is dropped.
     pub(super) release_tx: mpsc::UnboundedSender<ClaimRelease>,
 }
 
@@ -53,23 +53,23 @@ pub(super) struct ClaimRelease {
     pub(super) was_delivered: bool,
 }
 
-/// The result of an attempt to claim or take an item node.
+/// The result of trying to claim an item, or to remove it for at-most-once delivery.
 #[derive(Debug)]
 pub(super) enum ClaimResult {
     /// The attempt succeeded. Contains one delivery per item in the node.
     Claimed(Vec<Delivery>),
     /// Another consumer has claimed the item.
     Contended(ItemKey),
-    /// The item was left in the queue because no caller is waiting for it.
+    /// The item was left in the queue because the application is not currently waiting for an item.
     NoWaiter(ItemKey),
     /// The item no longer exists.
     Gone(ItemKey),
-    /// This consumer cannot deliver the node's items. Contains the errors to report instead.
+    /// The node's items cannot be delivered. Contains the errors to return to the application.
     Invalid(ItemKey, Vec<Error>),
 }
 
 impl Claimer {
-    /// Claims an item in `session`, then reads the item's data.
+    /// Claims an item using the given session, and then reads the item's data.
     pub(super) async fn claim(
         self,
         key: ItemKey,
@@ -82,7 +82,8 @@ impl Claimer {
         let mut stale_tokens = None;
         let (token, mut read) = loop {
             connection.mark_seen();
-            // Pipeline the create and the read, in that order, so that both take one round trip.
+            // Pipeline the create and the read, in that order, so that together they take a single
+            // round trip.
             let create = nodes.create(&client, stale_tokens.as_deref());
             let (created, read) = tokio::join!(biased; create, client.get_data(&item_path).send());
             match created {
@@ -122,8 +123,8 @@ impl Claimer {
             was_delivered: AtomicBool::new(false),
             node: Mutex::default(),
         };
-        // After a connection loss, the read may have run before the retried create of the claim.
-        // The previous holder may have finished the item in between, so read the item again.
+        // If the connection was lost, the create may have been retried after the read. The previous
+        // consumer may have acknowledged or moved the item in between, so read it again.
         if !connection.has_stayed_connected(session) {
             read = client.get_data(&item_path).send().await;
         }
@@ -138,7 +139,7 @@ impl Claimer {
             .await
     }
 
-    /// Deletes an item from the queue before delivering it, for at-most-once consumers.
+    /// Deletes an item from the queue and returns it for delivery. Used by at-most-once consumers.
     ///
     /// The item is lost if this process exits before processing it.
     pub(super) async fn take(
@@ -186,7 +187,8 @@ impl Claimer {
         claim.into_deliveries(data, &node.stat).await
     }
 
-    /// Deletes a claim, without touching any later claim that has replaced it.
+    /// Deletes a claim's nodes. If the item has since been claimed again, the new claim is left
+    /// intact.
     pub(super) async fn release(&self, release: &ClaimRelease) {
         let client = self.store.client.with_session(release.session);
         let Err(failed) = release.nodes.release(&client, release.token).await else {
@@ -231,8 +233,9 @@ pub(super) enum TakeResult {
     InDoubt(Error),
 }
 
-/// Takes an item by deleting it. If several consumers race, the one whose delete succeeds gets the
-/// item.
+/// Removes an item from the queue without claiming it first.
+///
+/// If several consumers try to remove the same item, only one of them succeeds.
 pub(super) async fn take_item(
     store: &ItemStore,
     item_path: &str,
@@ -267,19 +270,22 @@ pub(super) async fn take_item(
     }
 }
 
-/// An item node that this consumer has claimed or taken.
+/// A queue node that this consumer has claimed, or has already deleted in at-most-once mode.
 #[derive(Debug)]
 pub(super) struct Claim {
     pub(super) claimer: Claimer,
     pub(super) key: ItemKey,
-    /// The claim's nodes, which exist only in [at-least-once](Self::is_at_least_once) mode.
+    /// The paths of the nodes that make up the claim. These nodes are created only in
+    /// [at-least-once](Self::is_at_least_once) mode.
     nodes: ClaimNodes,
     /// The session that owns the claim. Zero in at-most-once mode, where the item node is deleted
     /// before delivery.
     session: SessionId,
-    /// The czxid of the claim node, or of the item node in at-most-once mode.
+    /// The fencing token. This is the czxid of the claim node, or the czxid of the item node in
+    /// at-most-once mode.
     token: Zxid,
-    /// `Held` until the item node is deleted or the claim is released.
+    /// The state of the claim. It remains `Held` until the item node is deleted or the claim is
+    /// released.
     state: watch::Sender<HoldState>,
     /// Whether any item in the node was delivered to the application.
     pub(super) was_delivered: AtomicBool,
@@ -293,9 +299,11 @@ pub(super) struct Claim {
 struct ItemNode {
     czxid: Zxid,
     version: i32,
-    /// The version of the claim's token node. It is incremented each time an item is finished.
+    /// The version of the claim's token node. It is incremented each time an item is acknowledged
+    /// or moved.
     token_version: i32,
-    /// The unfinished items, each with its original index in the node.
+    /// The items that have not been acknowledged or moved yet, paired with their original indices
+    /// in the node.
     items: Vec<(usize, Bytes)>,
 }
 
@@ -317,7 +325,8 @@ impl Claim {
                 let path = self.claimer.store.path.as_str();
                 let error = match moved {
                     Ok(()) => Error::new(path, ErrorKind::InvalidItem { node, reason }),
-                    // The node is still in the queue, or another consumer has already moved it.
+                    // The claim was lost. The node is either still in the queue or was moved by
+                    // another consumer.
                     Err(error) if error.is_lost() => return Err(AttemptError::SessionEnded),
                     Err(error) => error,
                 };
@@ -369,7 +378,7 @@ impl Claim {
         let remaining = node.items.iter().filter(|(other, _)| *other != index);
         let remaining: Vec<_> = remaining.cloned().collect();
         let item_path = ZPathBuf::new(store.item_path(&self.key))
-            .expect("the item was read from this path, so it is valid");
+            .expect("the path is valid because the item was read from it");
         let version = node.version;
         let client = store.client.with_session(self.session);
         // Item names are reused if the queue is deleted and recreated, so compare the czxid to
@@ -418,9 +427,9 @@ impl Claim {
         }
         match result {
             Ok(zxid) => {
-                // If the reply was lost (`zxid` is `None`), another client may have deleted the
-                // item instead. Our claim would then still exist, so leave it to be released on
-                // drop.
+                // If the reply was lost (`zxid` is `None`), the item may have been deleted by
+                // another client rather than by our multi. Our claim would then still exist, so let
+                // `Drop` release it.
                 if remaining.is_empty() && zxid.is_some() {
                     self.state.send_replace(HoldState::Released);
                 }
@@ -447,8 +456,7 @@ impl Claim {
         .with_hint(REDELIVERY_HINT)
     }
 
-    /// Adds an item to the queue at `path`. The item must already have been deleted from its
-    /// original queue.
+    /// Adds an item that was already deleted from its original queue to the queue at `path`.
     async fn put_removed(&self, path: &ZPathBuf, data: Bytes) -> Result<(), Error> {
         let store = &self.claimer.store;
         if *path == store.path {
@@ -495,8 +503,8 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         if self.state.send_replace(HoldState::Released) == HoldState::Held {
-            // The send fails only if the runtime has shut down, in which case the session ends soon
-            // too.
+            // Sending fails only if the runtime has shut down. In that case, the session will end
+            // soon and the server will delete the claim.
             let _ = self.claimer.release_tx.send(ClaimRelease {
                 key: self.key.clone(),
                 nodes: self.nodes.clone(),

@@ -1,16 +1,17 @@
-//! The nodes of a claim, and the multis that create, check and delete them.
+//! The nodes that make up a claim on a queue item, and the transactions that create, check and
+//! delete them.
 //!
-//! Curator's claim is the ephemeral node `<lock path>/<item>`. Every consumer uses the same path
-//! for a given item, and a multi can check only a path and a version, so this node alone does not
-//! show who owns the claim. This crate adds two things that let a multi check ownership. Curator
-//! ignores both:
+//! In Curator, a claim is the ephemeral node `<lock path>/<item>`. Every consumer uses the same
+//! path for a given item, and a multi can check only a path and a version. A multi therefore cannot
+//! tell from this node alone who owns the claim. This crate makes two additions so that ownership
+//! can be checked. Curator ignores both of them:
 //!
-//! * Our claims have version 1. Curator's always have version 0.
-//! * Each claim has a *token*, the ephemeral node `<lock path>/owner-<item>/<uuid>`. A consumer
-//!   creates the token's parent together with the claim, so it first has to delete the token of any
-//!   previous owner.
+//! * Claim nodes created by this crate have version 1, whereas Curator's always have version 0.
+//! * Each claim has a *token*, which is the ephemeral node `<lock path>/owner-<item>/<uuid>`. A
+//!   consumer creates the token's parent in the same transaction as the claim. To do so, it must
+//!   first delete any token left by a previous owner.
 //!
-//! As a result, if our token exists and the claim has version 1, the claim is still ours.
+//! As a result, a consumer still owns a claim if its token exists and the claim node has version 1.
 
 use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, ErrorCode, Multi, MultiError, Outcome};
@@ -26,23 +27,23 @@ const CLAIM_VERSION: i32 = 1;
 #[derive(Clone, Debug)]
 pub(super) struct ClaimNodes {
     pub(super) claim: ZPathBuf,
-    /// The token's parent. It is a container node, so the server removes it if the consumer
-    /// crashes.
+    /// The parent of the token node. It is a container node, so the server removes it if the
+    /// consumer crashes.
     owner: ZPathBuf,
     pub(super) token: ZPathBuf,
 }
 
-/// The set of claim nodes that currently exist.
+/// Records which of a claim's nodes currently exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Existing {
-    /// The version of the claim, if it is still ours.
+    /// The version of the claim node, or `None` if the node is missing or belongs to another claim.
     claim: Option<i32>,
     owner: bool,
     token: bool,
 }
 
 impl ClaimNodes {
-    /// Returns the paths for a new claim on the item with this name.
+    /// Builds the node paths for a new claim on `item`.
     pub(super) fn new(lock_path: ZPath<'_>, item: &str) -> Self {
         let join = |parent: ZPath<'_>, name: &str| {
             ZPathBuf::new(child_path(parent, name))
@@ -59,8 +60,8 @@ impl ClaimNodes {
     /// Creates the claim's nodes and returns their czxid, or `None` if another consumer has claimed
     /// the item.
     ///
-    /// `stale` lists the [tokens](Self::stale_tokens) left by a previous owner. `client` must be
-    /// bound to a session.
+    /// `stale` contains the names of any [token nodes](Self::stale_tokens) left by a previous owner
+    /// of the claim. `client` must be bound to a session.
     pub(super) async fn create(
         &self,
         client: &Client,
@@ -97,7 +98,8 @@ impl ClaimNodes {
         }
     }
 
-    /// Lists the tokens left by a previous owner, or returns `None` if their parent does not exist.
+    /// Lists the token nodes left by a previous owner of the claim. Returns `None` if the parent of
+    /// the token nodes does not exist.
     pub(super) async fn stale_tokens(
         &self,
         client: &Client,
@@ -118,14 +120,15 @@ impl ClaimNodes {
         ]
     }
 
-    /// Adds operations that increment the token's version. They fail if this claim is no longer
-    /// valid.
+    /// Adds operations to `multi` that increment the version of the token node. The multi fails if
+    /// this claim is no longer valid.
     pub(super) fn add_touch_ops(&self, multi: &mut Multi<'_>) {
         multi.check(&self.claim).version(CLAIM_VERSION);
         multi.set_data(&self.token, "");
     }
 
-    /// Adds operations that delete the claim's nodes. They fail if this claim is no longer valid.
+    /// Adds operations to `multi` that delete the claim's nodes. The multi fails if this claim is
+    /// no longer valid.
     pub(super) fn add_delete_ops(&self, multi: &mut Multi<'_>) {
         self.add_delete_existing_ops(multi, Existing::ALL);
     }
@@ -143,7 +146,9 @@ impl ClaimNodes {
         }
     }
 
-    /// Deletes any remaining nodes of the claim with this czxid, without touching a later claim.
+    /// Deletes any remaining nodes of this claim.
+    ///
+    /// `czxid` identifies the claim node, so that a newer claim on the same item is left intact.
     pub(super) async fn release(
         &self,
         client: &Client,
@@ -191,7 +196,8 @@ impl Existing {
 /// The reason why a claim could not be created.
 pub(super) enum CreateError {
     NoLockPath,
-    /// A previous owner left nodes behind, or those nodes changed after they were listed.
+    /// A previous owner of the claim left nodes behind that must be deleted first. Also returned if
+    /// those nodes changed after they were listed.
     StaleOwner,
     Failed(zk_client::Error),
 }

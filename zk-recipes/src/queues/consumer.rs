@@ -28,9 +28,10 @@ use crate::kit::children::child_path;
 use crate::kit::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::persistent_watch::{ManagedWatch, WatchScope};
 
-/// How often to check whether other consumers' claims are gone, after a release or a crash.
+/// How often to check for claims that other consumers have released or have lost in a crash.
 ///
-/// Polling is used because a watch would send every consumer an event for every claim in the queue.
+/// Claims are polled rather than watched, because a watch would notify every consumer of every
+/// claim in the queue.
 const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A stream that yields a queue's items as they become available.
@@ -56,7 +57,7 @@ const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// # Ok(()) }
 /// ```
 ///
-/// The stream yields these errors for individual items and then continues:
+/// The following errors affect only a single item, and the stream continues after yielding them:
 ///
 /// * [`InvalidItem`](crate::ErrorKind::InvalidItem) if an item cannot be decoded.
 /// * [`TakeOutcomeUnknown`](crate::ErrorKind::TakeOutcomeUnknown) if an item may or may not have
@@ -79,11 +80,13 @@ const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Cancellation
 ///
-/// Dropping the consumer releases the items that it has not delivered, and does not affect existing
-/// deliveries. An at-most-once consumer has to requeue its undelivered items in the background,
-/// which fails if the client is closed first. Shut such a consumer down with [`close`](Self::close)
-/// instead of dropping it. Errors that were never returned are reported as [background
-/// errors](zk_client::Client::background_errors).
+/// Dropping the consumer releases any items that it has not yet delivered. Items that were already
+/// delivered are not affected. Any errors that the stream has not yielded are reported as
+/// [background errors](zk_client::Client::background_errors).
+///
+/// When an at-most-once consumer is dropped, it requeues its undelivered items in the background.
+/// This fails if the client is closed first, so call [`close`](Self::close) instead of dropping an
+/// at-most-once consumer.
 #[derive(Debug)]
 #[must_use = "the consumer stops when it is dropped"]
 #[doc(alias = "BlockingQueueConsumer")]
@@ -130,9 +133,9 @@ impl QueueConsumer {
     /// # Cancellation
     ///
     /// Cancel safe. An at-most-once consumer deletes an item from the queue only while a call to
-    /// this method is waiting, so polling the future once and dropping it never deletes an item. If
-    /// the call is canceled while the delete is in flight, the item is returned by the next call or
-    /// by [`close`](Self::close).
+    /// this method is pending. Polling the future once and then dropping it never deletes an item.
+    /// If the call is canceled while a delete is in flight, the item is returned by the next call
+    /// or by [`close`](Self::close).
     pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
         let _waiter = self.at_most_once.then(|| WaiterGuard(&self.buffer));
         std::future::poll_fn(|cx| self.poll(cx)).await
@@ -140,16 +143,17 @@ impl QueueConsumer {
 
     /// Stops the consumer and returns the items and errors that would otherwise be lost.
     ///
-    /// The result contains errors that [`next`](Self::next) has not returned, and items that an
-    /// at-most-once consumer has removed from the queue but not delivered. Process those items or
-    /// [requeue](Delivery::requeue) them. Claims on prefetched items are released in the
-    /// background. After this call, `next` returns `None`.
+    /// The result contains any errors that [`next`](Self::next) has not yet returned. For an
+    /// at-most-once consumer, it also contains items that were removed from the queue but not yet
+    /// delivered. The caller should process or [requeue](Delivery::requeue) these items. Claims on
+    /// prefetched items are released in the background. After this call, `next` returns `None`.
     ///
-    /// If a delete or a claim is in flight, this waits for its result, which requires a connection.
+    /// If a request to delete or claim an item is in flight, this method waits for the result. If
+    /// the client is disconnected, this includes waiting for it to reconnect.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. Call it again to get the items.
+    /// Cancel safe. If the future is dropped, call this method again to get the items.
     #[must_use = "these items are no longer in the queue"]
     pub async fn close(&mut self) -> Vec<Result<Delivery, Error>> {
         self.buffer.close();
@@ -197,8 +201,10 @@ struct ConsumerTask {
 }
 
 impl ConsumerTask {
-    /// Runs the consumer, then releases its remaining claims. `exit_guard` wakes a pending `next`
-    /// call even if this task is aborted.
+    /// Runs the consumer's event loop, and then releases any remaining claims.
+    ///
+    /// Dropping `exit_guard` wakes any pending `next` call, so the caller is notified even if this
+    /// task is aborted.
     async fn run(mut self, exit_guard: TaskExitGuard) {
         if let Err(error) = self.run_loop().await
             && !(matches!(error, AttemptError::Closed) && self.buffer.state().is_closed)
@@ -237,8 +243,8 @@ impl ConsumerTask {
         for delivery in buffer.drain() {
             delivery.release_undelivered().await;
         }
-        // Drop our sender. Each delivery holds another, so the task exits after the last delivery
-        // is dropped.
+        // Drop this task's sender. Each delivery holds a clone of the sender, so the loop below
+        // ends once the last delivery is dropped.
         claimer.release_tx = mpsc::unbounded_channel().0;
         while let Some(release) = release_rx.recv().await {
             claimer.release(&release).await;
@@ -282,8 +288,9 @@ impl ConsumerTask {
             let should_poll_claims = has_demand && self.backlog.has_foreign_claims();
             let next_claims_poll = should_poll_claims
                 .then(|| CLAIMS_POLL_INTERVAL.saturating_sub(self.last_claims_poll.elapsed()));
-            // Use the time at which `fill_buffer` ran out of items. With the current time, no timer
-            // would be set for an item that became due in between.
+            // Compute the delay from the time at which `fill_buffer` ran out of items, not from the
+            // current time. Otherwise, no timer would be set for an item that has become due since
+            // then.
             let next_available = exhausted_at.and_then(|now| self.backlog.next_available_in(now));
             wait = [next_idle_check, next_claims_poll, next_available]
                 .into_iter()
@@ -321,8 +328,9 @@ impl ConsumerTask {
         }
     }
 
-    /// Releases `first` and all other claims that are waiting to be released. The requests are
-    /// pipelined, so they take one round trip.
+    /// Releases the claim `first`, along with any other claims that are queued for release.
+    ///
+    /// The requests are pipelined, so they complete in a single round trip.
     async fn release_claims(&mut self, first: ClaimRelease) {
         let mut in_flight = JoinSet::new();
         let mut next = Some(first);
@@ -366,9 +374,10 @@ impl ConsumerTask {
         Ok(())
     }
 
-    /// Claims items until the prefetch buffer has as many as it needs.
+    /// Claims items until the prefetch buffer has enough of them.
     ///
-    /// If the backlog runs out of available items first, returns the time of that check.
+    /// Returns `None` if the buffer was filled. If no more items are available, returns the time at
+    /// which the backlog was last checked.
     async fn fill_buffer(&mut self) -> Result<Option<Now>, AttemptError> {
         loop {
             let now = self.buffer.now();
@@ -460,8 +469,8 @@ impl ConsumerTask {
     }
 }
 
-/// Releases prefetched items that have been idle too long, and returns the time until the next
-/// check.
+/// Releases prefetched items that the application has not requested in time. Returns how long to
+/// wait before checking again.
 fn release_idle(buffer: &PrefetchBuffer, at_most_once: bool) -> Option<Duration> {
     // An at-most-once consumer keeps its buffered items. They have already been deleted from the
     // queue, so putting them back would lose their position.
@@ -480,7 +489,7 @@ async fn sleep(duration: Option<Duration>) {
     }
 }
 
-/// Lists the children of `path`, treating a missing node as having none.
+/// Lists the children of `path`. Returns an empty list if the node does not exist.
 async fn list_children(
     buffer: &PrefetchBuffer,
     store: &ItemStore,

@@ -1,4 +1,4 @@
-//! An item received from a queue, [`Delivery`].
+//! The [`Delivery`] type, which represents an item received from a queue.
 
 use std::fmt;
 use std::sync::Arc;
@@ -42,10 +42,11 @@ const MOVE_FAILED_MESSAGE: &str =
 /// # Ok(()) }
 /// ```
 ///
-/// No other consumer receives the item while this value exists and the session is alive. Dropping
-/// the delivery without calling [`ack`](Self::ack) releases the item, which keeps its position in
-/// the queue and is redelivered. The same happens if the process dies, once its session expires.
-/// Items can therefore be delivered more than once, so processing must be idempotent.
+/// No other consumer receives the item while this value exists and the session is alive. If the
+/// delivery is dropped without calling [`ack`](Self::ack), the item is released. It keeps its
+/// position in the queue and is redelivered. If the process dies, the item is released when the
+/// session expires. Items can therefore be delivered more than once, so processing must be
+/// idempotent.
 ///
 /// An item from [`consume_at_most_once`](super::DistributedQueue::consume_at_most_once) has already
 /// been removed from the queue, and is lost if it is dropped.
@@ -58,10 +59,11 @@ const MOVE_FAILED_MESSAGE: &str =
 /// Curator has no such protection: a Curator consumer that has lost its claim can still delete the
 /// item and the new claim.
 ///
-/// Deleting a queue's path while consumers are running is a special case. If the lock path remains,
-/// old claims still exist while new items reuse the names of old items. An ack reads the item first
-/// to detect this, but Curator's layout does not allow an atomic check. If a new item replaces the
-/// old one between the read and the delete, the ack deletes the new item.
+/// Take care when deleting a queue's path while consumers are running. If the lock path is not
+/// deleted too, the old claims remain, and new items can reuse the names of the claimed items. To
+/// detect this, `ack` reads the item before deleting it. However, Curator's node layout does not
+/// allow this check to be atomic. If a new item replaces the old one between the read and the
+/// delete, `ack` deletes the new item.
 #[must_use = "a dropped item is redelivered, or lost if it came from an at-most-once consumer"]
 pub struct Delivery {
     pub(super) claim: Arc<Claim>,
@@ -70,8 +72,8 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// Returns the key that determines delivery order: the node's position in the queue, then the
-    /// item's index in the node.
+    /// Returns the key used to sort deliveries. They are sorted first by the node's position in the
+    /// queue, and then by the item's index within the node.
     pub(super) fn sort_key(&self) -> (ItemKey, usize) {
         (self.claim.key.clone(), self.index)
     }
@@ -91,7 +93,7 @@ impl Delivery {
     }
 
     /// Releases an item that was never delivered. If the item was already deleted from the queue,
-    /// puts it back at the end.
+    /// it is added back at the end of the queue.
     pub(super) async fn release_undelivered(self) {
         let client = self.claim.claimer.store.client.clone();
         if self.is_removed()
@@ -130,7 +132,10 @@ impl Delivery {
         self.claim.key.due(self.claim.claimer.store.kind)
     }
 
-    /// Runs `work`, canceling it before another consumer can claim the item.
+    /// Runs `work` while the claim on this item is held.
+    ///
+    /// If the claim may have been lost, `work` is canceled before another consumer can claim the
+    /// item.
     ///
     /// This is the queue equivalent of [`Guard::run`](crate::Guard::run).
     ///
@@ -151,15 +156,17 @@ impl Delivery {
         }
     }
 
-    /// Returns a watcher for the claim, for use by other tasks or by blocking code.
+    /// Returns a watcher that other tasks or blocking code can use to monitor the claim on this
+    /// item.
     ///
     /// Returns `None` for an [at-most-once](super::DistributedQueue::consume_at_most_once)
     /// consumer. The watcher does not notice if an operator deletes the claim; the loss is detected
     /// only by [`ack`](Self::ack).
     ///
-    /// The watcher's [`fenced_multi`](GuardWatcher::fenced_multi) starts with two check operations
-    /// and commits only while this exact claim exists. Otherwise it fails with `NoNode`,
-    /// `BadVersion` or `SessionExpired`.
+    /// A transaction created with the watcher's [`fenced_multi`](GuardWatcher::fenced_multi) method
+    /// commits only if this claim is still held. Otherwise, it fails with `NoNode`, `BadVersion` or
+    /// `SessionExpired`. The first two operations in the transaction are the checks that enforce
+    /// this.
     pub fn watcher(&self) -> Option<GuardWatcher> {
         self.claim.is_at_least_once().then(|| self.claim.watcher())
     }
@@ -217,9 +224,10 @@ impl Delivery {
     ///
     /// # Cancellation
     ///
-    /// If the future is dropped, the item either keeps its position or is moved to the end. An item
-    /// from an at-most-once consumer is always moved once the future has been polled, and a failure
-    /// is then reported as a [background error](zk_client::Client::background_errors).
+    /// If the future is dropped, the item either keeps its position or is moved to the end. For an
+    /// at-most-once consumer, the move continues in the background, provided that the future was
+    /// polled at least once. If the move then fails, the failure is reported as a [background
+    /// error](zk_client::Client::background_errors).
     #[doc(alias("nack", "REQUEUE"))]
     pub async fn requeue(self) -> Result<(), Error> {
         let path = self.claim.claimer.store.path.clone();

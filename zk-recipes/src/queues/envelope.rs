@@ -10,7 +10,7 @@ const VERSION: u32 = 0x0001_0001;
 const ITEM_OPCODE: u8 = 1;
 const EOF_OPCODE: u8 = 2;
 
-/// Returns the number of framing bytes in a node with this many items.
+/// Returns the encoding overhead, in bytes, for a node that contains `items` items.
 pub(super) fn overhead(items: usize) -> usize {
     5 + items * 5
 }
@@ -23,7 +23,7 @@ pub(super) fn encode<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Bytes {
         bytes.put_u32(
             item.len()
                 .try_into()
-                .expect("an item is limited to the size of a node"),
+                .expect("an item is never larger than the maximum node size"),
         );
         bytes.put_slice(item);
     }
@@ -59,7 +59,7 @@ mod tests {
 
     use super::*;
 
-    /// The expected bytes were written by Curator 5.4.
+    /// Compares the encoded bytes with the output of Curator 5.4.
     #[test]
     fn encoding_matches_curator() {
         let one = b"\0\x01\0\x01\x01\0\0\0\x03one\x02";

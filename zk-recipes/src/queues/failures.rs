@@ -1,8 +1,8 @@
 //! Error reporting for background puts and acks.
 //!
-//! As with `fsync` errors on Linux, a failure is reported once by every queue handle that existed
-//! when it occurred. A handle that is created later reports the failure only if no other handle has
-//! reported it yet.
+//! Failures are reported in the same way as `fsync` errors on Linux. Every queue handle that
+//! existed when a failure occurred reports that failure once. A handle that is created later
+//! reports the failure only if no other handle has reported it yet.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard};
@@ -18,7 +18,8 @@ pub(super) struct Failures(Arc<Mutex<State>>);
 struct State {
     count: u64,
     latest: Option<Error>,
-    /// The value of `count` when any handle last reported. New handles start from this value.
+    /// The number of failures that have already been reported by at least one handle. New handles
+    /// do not report these failures again.
     reported: u64,
 }
 
@@ -56,11 +57,11 @@ impl Clone for FailureCursor {
 }
 
 impl FailureCursor {
-    /// Waits for `flushed`, then returns the latest failure unless this handle has already reported
-    /// it.
+    /// Waits for `flushed` to complete, and then returns the latest background failure as an error.
     ///
-    /// Only reports made before the wait began count, so concurrent calls all return the failure. A
-    /// canceled call does not mark the failure as reported.
+    /// Returns `Ok` if there is no failure, or if this handle had already reported it before the
+    /// call started. Concurrent calls therefore all return the same failure. If the call is
+    /// canceled, the failure is not marked as reported.
     pub(super) async fn report_after(
         &self,
         flushed: impl Future<Output = Result<(), Error>>,

@@ -1,5 +1,6 @@
-//! The FIFO, priority, delay and id queues, which differ only in the metadata attached to each
-//! item.
+//! The FIFO, priority, delay and id queues.
+//!
+//! These queue types differ only in the metadata that they attach to each item.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -69,8 +70,8 @@ macro_rules! queue {
             /// processing fails or the process dies. Curator behaves this way when no `lockPath` is
             /// set. All consumers of a queue must use the same delivery mode.
             ///
-            /// Stop the consumer with [`close`](QueueConsumer::close), which returns any items that
-            /// were removed from the queue but not yet delivered.
+            /// Stop the consumer with [`close`](QueueConsumer::close). That method gives the caller
+            /// any items that were removed from the queue but not yet delivered.
             ///
             /// # Panics
             ///
@@ -147,20 +148,21 @@ macro_rules! queue {
             ///
             /// # Errors
             ///
-            /// Returns the latest failure that this handle has not reported yet. If a put fails,
+            /// Returns the most recent error that this handle has not returned yet. If a put fails,
             /// its items are lost. If an ack fails, the item is redelivered. Every failure is also
             /// reported as a [background error](Client::background_errors).
             ///
-            /// A failure is reported once by every clone, regardless of which clone caused it.
-            /// Concurrent calls on the same handle all report the failure. A new clone reports an
-            /// earlier failure only if no other handle has reported it yet.
+            /// Each clone of the queue returns a given error once, even if a different clone
+            /// started the failed operation. Concurrent calls on the same handle all return the
+            /// error. A clone that is created after the failure returns the error only if no other
+            /// handle has returned it yet.
             ///
-            /// Give each task a separate clone, and use that clone for both the task's puts and its
-            /// flushes.
+            /// To avoid missing errors, give each task its own clone, and have the task call both
+            /// `put` and `flush` on that clone.
             ///
             /// # Cancellation
             ///
-            /// Cancel safe. If the future is dropped, the next call reports the failure.
+            /// Cancel safe. If the future is dropped, the next call returns any pending error.
             #[doc(alias = "flushPuts")]
             pub async fn flush(&self) -> Result<(), Error> {
                 self.failures.report_after(self.shared.flush()).await
@@ -272,7 +274,7 @@ impl DistributedPriorityQueue {
     }
 }
 
-/// A distributed work queue that does not deliver an item until the item's due time.
+/// A distributed work queue that delays the delivery of each item until a specified time.
 ///
 /// The node layout is compatible with Curator's `DistributedDelayQueue`.
 ///

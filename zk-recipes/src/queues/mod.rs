@@ -1,7 +1,7 @@
-//! Distributed work queues that share their node layout with Curator.
+//! Distributed work queues with a Curator-compatible node layout.
 //!
 //! Each item is a persistent sequential node under the queue's path. These queues are unrelated to
-//! the queues of waiting clients that the lock recipes use.
+//! the wait queues used by the lock recipes.
 //!
 //! | Module | Responsibility | I/O |
 //! |---|---|---|
@@ -25,7 +25,8 @@
 //!
 //! Invariants:
 //!
-//! * An item is delivered only if it was read after its claim was created, on the same connection.
+//! * An item is delivered only if the consumer read it after creating the claim, and both requests
+//!   used the same connection.
 //! * Every request that modifies an item is sent in the session that owns the claim.
 //! * Every multi that acknowledges, moves or releases an item is [fenced](claim_nodes): it fails if
 //!   this consumer's claim has been replaced by another consumer's.
@@ -36,7 +37,8 @@
 //!
 //! An item's name cannot include a producer id, because Curator's consumers would not accept such a
 //! name. Each put therefore writes a [commit marker](crate::kit::commit_marker) in the same
-//! transaction, which lets the producer find out whether the put committed if no reply arrives.
+//! transaction. If the reply is lost, the producer checks the marker to find out whether the put
+//! committed.
 
 mod acks;
 mod backlog;

@@ -1,4 +1,7 @@
-//! Curator-compatible item names, which encode order, priority, id and due time.
+//! Curator-compatible node names for queue items.
+//!
+//! A name encodes the item's sequence number and, depending on the queue type, its priority, id or
+//! due time.
 //!
 //! Each name is a prefix followed by the ten-digit sequence number that the server appends. The
 //! prefix depends on the queue type:
@@ -38,12 +41,12 @@ impl Kind {
         }
     }
 
-    /// Returns `true` if node data is wrapped in Curator's `ItemSerializer` format.
+    /// Returns `true` if this queue type stores items in Curator's `ItemSerializer` format.
     pub(super) fn has_envelope(self) -> bool {
         self != Self::Simple
     }
 
-    /// Parses a child's name into its sort key, or returns `None` if the child is not an item.
+    /// Parses a child node's name into a sort key. Returns `None` if the node is not a queue item.
     pub(super) fn parse_key(self, name: &str) -> Option<ItemKey> {
         let rest = name.strip_prefix(self.item_prefix())?;
         let sequence_number =
@@ -93,17 +96,18 @@ fn between_pipes(rest: &str) -> Option<&str> {
 /// An item's sort key. Smaller keys are delivered first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ItemKey {
-    /// The item's priority in a priority queue, or its due time in milliseconds in a delay queue.
-    /// Zero in other queue types.
+    /// The primary sort field. This is the priority in a priority queue, the due time in
+    /// milliseconds in a delay queue, and zero in all other queue types.
     pub(super) rank: i64,
     sequence_number: i64,
     pub(super) name: Box<str>,
 }
 
 impl ItemKey {
-    /// Returns the name without its sequence number.
+    /// Returns the node name without its sequence number.
     ///
-    /// A new node with this prefix sorts after all existing items of the same rank.
+    /// A new node created with this prefix sorts after all existing items that have the same
+    /// priority or due time.
     pub(super) fn name_prefix(&self) -> &str {
         split_sequence(&self.name).map_or(&self.name, |(prefix, _)| prefix)
     }
@@ -132,7 +136,7 @@ pub(super) fn priority_prefix(priority: i32) -> String {
     format!("queue-{sign}{:08X}", priority.cast_unsigned())
 }
 
-/// Returns the name prefix for an item that becomes available at `due`.
+/// Returns the node name prefix for a delayed item that becomes available at the time `due`.
 pub(super) fn delay_prefix(due: SystemTime) -> String {
     let since_epoch = due.duration_since(SystemTime::UNIX_EPOCH);
     format!("queue-|{:08X}|", to_millis(since_epoch.unwrap_or_default()))

@@ -1,17 +1,18 @@
-//! Adaptive control of how many items a consumer prefetches.
+//! Adaptive prefetching for queue consumers.
 //!
-//! When items are processed quickly, prefetching hides the round trip to the server. When
-//! processing is slow, nothing is prefetched, so that a busy consumer does not withhold items from
-//! idle ones.
+//! If the application processes items quickly, the consumer prefetches items to hide network
+//! latency. If processing is slow, the consumer prefetches nothing, which leaves the items
+//! available to idle consumers.
 
 use std::time::Duration;
 
-/// The target amount of prefetched work. A consumer prefetches about as many items as it can
-/// process in this time.
+/// How far ahead a consumer prefetches. The consumer prefetches roughly the number of items that it
+/// can process in this amount of time.
 const PREFETCH_WINDOW: Duration = Duration::from_millis(20);
 const MAX_PREFETCH_ITEMS: usize = 64;
 
-/// An estimator that derives the prefetch size from the application's processing time per item.
+/// Estimates how many items to prefetch, based on how long the application takes to process each
+/// item.
 #[derive(Debug, Default)]
 pub(super) struct PrefetchEstimator {
     /// When the last item was delivered. Cleared when the next item is requested.
@@ -22,15 +23,16 @@ pub(super) struct PrefetchEstimator {
 }
 
 impl PrefetchEstimator {
-    /// Records that the application requested the next item, and so has finished processing the
-    /// previous item.
+    /// Records that the application requested the next item. This marks the end of the previous
+    /// item's processing time.
     pub(super) fn on_requested(&mut self, now: Duration) {
         let Some(delivered_at) = self.delivered_at.take() else {
             return;
         };
         let elapsed = now.saturating_sub(delivered_at);
-        // A sample that is slower than the average replaces the average outright, so that a slow
-        // consumer quickly stops prefetching items that other consumers could process.
+        // If this item took longer than the average, reset the average to this item's time. A
+        // consumer that slows down then quickly stops prefetching items that other consumers could
+        // process.
         self.mean_processing_time = Some(match self.mean_processing_time {
             Some(mean) if elapsed < mean => (mean * 3 + elapsed) / 4,
             _ => elapsed,
@@ -41,7 +43,7 @@ impl PrefetchEstimator {
         self.delivered_at = Some(now);
     }
 
-    /// Returns the number of items to keep prefetched.
+    /// Returns the target number of prefetched items.
     pub(super) fn target(&self) -> usize {
         let Some(mean) = self.mean_processing_time else {
             return 0;

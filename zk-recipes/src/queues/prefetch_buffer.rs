@@ -24,10 +24,10 @@ pub(super) struct PrefetchBuffer {
     started: Instant,
     state: Mutex<State>,
     pub(super) wake_task: Notify,
-    /// Notified when the consumer is closed, to interrupt any wait in the background task that has
-    /// no timeout.
+    /// Notified when the consumer is closed. This interrupts operations in the background task that
+    /// could otherwise wait forever.
     closed: Notify,
-    /// Notified when a caller starts to wait, and when the consumer is closed.
+    /// Notified when a caller starts waiting for an item or the consumer is closed.
     polled: Notify,
 }
 
@@ -42,11 +42,11 @@ pub(super) struct State {
     last_poll: Duration,
     /// When items were last added to the buffer.
     last_push: Duration,
-    /// Whether the task must stop claiming items.
+    /// Whether the consumer has been closed. If so, the background task must stop claiming items.
     pub(super) is_closed: bool,
     /// Whether the `QueueConsumer` has been dropped.
     pub(super) is_dropped: bool,
-    /// Whether the background task has stopped claiming items, in which case no more will arrive.
+    /// Whether the background task has stopped. If so, no more items will be added to the buffer.
     has_task_exited: bool,
 }
 
@@ -61,7 +61,7 @@ impl PrefetchBuffer {
         }
     }
 
-    /// Stops the task from taking more items.
+    /// Tells the background task to stop claiming items.
     pub(super) fn close(&self) {
         self.state().is_closed = true;
         self.wake_task.notify_one();
@@ -69,8 +69,10 @@ impl PrefetchBuffer {
         self.polled.notify_waiters();
     }
 
-    /// Waits for the background task to stop, then returns any pending errors and any buffered
-    /// items that were already deleted from the queue.
+    /// Polls for the background task to stop.
+    ///
+    /// Once the task has stopped, this returns the pending errors and the buffered items whose
+    /// nodes have already been deleted.
     pub(super) fn poll_leftovers(&self, cx: &Context<'_>) -> Poll<Vec<Result<Delivery, Error>>> {
         let mut state = self.state();
         if !state.has_task_exited {
@@ -79,15 +81,15 @@ impl PrefetchBuffer {
         }
         let errors = std::mem::take(&mut state.errors).into_iter().map(Err);
         drop(state);
-        // Items that are still in the queue are dropped here, which releases their claims.
+        // Drop the items whose nodes still exist, so that other consumers can claim them.
         let removed = self.drain().into_iter().filter(Delivery::is_removed);
         Poll::Ready(errors.chain(removed.map(Ok)).collect())
     }
 
     /// Returns `true` if a caller is still waiting for an item.
     ///
-    /// This wakes the caller and checks whether it polls again, because a stream has no other way
-    /// to detect that a call was canceled.
+    /// A stream is not notified when a call is canceled. To detect cancellation, this method wakes
+    /// the caller and checks whether the caller polls again.
     pub(super) async fn has_waiting_caller(&self) -> bool {
         let polled = self.polled.notified();
         self.state().wake();
@@ -174,7 +176,7 @@ impl PrefetchBuffer {
             .collect()
     }
 
-    /// Takes the errors that no caller has received.
+    /// Removes and returns all errors that have not been delivered to a caller yet.
     pub(super) fn take_errors(&self) -> VecDeque<Error> {
         std::mem::take(&mut self.state().errors)
     }
@@ -194,8 +196,8 @@ impl PrefetchBuffer {
         if state.ready.is_empty() {
             return None;
         }
-        // A push also resets the idle time. Otherwise a new item could be released before a caller
-        // that has been waiting for a long time can receive it.
+        // Adding items to the buffer also resets the idle timer. Otherwise, if a caller has been
+        // waiting for a long time, a new item could be released before the caller receives it.
         let idle = now.saturating_sub(state.last_poll.max(state.last_push));
         drop(state);
         let remaining = IDLE_TIMEOUT.saturating_sub(idle);
@@ -221,13 +223,13 @@ impl State {
         }
     }
 
-    /// Returns `true` if the consumer was polled within [`IDLE_TIMEOUT`], and so is likely to be
-    /// polled again.
+    /// Returns `true` if the consumer was polled within the last [`IDLE_TIMEOUT`]. Such a consumer
+    /// is likely to be polled again.
     fn is_recently_polled(&self, now: Duration) -> bool {
         now.saturating_sub(self.last_poll) < IDLE_TIMEOUT
     }
 
-    /// Returns the number of items to claim now.
+    /// Returns how many more items the background task should claim.
     pub(super) fn demand(&self, now: Duration) -> usize {
         if self.is_closed {
             return 0;
@@ -244,8 +246,9 @@ impl State {
     }
 }
 
-/// A guard that marks the background task as exited when dropped, even if the task is canceled by a
-/// runtime shutdown.
+/// A drop guard that records that the background task has exited.
+///
+/// Using a guard ensures that the exit is recorded even if a runtime shutdown cancels the task.
 pub(super) struct TaskExitGuard(pub(super) Arc<PrefetchBuffer>);
 
 impl Drop for TaskExitGuard {

@@ -1,7 +1,7 @@
-//! Foreground and background puts.
+//! Operations that add items to a queue, either directly or in the background.
 //!
-//! Background puts are handed to a task that batches them into transactions, preserving their
-//! order.
+//! A background put is sent to a task that batches multiple puts into one transaction. The task
+//! preserves the order of the puts.
 
 use std::fmt;
 use std::pin::Pin;
@@ -16,7 +16,7 @@ use crate::kit::node::MAX_DATA_BYTES;
 
 /// The capacity of the buffer for background puts.
 const MAX_BUFFERED_BYTES: u32 = 8 << 20;
-/// The maximum number of items when background puts are batched into one transaction.
+/// The maximum number of items in one batch of background puts.
 const MAX_BATCH_ITEMS: usize = 256;
 
 /// A request to add items to a queue, returned by the `put` methods.
@@ -65,7 +65,8 @@ impl<'q> Put<'q> {
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if the server rejects the items, or if the session ended
     ///   while the request was in flight. If the session ended, the items may or may not have been
-    ///   added. No other error leaves this unknown; see [`outcome`](zk_client::Error::outcome).
+    ///   added. This is the only case in which the [`outcome`](zk_client::Error::outcome) is
+    ///   unknown.
     ///
     /// # Cancellation
     ///
@@ -74,11 +75,12 @@ impl<'q> Put<'q> {
         self.queue.store.put(&self.items).await
     }
 
-    /// Buffers the items to be added in the background.
+    /// Buffers the items and adds them to the queue in the background.
     ///
-    /// This returns as soon as the items fit into an 8 MiB buffer. A background task sends them in
-    /// order, batching many items into each transaction. The queue's `flush` method waits until
-    /// they are committed and reports failures. Buffered items are lost if the process exits.
+    /// This method returns as soon as there is room for the items in the 8 MiB buffer. A background
+    /// task sends buffered items in order, batching many items into each transaction. Call the
+    /// queue's `flush` method to wait for the items to be committed and to check for errors.
+    /// Buffered items are lost if the process exits.
     ///
     /// # Errors
     ///
@@ -123,13 +125,14 @@ pub(super) struct Shared {
 #[derive(Debug)]
 struct BackgroundPuts {
     commands: mpsc::UnboundedSender<Command>,
-    /// One permit per byte of buffer space, to apply backpressure.
+    /// A semaphore that applies backpressure when the buffer is full. Each permit represents one
+    /// byte of buffer space.
     buffer_permits: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
 enum Command {
-    /// The items to add, and the permit for the buffer space that they occupy.
+    /// Adds items to the queue. The permit reserves buffer space for the items.
     Put(Vec<NewItem>, OwnedSemaphorePermit),
     Flush(oneshot::Sender<()>),
 }
@@ -173,8 +176,10 @@ impl Shared {
             .map_err(|_| self.closed_error())
     }
 
-    /// Waits for all background puts and acks to complete. Their errors are recorded in
-    /// `ItemStore::failures`, not returned.
+    /// Waits for all background puts and acks to complete.
+    ///
+    /// Errors from those operations are recorded in `ItemStore::failures` instead of being
+    /// returned.
     pub(super) async fn flush(&self) -> Result<(), Error> {
         if let Some(background) = self.background.get() {
             let (reply, done) = oneshot::channel();
@@ -231,7 +236,7 @@ async fn run_background_puts(
             Err(error) => Err(error),
         };
         if let Err(error) = put {
-            let context = "background put failed; its queue items are lost";
+            let context = "failed to add queue items in the background; the items are lost";
             store.client.report_background_error(context, error.clone());
             store.failures.record(error);
         }

@@ -16,29 +16,38 @@ use super::store::{ItemStore, NewItem};
 use crate::error::{Error, ErrorKind};
 use crate::sync::Mutex;
 
-/// The removed item, or `None` if another client removed it first.
+/// The result of a removal. Contains the item's data, or `None` if another client removed the item
+/// first.
 type RemovalResult = Result<Option<Bytes>, Error>;
 
-/// The receiver for a removal's result. Either a caller or the removal task takes the result out of
-/// the mutex, and is then responsible for the item.
+/// The receiving half of the channel that carries the result of a removal.
+///
+/// Either a caller or the removal task can take the result out of the mutex. Whichever one takes it
+/// is responsible for the removed item.
 type Receiver = watch::Receiver<Mutex<Option<RemovalResult>>>;
 
-/// The removals abandoned by canceled calls, oldest first.
+/// A list of removals whose callers were canceled before receiving the result, ordered from oldest
+/// to newest.
 #[derive(Debug, Default)]
 pub(super) struct Removals {
     abandoned: Mutex<VecDeque<Receiver>>,
-    /// Notifies waiting calls when a removal is abandoned.
+    /// Notifies waiting callers when a removal is added to `abandoned`.
     pub(super) added: Notify,
 }
 
-/// A removal that a caller is waiting for. Dropping it abandons the removal.
+/// A handle for waiting on the removal of a queue item.
+///
+/// If the handle is dropped before the result is received, the removal is saved so that a later
+/// call can resume it.
 pub(super) struct Removal<'q> {
     removals: &'q Removals,
     receiver: Option<Receiver>,
 }
 
 impl Removals {
-    /// Spawns a task that deletes `item_path` at `version`. `data` is the node's payload.
+    /// Spawns a task that deletes the node at `item_path` if its version matches `version`.
+    ///
+    /// `data` is the node's payload.
     pub(super) fn start(
         &self,
         store: &Arc<ItemStore>,
@@ -72,7 +81,8 @@ impl Removals {
         }
     }
 
-    /// Takes over the oldest abandoned removal.
+    /// Resumes the oldest removal whose caller was canceled. Returns `None` if there is no such
+    /// removal.
     pub(super) fn resume(&self) -> Option<Removal<'_>> {
         let receiver = self.abandoned.lock().pop_front()?;
         Some(Removal {

@@ -1,4 +1,4 @@
-//! Reordering of concurrently claimed items into queue order.
+//! Restores queue order for items that are claimed concurrently.
 //!
 //! Replies on a connection arrive in request order, but the tasks that await them run on different
 //! threads and can finish in any order.
@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 
 use super::names::ItemKey;
 
-/// A buffer that holds the results of concurrent claim attempts until all earlier attempts
-/// complete.
+/// A buffer that returns concurrently claimed items in queue order.
+///
+/// The result of each claim attempt is held back until all earlier attempts have completed.
 #[derive(Debug)]
 pub(super) struct ReorderBuffer<T> {
-    /// The items from each attempt, or `None` while it is in flight.
+    /// The items claimed by each attempt. An entry is `None` while its attempt is in flight.
     attempts: BTreeMap<ItemKey, Option<Vec<T>>>,
 }
 

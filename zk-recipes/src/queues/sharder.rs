@@ -1,5 +1,6 @@
-//! `QueueSharder`: a queue split into shards, so that it can hold more items than fit under a
-//! single node.
+//! `QueueSharder`: a queue that is split into shards.
+//!
+//! Sharding lets a queue hold more items than a single parent node can.
 //!
 //! Each child of the path is a separate queue, called a *shard*. A background task tracks the
 //! shards and periodically counts their items. All sharders that use the same path elect a leader,
@@ -25,7 +26,7 @@ use crate::kit::children::child_path;
 use crate::kit::client_views::with_unlimited_retry;
 use crate::leader::LeaderLatch;
 
-/// A set of queues of the same type that are used as a single queue.
+/// A queue that spreads its items across several underlying queues (shards) of the same type.
 ///
 /// Uses the same node layout as Curator's `QueueSharder`.
 ///
@@ -50,12 +51,12 @@ use crate::leader::LeaderLatch;
 /// # Ok(()) }
 /// ```
 ///
-/// Every child of the path is a shard, except for a child that is or contains the leader, lock or
-/// dead-letter path. Items are not ordered across shards.
+/// Every child of the sharder's path is treated as a shard. The exceptions are the leader, lock and
+/// dead-letter paths and their ancestors. Items are not ordered across shards.
 ///
-/// Java programs that share the queue must use the same lock and leader paths. Unless changed on
-/// the [builder](Self::builder), each shard's `lockPath` is `<path>-locks/<shard>`, and the leader
-/// path is `<path>-leader`.
+/// Java programs that share the queue must use the same lock and leader paths. By default, each
+/// shard's `lockPath` is `<path>-locks/<shard>`, and the leader path is `<path>-leader`. Use the
+/// [builder](Self::builder) to change these paths.
 ///
 /// Clones share one background task, which stops when the last clone is dropped. Consumers and
 /// queues obtained from the sharder keep working after that.
@@ -127,10 +128,11 @@ impl<Q: Queue> QueueSharder<Q> {
         self.shared.path.as_path()
     }
 
-    /// Returns a shard to put items into.
+    /// Selects a shard for adding new items.
     ///
-    /// Picks a random shard that is not full, or any shard if all are full. Call this again
-    /// periodically, because shards fill up.
+    /// This picks a random shard that is not full. If all shards are full, it picks any shard.
+    /// Shards fill up over time, so call this method periodically instead of reusing the same
+    /// shard.
     ///
     /// # Errors
     ///
@@ -218,15 +220,17 @@ pub struct QueueSharderBuilder<Q> {
     reason = "only this crate's queue types can be sharded"
 )]
 impl<Q: Queue> QueueSharderBuilder<Q> {
-    /// Sets the parent path of each shard's [`lock_path`](QueueBuilder::lock_path). Defaults to
-    /// `<path>-locks`.
+    /// Sets the path under which the shards store their locks. Defaults to `<path>-locks`.
+    ///
+    /// Each shard uses a child of this path as its [`lock_path`](QueueBuilder::lock_path).
     pub fn lock_path(mut self, path: impl Into<String>) -> Self {
         self.lock_path = path.into();
         self
     }
 
-    /// Sets the path of the leader election that decides which sharder creates new shards. Defaults
-    /// to `<path>-leader`.
+    /// Sets the path used for leader election. Defaults to `<path>-leader`.
+    ///
+    /// The elected sharder is responsible for adding new shards.
     #[doc(alias = "leaderPath")]
     pub fn leader_path(mut self, path: impl Into<String>) -> Self {
         self.leader_path = path.into();
@@ -389,7 +393,8 @@ impl<Q: Queue> SharderTask<Q> {
                     path = %self.path,
                     shards = shards.len(),
                     threshold = self.options.threshold,
-                    "all queue shards are full, and the max_queues limit prevents adding another"
+                    "all queue shards are full; cannot add a shard because max_queues has been \
+                     reached"
                 );
             }
         }
@@ -440,10 +445,10 @@ fn wait_changed<Q: Queue>(mut shards: watch::Receiver<Shards<Q>>) -> ShardsChang
     })
 }
 
-/// A consumer of the items in all shards, returned by [`QueueSharder::consume`].
+/// A consumer that receives items from all shards, returned by [`QueueSharder::consume`].
 ///
-/// Takes items round-robin from the non-empty shards, and otherwise behaves like a
-/// [`QueueConsumer`].
+/// It takes items from the non-empty shards in round-robin order. In all other respects, it behaves
+/// like a [`QueueConsumer`].
 #[must_use = "dropping a consumer stops it from taking items"]
 pub struct ShardedConsumer<Q> {
     sharder: QueueSharder<Q>,

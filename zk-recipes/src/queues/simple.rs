@@ -1,5 +1,6 @@
-//! `SimpleDistributedQueue`: the classic ZooKeeper queue recipe, which removes an item before it is
-//! processed.
+//! `SimpleDistributedQueue`: the classic ZooKeeper queue recipe.
+//!
+//! Each item is removed from the queue before it is processed.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard};
@@ -48,8 +49,10 @@ use crate::kit::wait_until;
 #[doc(alias = "Queue")]
 pub struct SimpleDistributedQueue {
     shared: Arc<Shared>,
-    /// The keys from the last listing that no take has tried to remove yet. Items added since that
-    /// listing sort after these keys.
+    /// The cached keys of items that this queue has not tried to remove yet.
+    ///
+    /// The keys come from the most recent listing of the queue's children. Items that were added
+    /// later sort after all cached keys.
     cached_keys: Arc<Mutex<BTreeSet<ItemKey>>>,
     removals: Arc<Removals>,
     failures: FailureCursor,
@@ -118,10 +121,10 @@ impl SimpleDistributedQueue {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. A delete that has already started runs to completion. The removed item, or the
-    /// error, is then returned by the next take on this queue or a clone, or by
-    /// [`take_cancelled`](Self::take_cancelled). If all clones are dropped first, a background task
-    /// puts the item back at the end of the queue.
+    /// Cancel safe. If the future is dropped after the delete has started, the delete still runs to
+    /// completion. Its result is returned by the next call to `take` or
+    /// [`take_cancelled`](Self::take_cancelled) on any clone of this queue. If all clones are
+    /// dropped before such a call, a background task puts the item back at the end of the queue.
     pub async fn take(&self) -> Result<Bytes, Error> {
         let taken = self.take_with(&WaitTimeout::default()).await?;
         Ok(taken.expect("a take without a timeout returns an item or an error"))
@@ -157,11 +160,11 @@ impl SimpleDistributedQueue {
         self.take_timeout(Duration::ZERO).await
     }
 
-    /// Returns an item that a canceled [`take`](Self::take) removed from the queue, or `None` if
-    /// there is no such item.
+    /// Recovers an item that was removed from the queue by a canceled call to [`take`](Self::take).
     ///
-    /// Waits for a delete that is in flight, but never starts a new one. Before closing the client,
-    /// call this until it returns `None`.
+    /// Returns `None` if there is no such item. This method waits for an in-flight delete to
+    /// complete, but never starts a new one. To avoid losing items, call it repeatedly until it
+    /// returns `None` before you close the client.
     ///
     /// # Errors
     ///
@@ -207,9 +210,9 @@ impl SimpleDistributedQueue {
         self.shared.store.peek().await
     }
 
-    /// Returns the first `count` items, in order, without removing them.
+    /// Returns up to `count` items from the front of the queue, in order, without removing them.
     ///
-    /// Returns fewer if the queue is shorter. Sends one request per item.
+    /// Sends one request per item.
     ///
     /// # Errors
     ///
@@ -253,19 +256,20 @@ impl SimpleDistributedQueue {
     ///
     /// # Errors
     ///
-    /// Returns the latest failure that this handle has not reported yet. The items of a failed put
-    /// are lost. Every failure is also reported as a [background error](Client::background_errors).
+    /// Returns the most recent error that this handle has not returned yet. If a put fails, its
+    /// items are lost. Every failure is also reported as a [background
+    /// error](Client::background_errors).
     ///
-    /// A failure is reported once by every clone, regardless of which clone caused it. Concurrent
-    /// calls on the same handle all report the failure. A new clone reports an earlier failure only
-    /// if no other handle has reported it yet.
+    /// Each clone of the queue returns a given error once, even if a different clone started the
+    /// failed put. Concurrent calls on the same handle all return the error. A clone that is
+    /// created after the failure returns the error only if no other handle has returned it yet.
     ///
-    /// Give each task a separate clone, and use that clone for both the task's puts and its
-    /// flushes.
+    /// To avoid missing errors, give each task its own clone, and have the task call both `put` and
+    /// `flush` on that clone.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. If the future is dropped, the next call reports the failure.
+    /// Cancel safe. If the future is dropped, the next call returns any pending error.
     pub async fn flush(&self) -> Result<(), Error> {
         self.failures.report_after(self.shared.flush()).await
     }
@@ -277,8 +281,8 @@ impl SimpleDistributedQueue {
     async fn take_with(&self, deadline: &WaitTimeout) -> Result<Option<Bytes>, Error> {
         let store = &self.shared.store;
         loop {
-            // Register for the notification first, so that a take that is canceled after the check
-            // below is not missed.
+            // Register for the notification before checking for canceled calls. Otherwise we could
+            // miss a call that is canceled right after the check.
             let abandoned = self.removals.added.notified();
             let cancelled =
                 deadline.run(ConnectionMonitor::new(&store.client), self.take_cancelled());
@@ -353,8 +357,9 @@ impl SimpleDistributedQueue {
     }
 }
 
-/// A guard that puts a key back in the cache when dropped, unless the guard's key has been set to
-/// `None`.
+/// A guard that puts an item's key back in the cache when dropped.
+///
+/// Set the key to `None` to disarm the guard.
 struct RestoreKeyGuard<'q>(&'q SimpleDistributedQueue, Option<ItemKey>);
 
 impl Drop for RestoreKeyGuard<'_> {

@@ -1,10 +1,10 @@
-//! Storage for queue items: the operations that put, count, peek at and remove them.
+//! The storage layer for queues, which adds, counts, reads and removes items.
 //!
 //! Invariants:
 //!
-//! * A batch of items is put atomically.
-//! * A lost reply never causes items to be put twice.
-//! * A producer never adds to a queue that it has observed to be full.
+//! * A batch of items is added atomically.
+//! * A lost reply never causes an item to be added twice.
+//! * A producer never adds items to a queue that it knows is full.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,10 +24,10 @@ use crate::kit::commit_marker::CommitMarkers;
 use crate::kit::node::MAX_DATA_BYTES;
 use crate::kit::persistent_watch::{ManagedWatch, WatchScope};
 
-/// The per-item overhead in a multi, excluding the item's data and path.
+/// The estimated size that each item adds to a multi request, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;
 
-/// An item that has not been put yet.
+/// An item to be added to a queue.
 #[derive(Clone, Debug)]
 pub(super) struct NewItem {
     /// The node name without its sequence number.
@@ -38,7 +38,8 @@ pub(super) struct NewItem {
 /// The queue state shared by producers and consumers.
 #[derive(Debug)]
 pub(super) struct ItemStore {
-    /// The client for puts and takes. It retries requests indefinitely while disconnected.
+    /// The client used to add and remove items. It retries requests indefinitely while
+    /// disconnected.
     pub(super) client: Client,
     /// The client for read-only queries. It retries requests only for a limited time.
     pub(super) query_client: Client,
@@ -74,7 +75,7 @@ impl ItemStore {
         }
     }
 
-    /// Decodes the items in a node's data, or returns the reason the data is invalid.
+    /// Decodes a node's data into queue items. Returns an error message if the data is invalid.
     pub(super) fn decode(&self, data: Bytes) -> Result<Vec<Bytes>, &'static str> {
         if self.kind.has_envelope() {
             envelope::decode(data)
@@ -83,7 +84,9 @@ impl ItemStore {
         }
     }
 
-    /// Creates the queue and lock paths as persistent nodes with container parents, like Curator.
+    /// Creates the queue path and the lock path as persistent nodes.
+    ///
+    /// As in Curator, missing parents are created as container nodes.
     pub(super) async fn create_paths(&self) -> Result<(), zk_client::Error> {
         for path in [&self.path, &self.lock_path] {
             create_path(&self.client, path).await?;
@@ -91,7 +94,7 @@ impl ItemStore {
         Ok(())
     }
 
-    /// Estimates the size in bytes of the request that puts `items`.
+    /// Estimates the size, in bytes, of a request that adds `items` to the queue.
     pub(super) fn request_size(&self, items: &[NewItem]) -> usize {
         let size = |item: &NewItem| {
             let path = self.path.as_str().len() + item.name.len();
@@ -127,14 +130,14 @@ impl ItemStore {
         Err(Error::new(self.path.as_str(), kind))
     }
 
-    /// Waits until the queue has capacity, then puts all items atomically.
+    /// Waits until the queue has enough room, then adds all items atomically.
     pub(super) async fn put(&self, items: &[NewItem]) -> Result<(), Error> {
         self.check_limits(items)?;
         self.wait_for_capacity(items.len()).await?;
         self.put_ignoring_capacity(items).await
     }
 
-    /// Puts all items atomically, ignoring `max_items`.
+    /// Adds all items to the queue atomically, ignoring the `max_items` limit.
     pub(super) async fn put_ignoring_capacity(&self, items: &[NewItem]) -> Result<(), Error> {
         if items.is_empty() {
             return Ok(());
@@ -161,7 +164,8 @@ impl ItemStore {
         }
     }
 
-    /// Waits until the queue has room for `items` more items, and returns the free capacity.
+    /// Waits until the queue has room for the given number of items, then returns the remaining
+    /// capacity.
     pub(super) async fn wait_for_capacity(&self, items: usize) -> Result<usize, Error> {
         let Some(limit) = self.max_items else {
             return Ok(usize::MAX);
@@ -292,7 +296,8 @@ impl ItemStore {
     }
 }
 
-/// Creates a persistent node with container parents, unless it already exists.
+/// Creates a persistent node if it does not already exist. Missing parents are created as container
+/// nodes.
 pub(super) async fn create_path(client: &Client, path: &ZPathBuf) -> Result<(), zk_client::Error> {
     let create = client.create(path, client.default_data());
     match create.with_container_parents().idempotent().send().await {

@@ -19,7 +19,8 @@ use crate::kit::wait_until;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The coordinator of a two-phase commit, in which several services make their changes atomically.
+/// A coordinator for two-phase commit transactions, which apply changes atomically across several
+/// services.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -59,14 +60,14 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// restart, [`unfinished`](Self::unfinished) returns every transaction that was not
 /// [finished](Transaction::finish), whether or not it has been decided.
 ///
-/// Only one process at a time may coordinate on a path, so replicas should elect a leader or use
-/// separate paths. When a new coordinator takes over a path, earlier coordinators can no longer
-/// start transactions there. The nodes are created with this client's ACL, which must grant the
-/// participants all permissions.
+/// Only one coordinator may use a path at a time, so replicas should elect a leader or use separate
+/// paths. When a new coordinator takes over a path, earlier coordinators can no longer start
+/// transactions there. The transaction nodes are created with this client's ACL. That ACL must
+/// grant all permissions to the participants.
 ///
-/// Coordinators are fenced by the version of `<path>/transactions`. Deleting that node resets the
-/// version and can let a replaced coordinator start transactions again, so stop all coordinators
-/// before deleting it.
+/// The version of `<path>/transactions` is used to fence off old coordinators. Stop all
+/// coordinators before deleting that node. Deleting it resets the version, which can allow an old
+/// coordinator to start transactions again.
 #[derive(Clone, Debug)]
 #[doc(alias = "two-phase commit")]
 pub struct TransactionCoordinator {
@@ -74,10 +75,12 @@ pub struct TransactionCoordinator {
     term: Term,
 }
 
-/// The coordinator's term, which is the version of `<path>/transactions` that it wrote when it took
-/// over. See [`TransactionStore::start_term`].
+/// The coordinator's term number.
 ///
-/// This is `None` before the first request, and is reset to `None` if that node is deleted.
+/// A coordinator writes to `<path>/transactions` when it takes over, and uses the resulting node
+/// version as its term. See [`TransactionStore::start_term`].
+///
+/// The term is `None` before the first request, and is reset to `None` if that node is deleted.
 type Term = Arc<Mutex<Option<i32>>>;
 
 /// A builder for a [`Transaction`], returned by [`TransactionCoordinator::begin`].
@@ -183,7 +186,7 @@ impl TransactionCoordinator {
     }
 }
 
-/// Returns the coordinator's term, starting one on first use.
+/// Returns the coordinator's current term, or starts a new term if there is none.
 async fn ensure_term(store: &TransactionStore, term: &Term) -> Result<i32, Error> {
     let mut term = term.lock().await;
     if let Some(term) = *term {
@@ -263,8 +266,8 @@ impl TransactionBuilder {
             if matches!(created, Ok(true)) {
                 break;
             }
-            // The term may be stale only because a clone of this coordinator has started a new
-            // term. In that case no other coordinator has taken over, so retry.
+            // A clone of this coordinator may have started a new term, which makes our term stale.
+            // That is not a takeover by another coordinator, so retry.
             let mut current = self.term.lock().await;
             match created {
                 Ok(_) if *current == Some(term) => *current = None,
@@ -304,8 +307,8 @@ impl Transaction {
 
     /// Waits for the transaction to commit or abort, and returns the decision.
     ///
-    /// Keeps waiting across connection loss. If the transaction is still undecided when the timeout
-    /// expires, this call aborts it.
+    /// A connection loss does not interrupt the wait. If the transaction is still undecided when
+    /// the timeout expires, this method aborts it.
     ///
     /// # Errors
     ///
@@ -350,7 +353,9 @@ impl Transaction {
         decided.ok_or_else(not_found)
     }
 
-    /// Waits, without a timeout, until all participants have applied the decision.
+    /// Waits until all participants have applied the decision.
+    ///
+    /// This method has no timeout.
     ///
     /// # Errors
     ///
@@ -374,7 +379,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Deletes the transaction's record, first waiting for the decision if necessary.
+    /// Waits until the transaction is decided, then deletes the transaction's record.
     ///
     /// Call this once the coordinator has stored the decision durably. Participants that have not
     /// applied the decision yet still receive it.

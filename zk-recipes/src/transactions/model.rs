@@ -1,7 +1,7 @@
-//! Model check of two-phase commit with one coordinator and two participants.
+//! A model checker for two-phase commit with one coordinator and two participants.
 //!
-//! Explores every interleaving of their requests. A process can lose a reply, time out, or crash. A
-//! crash can happen before, during or after any request.
+//! The checker explores every interleaving of their requests. A process can lose a reply, time out,
+//! or crash. A crash can happen before, during or after any request.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -13,16 +13,16 @@ use super::*;
 
 const NAMES: [&str; 2] = ["a", "b"];
 
-/// The volatile state of a process, including what it has read. Lost in a crash.
+/// The in-memory state of a process, including any data it has read. This state is lost in a crash.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum ProcessState {
     Start,
-    /// The coordinator has started this term and found no record. Its next step is to create the
-    /// transaction.
+    /// The coordinator is about to create the transaction. It has started the given term and found
+    /// no existing record.
     Begin(u32),
-    /// About to read the record in order to apply this event.
+    /// The process is about to read the record so that it can apply the given event.
     Read(Event<'static>),
-    /// About to write the updated record, conditional on this version.
+    /// The process is about to write the updated record. The `u32` is the expected node version.
     Write(Event<'static>, Record, u32),
     /// The process has stored the decision. Its next step is to delete its node.
     Delete,
@@ -44,7 +44,8 @@ struct World {
     copies: BTreeMap<&'static str, Record>,
     coordinator: Process,
     participants: [Process; 2],
-    /// In-flight writes of crashed processes, which can reach the server at any later time.
+    /// Writes that were in flight when their process crashed. They can reach the server at any
+    /// later time.
     delayed_writes: Vec<ProcessState>,
     begun: bool,
     fault_budget: usize,
@@ -114,7 +115,7 @@ impl World {
         true
     }
 
-    /// Returns every state that the next step of a process can lead to.
+    /// Returns all states reachable in one step of the given process.
     fn successors(&self, process_id: Option<usize>) -> Vec<Self> {
         let mut next = self.clone();
         let process = next.process(process_id).clone();
@@ -217,10 +218,10 @@ impl World {
         vec![next]
     }
 
-    /// Returns every state that a fault in a process can lead to.
+    /// Returns all states reachable by injecting one fault into the given process.
     ///
-    /// The process either crashes and restarts (before, during or after its next request), or loses
-    /// the reply and retries.
+    /// There are two kinds of fault. The process can crash and restart before, during or after its
+    /// next request. It can also lose the reply to that request and retry.
     fn fault_successors(&self, process_id: Option<usize>) -> Vec<Self> {
         if self.fault_budget == 0 {
             return Vec::new();
@@ -253,7 +254,7 @@ impl World {
         worlds
     }
 
-    /// Returns the states reached by delivering one of the delayed writes.
+    /// Returns all states reachable by delivering one delayed write to the server.
     fn deliver_delayed_writes(&self) -> Vec<Self> {
         let deliver = |index| {
             let mut next = self.clone();
@@ -274,7 +275,8 @@ impl World {
         }
     }
 
-    /// Checks that in a terminal state every process knows the decision and no nodes remain.
+    /// Checks a terminal state: every process must know the decision, and all nodes must have been
+    /// deleted.
     fn check_terminal(&self) {
         for process in self.participants.iter().chain([&self.coordinator]) {
             let is_done = process.state == ProcessState::Done && process.decision.is_some();

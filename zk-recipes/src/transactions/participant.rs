@@ -1,7 +1,8 @@
 //! `TransactionParticipant`: votes on transactions and applies their decisions.
 //!
-//! A participant watches its inbox and derives all its tasks from the nodes there, so a restarted
-//! process resumes where the previous one stopped.
+//! Each participant watches its own inbox node, whose children describe its pending transactions.
+//! All tasks are derived from those children, so a restarted process resumes where the previous one
+//! stopped.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +17,9 @@ use crate::error::{Error, ErrorKind};
 use crate::kit::children::ChildrenCache;
 use crate::kit::stream::{Unfold, stream};
 
-/// A participant in two-phase commits, exposed as a stream of vote requests and decisions.
+/// A participant in two-phase commit transactions.
+///
+/// This type is a stream that yields vote requests and decisions.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -55,17 +58,18 @@ use crate::kit::stream::{Unfold, stream};
 ///
 /// # Participant responsibilities
 ///
-/// * **Persist before voting yes.** Save everything needed to make the change to disk or to a
-///   database. The participant must be able to make the change even after a crash, regardless of
+/// * **Persist before voting yes.** Prepare the change and store it durably, on disk or in a
+///   database. The participant must be able to commit the change even after a crash, regardless of
 ///   what else has happened since the vote. A yes vote is final, because the other participants
-///   rely on it. If a vote is requested again after a crash, vote yes for anything already
-///   prepared, since the first vote may still be in flight.
+///   rely on it. After a crash, the participant may be asked to vote again. If the change is
+///   already prepared, vote yes, because the first vote may still be in flight.
 /// * **Apply decisions idempotently.** A decision is delivered again if the process crashes before
 ///   [`mark_applied`](DecidedTransaction::mark_applied) completes. A participant can also receive
 ///   an abort for a transaction that it voted against, or one that it has never seen.
-/// * **Restart after a crash.** Prepared changes stay prepared until the participant restarts, and
-///   the other participants do not wait for it. A permanently retired participant leaves one node
-///   per transaction under `<path>/participants/<name>`, which an operator can delete.
+/// * **Restart after a crash.** A prepared change remains pending until the participant restarts.
+///   The other participants do not wait for the restart. If a participant is shut down permanently,
+///   it leaves one node per transaction under `<path>/participants/<name>`. An operator can delete
+///   those nodes.
 ///
 /// After a restart, the stream yields all outstanding tasks: vote requests that the participant has
 /// not voted on, and decisions that were not marked as applied. A transaction that the participant
@@ -75,8 +79,8 @@ use crate::kit::stream::{Unfold, stream};
 /// A transaction can abort while it is still being prepared. If you process tasks concurrently,
 /// finish preparing a transaction before applying its decision.
 ///
-/// The stream aborts transactions whose votes do not arrive in time, but only while the stream is
-/// being polled. The stream ends after yielding an error.
+/// The stream aborts a transaction if the voting timeout expires. It checks timeouts only while it
+/// is being polled. The stream ends after yielding an error.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct TransactionParticipant {
@@ -91,9 +95,9 @@ stream! {
 /// A task for a participant, returned by [`TransactionParticipant::next`].
 #[derive(Clone, Debug)]
 pub enum TransactionTask {
-    /// Prepare the change, then vote.
+    /// The participant must prepare its change and then vote.
     Vote(VoteRequest),
-    /// Make the prepared change or roll it back, depending on the decision.
+    /// The participant must commit or roll back its prepared change, depending on the decision.
     Apply(DecidedTransaction),
 }
 
@@ -106,7 +110,7 @@ pub struct VoteRequest {
     participation: Participation,
 }
 
-/// A committed or aborted transaction for the participant to apply.
+/// A transaction that has been committed or aborted. The participant must now apply that decision.
 ///
 /// The decision is delivered again after a restart unless it was [marked as
 /// applied](Self::mark_applied).
@@ -127,10 +131,10 @@ struct Participation {
 }
 
 impl TransactionParticipant {
-    /// Joins the transactions under a coordinator's `path` as the participant `name`.
+    /// Starts a participant named `name` for the transactions under `path`.
     ///
-    /// `name` must match the name that the coordinator uses for this participant. No request is
-    /// sent until the stream is first polled.
+    /// `path` and `name` must match the values that the coordinator uses. No request is sent until
+    /// the stream is first polled.
     ///
     /// # Errors
     ///
@@ -166,17 +170,18 @@ impl VoteRequest {
         &self.participation.data
     }
 
-    /// Votes to commit, promising to make the change if all other participants also vote yes.
+    /// Votes to commit the transaction.
     ///
-    /// Persist everything needed to make the change before calling this.
+    /// A yes vote is a promise to commit the change if all other participants also vote yes. Store
+    /// the prepared change durably before calling this method.
     ///
-    /// A vote that arrives after the transaction has aborted, for example on timeout, is ignored.
-    /// This is not an error, and the stream delivers the decision as usual.
+    /// If the transaction has already aborted, for example because it timed out, the vote is
+    /// ignored. This is not an error, and the stream delivers the decision as usual.
     ///
     /// # Errors
     ///
-    /// * [`ConflictingVote`](ErrorKind::ConflictingVote), from [`no`](Self::no) only, if another
-    ///   process has already voted yes for this participant.
+    /// * [`ConflictingVote`](ErrorKind::ConflictingVote) if another process has already voted yes
+    ///   on behalf of this participant. Only [`no`](Self::no) returns this error.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
@@ -270,7 +275,8 @@ struct TaskSource {
 #[derive(Debug)]
 struct UndecidedTransaction {
     participation: Participation,
-    /// The voting deadline. `None` if the timeout was already handled or would overflow `Instant`.
+    /// The voting deadline, or `None` if the timeout has already been handled or the deadline would
+    /// overflow `Instant`.
     deadline: Option<Instant>,
 }
 
@@ -318,7 +324,8 @@ impl TaskSource {
         }
     }
 
-    /// Queues the tasks for new or changed inbox nodes, oldest transaction first.
+    /// Queues a task for each new or changed node in the participant's inbox that requires action.
+    /// Older transactions are queued first.
     fn on_nodes_changed(&mut self, names: Vec<String>) {
         let known: BTreeMap<_, _> = self.listing.cached().collect();
         let mut entries: Vec<_> = names

@@ -9,11 +9,17 @@
 //! abort: 2 apples are left
 //! ```
 //!
-//! The first line gives the format version, `mark` is the nonce, and `time limit` is the voting
-//! timeout. Next comes one line per participant, starting with `asked`, `yes` or `no`. Once the
-//! transaction is decided, the last line is `commit`, `abort: <reason>` after a no vote, or a bare
-//! `abort` after a timeout. In a participant's copy, the record is followed by an empty line and
-//! that participant's data.
+//! The first line gives the format version. The `mark` line holds the nonce, and the `time limit`
+//! line holds the voting timeout. These are followed by one line per participant, which starts with
+//! `asked` (no vote yet), `yes` or `no`.
+//!
+//! Once the transaction is decided, a final line holds the decision:
+//!
+//! * `commit` if all participants voted yes.
+//! * `abort: <reason>` if a participant voted no.
+//! * `abort` if the transaction timed out.
+//!
+//! In a participant's copy, the record is followed by an empty line and that participant's data.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,15 +34,15 @@ pub(super) const MAX_TIMEOUT: Duration = Duration::from_millis(u64::MAX);
 const HEADER: &str = "two-phase commit 1";
 const DATA_SEPARATOR: &[u8] = b"\n\n";
 
-/// The length to which abort reasons are truncated.
+/// The maximum length of an abort reason. Longer reasons are truncated.
 pub(super) const MAX_REASON_BYTES: usize = 500;
 
 /// The outcome of a transaction, which is the same for all participants.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TransactionDecision {
-    /// All participants voted yes and must make their changes.
+    /// All participants voted yes. Each participant must now commit its change.
     Committed,
-    /// The transaction aborted, and no participant makes its change.
+    /// The transaction was aborted. Each participant must roll back any change that it prepared.
     Aborted(AbortReason),
 }
 
@@ -108,8 +114,8 @@ pub(super) enum Vote {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Decision {
     Commit,
-    /// The transaction aborted. Holds the reason given with the no vote, or `None` if the
-    /// transaction timed out.
+    /// The transaction was aborted. Contains the participant's reason for voting no, or `None` if
+    /// the transaction timed out.
     Abort(Option<String>),
 }
 
@@ -127,7 +133,7 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Parses node data into a record and the participant data that follows it.
+    /// Parses a node's data. Returns the record and any participant data that follows the record.
     pub(super) fn parse(data: &Bytes) -> Option<(Self, Bytes)> {
         let end = data
             .windows(DATA_SEPARATOR.len())
@@ -175,12 +181,13 @@ impl Record {
         Some((record, rest))
     }
 
-    /// Encodes the record followed by a participant's data.
+    /// Encodes the record and appends the given participant data.
     pub(super) fn encode_with_data(&self, data: &[u8]) -> Bytes {
         [self.to_string().as_bytes(), b"\n", data].concat().into()
     }
 
-    /// Returns the decision in its public form, or `None` if the transaction is undecided.
+    /// Returns the decision as a [`TransactionDecision`], or `None` if the transaction is
+    /// undecided.
     pub(super) fn to_decision(&self) -> Option<TransactionDecision> {
         let voters = |vote| {
             let votes = self.votes.iter().filter(move |(_, cast)| **cast == vote);

@@ -1,19 +1,20 @@
-//! The two-phase commit state machine, free of I/O.
+//! The two-phase commit state machine. This module performs no I/O.
 //!
-//! Given a record and an event (a vote or a timeout), it computes the record to write. Transitions
-//! are idempotent, so after a lost reply the caller can reread the record and retry.
+//! Given a record and an event (a vote or a timeout), the state machine computes the updated
+//! record. Transitions are idempotent, so after a lost reply the caller can reread the record and
+//! retry.
 
 use super::record::{Decision, Record, Vote, sanitize_reason};
 
 /// An input to a transaction's state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Event<'w> {
-    /// A participant's vote. The vote is no if `abort_reason` is set, and yes otherwise.
+    /// A participant voted. `abort_reason` is `Some` for a no vote and `None` for a yes vote.
     Vote {
         participant: &'w str,
         abort_reason: Option<&'w str>,
     },
-    /// The timeout expired on the clock of the coordinator or a participant.
+    /// The coordinator or a participant detected that the voting timeout has expired.
     Timeout,
 }
 
@@ -24,8 +25,8 @@ pub(super) enum Transition {
     Write(Record),
     /// Nothing to write: the event was already applied, or the transaction is already decided.
     Unchanged,
-    /// The vote is rejected, because the participant has already voted yes and is now voting no, or
-    /// because the voter is not a participant.
+    /// The vote is rejected. Either the voter is not a participant, or it tried to change its vote
+    /// from yes to no.
     Reject,
 }
 
@@ -73,8 +74,10 @@ impl Record {
         Transition::Write(next)
     }
 
-    /// Returns the participants whose copies must be updated: all of them if the transaction is
-    /// decided, and otherwise only the voter.
+    /// Returns the participants whose copies of the record must be updated.
+    ///
+    /// If the transaction is decided, this returns all participants. Otherwise it returns only the
+    /// participant that voted.
     pub(super) fn participants_to_notify<'r>(&'r self, event: Event<'r>) -> Vec<&'r str> {
         match event {
             Event::Vote { participant, .. } if self.decision.is_none() => vec![participant],
@@ -82,7 +85,7 @@ impl Record {
         }
     }
 
-    /// Returns the next step for `participant`, given this copy of the record.
+    /// Returns the action that `participant` should take next, based on this record.
     pub(super) fn next_action(&self, participant: &str) -> ParticipantAction {
         match self.votes.get(participant) {
             _ if self.decision.is_some() => ParticipantAction::Apply,

@@ -16,10 +16,14 @@ use crate::kit::client_views::with_unlimited_retry;
 use crate::kit::connection::ConnectionMonitor;
 use crate::kit::node::MAX_DATA_BYTES;
 
-/// The per-node overhead in a multi, excluding the path and data. Most of it is the ACL.
+/// The estimated size that each node adds to a multi request, excluding the node's path and data.
+/// The ACL accounts for most of this size.
 const OP_OVERHEAD_BYTES: usize = 200;
-/// The maximum number of attempts to start a transaction while an inbox is missing. Inboxes are
-/// container nodes, so the server can delete an empty inbox again right after it is re-created.
+/// The maximum number of attempts to start a transaction when a participant's inbox node is
+/// missing.
+///
+/// Several attempts may be needed because inboxes are container nodes. The server can delete an
+/// empty inbox right after it is re-created.
 const MAX_BEGIN_ATTEMPTS: usize = 10;
 
 /// The storage for all transactions under one path.
@@ -30,7 +34,7 @@ pub(super) struct TransactionStore {
     path: ZPathBuf,
 }
 
-/// The unique identity of a transaction.
+/// A key that uniquely identifies a transaction.
 #[derive(Clone, Debug)]
 pub(super) struct TransactionKey {
     pub(super) id: String,
@@ -52,7 +56,8 @@ impl TransactionStore {
         self.path.as_path()
     }
 
-    /// Rejects a transaction id or participant name that is empty or contains a slash.
+    /// Validates a transaction id or participant name. Returns an error if `name` is empty or
+    /// contains a slash.
     pub(super) fn check_name(&self, name: &str) -> Result<(), Error> {
         if name.is_empty() || name.contains('/') {
             let kind = ErrorKind::BadName(name.to_owned());
@@ -71,13 +76,16 @@ impl TransactionStore {
         child_path(self.records_path().as_path(), id)
     }
 
-    /// Returns the path of the fence node, which is the record's only child. The path contains the
-    /// nonce, so unlike the record's path it is never reused.
+    /// Returns the path of the fence node, which protects the record from stale requests.
+    ///
+    /// The fence node is the record's only child. Its path contains the transaction's nonce, so a
+    /// later transaction with the same id has a different fence node.
     fn fence_path(&self, key: &TransactionKey) -> String {
         format!("{}/{}", self.record_path(&key.id), key.nonce)
     }
 
-    /// Returns the path of a participant's inbox, which holds its copies of the records.
+    /// Returns the path of a participant's inbox. The inbox holds the participant's copy of each
+    /// transaction record.
     pub(super) fn inbox_path(&self, participant: &str) -> String {
         child_path(self.path(), &format!("participants/{participant}"))
     }
@@ -86,7 +94,8 @@ impl TransactionStore {
         format!("{}/{}.{}", self.inbox_path(participant), key.id, key.nonce)
     }
 
-    /// Parses the name of an inbox node. Returns `None` unless it has the form `<id>.<nonce>`.
+    /// Parses the name of a node in a participant's inbox. Returns `None` unless the name has the
+    /// form `<id>.<nonce>`.
     pub(super) fn parse_key(name: &str) -> Option<TransactionKey> {
         let (id, nonce) = name.rsplit_once('.')?;
         Some(TransactionKey {
@@ -274,8 +283,8 @@ impl TransactionStore {
                 Err(error) if error.is_no_node() && error.path() == Some(&self.fence_path(key)) => {
                     return Ok(None);
                 }
-                // A concurrent write won the race, or the reply was lost. Reread the record to find
-                // out.
+                // Either another client wrote first or the reply was lost. Reread the record to
+                // find out which.
                 Err(error)
                     if error.is_bad_version() || error.is_no_node() || error.is_transient() => {}
                 Err(error) => return Err(Error::from_client(self.record_path(&key.id), error)),
@@ -283,7 +292,8 @@ impl TransactionStore {
         }
     }
 
-    /// Writes the record, conditional on `version`, and updates the affected participants' copies.
+    /// Writes the record if its node version matches `version`. The same multi updates the affected
+    /// participants' copies of the record.
     async fn write(
         &self,
         key: &TransactionKey,
@@ -305,7 +315,7 @@ impl TransactionStore {
                     let data = Record::parse(&node.data).map(|(_, data)| data);
                     nodes.push((copy, next.encode_with_data(&data.unwrap_or_default())));
                 }
-                // An operator retired this participant and deleted its copy.
+                // The participant was shut down permanently, and an operator deleted its copy.
                 Err(error) if error.is_no_node() => {}
                 Err(error) => return Err(error),
             }
@@ -323,7 +333,9 @@ impl TransactionStore {
         self.connection.retry_on_read_only(write).await.map(drop)
     }
 
-    /// Deletes the record of a decided transaction, but never a newer record that reuses its id.
+    /// Deletes the record of a decided transaction.
+    ///
+    /// If a newer transaction has reused the same id, its record is not deleted.
     ///
     /// # Cancellation
     ///
@@ -346,7 +358,9 @@ impl TransactionStore {
         }
     }
 
-    /// Deletes a uniquely named node. Succeeds if the node does not exist.
+    /// Deletes the node at `path`. Succeeds if the node does not exist.
+    ///
+    /// The node must have a unique name that is never reused.
     ///
     /// # Cancellation
     ///

@@ -2,9 +2,9 @@
 //!
 //! A tree cache holds the nodes, and a background task deserializes them. At any given moment, the
 //! cache may reflect only part of a multi, and the task must never publish such a state. The task
-//! therefore takes a snapshot, syncs the cache, and takes another snapshot. The sync delivers the
-//! rest of any partially applied multi, so if the two snapshots match, that state really existed on
-//! the server.
+//! therefore takes a snapshot, syncs the cache, and takes another snapshot. The sync brings in the
+//! remaining changes of any such multi. If the two snapshots match, they represent a state that
+//! existed on the server.
 
 use std::sync::Arc;
 
@@ -28,9 +28,11 @@ use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
 const MAX_DEPTH: usize = 127;
-/// The number of consecutive conflicts on the same operations after which an update fails. If
-/// rereading the nodes keeps producing the same operations, the conflict must come from something
-/// that this client cannot see.
+/// The maximum number of consecutive conflicts for an identical list of operations. An update fails
+/// when it reaches this limit.
+///
+/// If rereading the nodes does not change the operations, the cause of the conflict is not visible
+/// to this client, and further retries will not help.
 const MAX_IDENTICAL_CONFLICTS: u32 = 3;
 
 /// A shared service configuration, stored as a subtree and exposed as a single value of type `T`.
@@ -102,7 +104,7 @@ pub struct Configuration<T> {
     published: watch::Receiver<Published<T>>,
 }
 
-/// The reply channel of a `fetch_latest` call.
+/// The sender used to reply to a `fetch_latest` call.
 type FetchReply<T> = oneshot::Sender<Result<Arc<T>, Error>>;
 
 impl<T> Clone for Configuration<T> {
@@ -120,8 +122,8 @@ struct Inner {
     /// The client for writes. It retries requests indefinitely while disconnected.
     client: Client,
     tree_cache: TreeCache,
-    /// The commit markers that show whether a write was applied after a lost reply. They are
-    /// children of the configuration's root node.
+    /// The marker nodes used to determine whether a write was applied when its reply is lost. They
+    /// are children of the configuration's root node.
     commit_markers: CommitMarkers,
     task: AbortHandle,
 }
@@ -137,7 +139,7 @@ impl Drop for Inner {
 struct Published<T> {
     /// The most recent valid value.
     last_good: Option<Arc<T>>,
-    /// The error that prevents `last_good` from being updated, if any.
+    /// The error from the most recent attempt to load the configuration, if that attempt failed.
     last_error: Option<Error>,
 }
 
@@ -169,15 +171,18 @@ impl<T> Configuration<T> {
         self.published.borrow().last_good.clone()
     }
 
-    /// Returns the error that prevents [`get`](Self::get) from returning the current value, if any.
+    /// Returns the error from the most recent attempt to load the configuration, or `None` if there
+    /// was no error.
     ///
-    /// An error is set when the latest change does not deserialize into a `T`, or the server
-    /// refuses to let the client read the nodes.
+    /// Loading fails if the nodes cannot be deserialized into a `T`, or if the server denies read
+    /// access to them. While there is an error, [`get`](Self::get) keeps returning the last valid
+    /// value, if any.
     pub fn last_error(&self) -> Option<Error> {
         self.published.borrow().last_error.clone()
     }
 
-    /// Returns the state of the underlying cache, which shows whether it is tracking the server.
+    /// Returns the state of the underlying cache. Use this to check whether the configuration is
+    /// receiving updates from the server.
     pub fn state(&self) -> CacheState {
         self.inner.tree_cache.watcher().state()
     }
@@ -192,8 +197,8 @@ impl<T> Configuration<T> {
     ///
     /// Returns the same error as [`last_error`](Self::last_error):
     ///
-    /// * [`Deserialize`](ErrorKind::Deserialize) if the nodes do not form a valid `T`. The error's
-    ///   path identifies the node that is invalid or is missing a key.
+    /// * [`Deserialize`](ErrorKind::Deserialize) if the nodes cannot be deserialized into a `T`.
+    ///   The error's path identifies the node that has invalid data or lacks a required key.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
@@ -211,10 +216,11 @@ impl<T> Configuration<T> {
             .unwrap_or_else(|_| Err(closed_error(self.path())))
     }
 
-    /// Returns an independent stream that yields the current value and then each new value.
+    /// Returns a stream that yields the current value and then each new value.
     ///
-    /// A slow reader skips intermediate values. If the nodes do not deserialize into a `T`, the
-    /// stream yields the error and continues.
+    /// Each call returns an independent stream. If the stream is polled slowly, it skips
+    /// intermediate values. If the nodes cannot be deserialized into a `T`, the stream yields the
+    /// error and continues.
     pub fn changes(&self) -> ConfigurationChanges<T>
     where
         T: Send + Sync + 'static,
@@ -285,8 +291,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///
     /// # Errors
     ///
-    /// * [`Deserialize`](ErrorKind::Deserialize) if the current nodes do not form a valid `T`. Fix
-    ///   the node named in the error first, for example with a [`Node`](super::Node).
+    /// * [`Deserialize`](ErrorKind::Deserialize) if the current nodes cannot be deserialized into a
+    ///   `T`. The error identifies the invalid node. Fix that node before retrying, for example by
+    ///   using a [`Node`](super::Node).
     /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized as JSON, or if
     ///   that JSON cannot be deserialized back into a `T`.
     /// * [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if a key is not a valid
@@ -302,9 +309,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///
     /// # Re-created nodes
     ///
-    /// The update restarts if the root node was deleted and re-created. For the node of a key, only
-    /// the version is checked. The update therefore cannot detect that such a node was re-created
-    /// with the same version, unless this client has already received the watch event.
+    /// The update restarts if the root node was deleted and re-created. For all other nodes, the
+    /// update checks only the version. If one of them is re-created with the same version, the
+    /// update detects this only if the client has already received the watch event.
     ///
     /// # Cancellation
     ///
@@ -416,9 +423,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
                         Err(Error::from_write(path, unknown_outcome))
                     });
                 }
-                // The session ended, so the outcome is unknown. Retrying is safe: if the first
-                // attempt was applied, it changed the nodes, and the preconditions of the retry
-                // will fail.
+                // The session ended, so the outcome is unknown. It is safe to retry. If the first
+                // attempt was applied, the nodes have changed, so the retry will fail its
+                // precondition checks.
                 Err(error) if error.outcome() == Outcome::Unknown => {
                     unknown_outcome.get_or_insert(error);
                 }
@@ -476,8 +483,8 @@ fn closed_error(path: ZPath<'_>) -> Error {
     Error::new(path.as_str(), ErrorKind::Closed)
 }
 
-/// Returns `true` if both trees have the same keys and no key was written between the two
-/// snapshots. Ephemeral nodes are ignored.
+/// Returns `true` if two snapshots contain the same nodes and none of those nodes was modified
+/// between the snapshots. Ephemeral nodes are ignored.
 fn has_same_keys(a: &Tree, b: &Tree) -> bool {
     let TreeDiff {
         deleted,
@@ -487,8 +494,10 @@ fn has_same_keys(a: &Tree, b: &Tree) -> bool {
     nodes.all(|node| node.stat().ephemeral_owner.0 != 0)
 }
 
-/// Returns a snapshot of the subtree that matches a state that existed on the server. The snapshot
-/// includes all writes completed before this call.
+/// Returns a consistent snapshot of the subtree.
+///
+/// The snapshot never contains a partially applied multi. It includes all writes that completed
+/// before this call.
 async fn consistent_snapshot(
     tree_cache: &TreeCache,
     watcher: &mut TreeCacheWatcher,
@@ -567,7 +576,7 @@ fn publish<T>(publisher: &watch::Sender<Published<T>>, latest: Result<T, Error>)
 /// A stream of [`Configuration`] values, returned by [`Configuration::changes`].
 ///
 /// The stream does not keep the configuration alive, and ends when the configuration is dropped. If
-/// the client is closed, the last item is a [`Closed`](ErrorKind::Closed) error.
+/// the client is closed, the stream yields a [`Closed`](ErrorKind::Closed) error as its last item.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct ConfigurationChanges<T> {

@@ -3,11 +3,11 @@
 //! * A node with non-ephemeral children is read as a struct or map, with one key per child. The
 //!   node's own data is ignored.
 //! * Any other node holds JSON. A node without data is read as an empty struct.
-//! * Ephemeral nodes are not keys, because they belong to running processes. The commit markers of
-//!   a [`Node`](super::Node) are one example.
+//! * Ephemeral nodes are ignored, because they belong to running processes rather than to the
+//!   configuration. For example, a [`Node`](super::Node) creates ephemeral commit markers.
 //!
-//! Keys that are unknown to the target type are ignored. An error carries the path of the node that
-//! has invalid JSON or lacks a field.
+//! Keys that are unknown to the target type are ignored. Each error includes the path of the node
+//! that has invalid JSON or lacks a field.
 
 use std::fmt;
 
@@ -19,11 +19,11 @@ use serde_json::de::SliceRead;
 use crate::error::{Error, ErrorKind};
 use crate::kit::tree_cache::tree::{Dir, Entry, Tree};
 
-/// The content of a node, as the deserializer interprets it.
+/// The deserializer's view of a node's content.
 #[derive(Clone, Copy)]
 pub(super) enum Content<'t> {
     Empty,
-    /// The node's children, at least one of which is a key.
+    /// The node has at least one non-ephemeral child. Each such child is a key of a struct or map.
     Keys(&'t Dir),
     Json(&'t [u8]),
 }
@@ -41,7 +41,7 @@ impl<'t> Content<'t> {
     }
 }
 
-/// Returns `true` if the node is a configuration key, meaning that it is not ephemeral.
+/// Returns `true` if the node is a configuration key. All non-ephemeral nodes are keys.
 pub(super) fn is_key(entry: &Entry) -> bool {
     entry.record.stat().ephemeral_owner.0 == 0
 }
@@ -74,7 +74,8 @@ pub(super) fn from_tree<T: DeserializeOwned>(tree: &Tree) -> Result<T, Error> {
 /// A deserialization error with a suggested fix.
 #[derive(Debug)]
 struct DeError {
-    /// The path of the invalid node. `None` until the error propagates to that node's deserializer.
+    /// The path of the invalid node. This starts as `None` and is filled in by that node's
+    /// deserializer as the error propagates.
     path: Option<String>,
     reason: String,
     suggestion: &'static str,
@@ -104,8 +105,9 @@ impl de::Error for DeError {
         }
     }
 
-    /// Returns the error for a field that has no child node. For a field that is missing from a
-    /// JSON document, `serde_json` creates the error instead.
+    /// Creates the error for a struct field that has no corresponding child node.
+    ///
+    /// Fields that are missing from a JSON document are reported by `serde_json` instead.
     fn missing_field(field: &'static str) -> Self {
         Self {
             suggestion: "create a node for this field, or call initialize() if the configuration \
@@ -238,8 +240,10 @@ impl<'t> Deserializer<'t> for NodeDeserializer<'t> {
     }
 }
 
-/// A [`MapAccess`] over the keys of a node. `remaining` pairs each child with the prefix needed to
-/// build the child's full path.
+/// A [`MapAccess`] implementation that yields a node's children as map entries.
+///
+/// `remaining` iterates over `(prefix, child)` pairs. Appending the child's name to the prefix
+/// gives the child's full path.
 struct KeyAccess<'t> {
     remaining: Box<dyn Iterator<Item = (&'t str, &'t Entry)> + 't>,
     next_value: Option<NodeDeserializer<'t>>,
@@ -272,7 +276,8 @@ impl<'t> MapAccess<'t> for KeyAccess<'t> {
     }
 }
 
-/// A deserializer that reads a node name as a map key, including integer and boolean keys.
+/// A deserializer that parses a node name as a map key. It supports integer and boolean keys as
+/// well as strings.
 struct KeyDeserializer<'t>(&'t str);
 
 macro_rules! deserialize_from_str {

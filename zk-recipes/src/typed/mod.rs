@@ -1,10 +1,11 @@
-//! Typed access to node data: single values, and configurations that span a subtree.
+//! Typed access to data stored in a single node or in a subtree.
 //!
-//! * [`format`](mod@format): conversion between values and bytes (no I/O).
-//! * [`node`]: a single value in a single node, with atomic updates.
-//! * [`deserializer`]: deserialization of a subtree into one value (no I/O).
-//! * [`plan`]: the writes needed to change a subtree to a new value (no I/O).
-//! * [`configuration`]: the background task that publishes consistent values of a subtree.
+//! * [`format`](mod@format): converts between values and bytes (no I/O).
+//! * [`node`]: stores a value in one node and updates it atomically.
+//! * [`deserializer`]: deserializes a subtree into one value (no I/O).
+//! * [`plan`]: computes the writes needed to store a new value in a subtree (no I/O).
+//! * [`configuration`]: tracks a subtree in a background task and publishes consistent snapshots as
+//!   typed values.
 
 mod configuration;
 mod deserializer;

@@ -1,7 +1,7 @@
 //! `Node`: a typed value stored in a single node.
 //!
-//! Built on [`DistributedAtomicValue`], which determines whether a write was applied when its reply
-//! is lost.
+//! `Node` is built on [`DistributedAtomicValue`], so it can determine whether a write was applied
+//! even if the reply is lost.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -74,7 +74,9 @@ where
 }
 
 impl<T, F: Format<T>> Node<T, F> {
-    /// Creates a handle to the value at `path`, encoded in `format`, without contacting the server.
+    /// Creates a handle to the value at `path` that uses the given serialization format.
+    ///
+    /// This does not contact the server.
     ///
     /// # Errors
     ///
@@ -141,10 +143,11 @@ impl<T, F: Format<T>> Node<T, F> {
         self.value.initialize(self.serialize(value)?).await
     }
 
-    /// Atomically modifies the value and returns the result, or `None` if the node does not exist.
+    /// Atomically modifies the value and returns the new value, or `None` if the node does not
+    /// exist.
     ///
     /// If another client writes first, `change` is called again with the newer value. If `change`
-    /// leaves the value as it is, nothing is written. If the client is disconnected, this method
+    /// does not modify the value, nothing is written. If the client is disconnected, this method
     /// waits until it reconnects.
     ///
     /// # Errors

@@ -1,12 +1,12 @@
-//! Planning of the writes that change a configuration from one value to another.
+//! Computes the writes needed to change a configuration from one value to another.
 //!
-//! Only changed keys are written, and the existing layout is preserved: a key stored as a node is
-//! written to that node, and a key inside a JSON document is patched in place. A new key becomes a
-//! single node. Keys that are unknown to the application's type are preserved, because a newer
-//! version of the application may need them.
+//! Only changed keys are written, and the existing layout is preserved. A key that has its own node
+//! is written to that node, and a key inside a JSON document is patched in place. A new key is
+//! stored as a single node. Keys that are unknown to the application's type are preserved, because
+//! a newer version of the application may need them.
 //!
-//! Keys that were read but not changed get a version check, so that an update is never based on
-//! stale data.
+//! The plan also checks the versions of keys that were read but not changed, so that an update is
+//! never based on stale data.
 
 use std::collections::BTreeSet;
 
@@ -96,8 +96,7 @@ fn key_path(parent: &str, name: &str) -> Result<String, Error> {
     }
 }
 
-/// Returns the tree that results from applying `ops`. The `Stat` values in the result are not
-/// accurate.
+/// Returns a copy of `tree` with `ops` applied. The `Stat` values in the copy are not accurate.
 pub(super) fn simulate(tree: &Tree, ops: &[Op]) -> Tree {
     let mut tree = tree.clone();
     for Op { path, kind } in ops {
@@ -186,7 +185,8 @@ impl Planner {
         Ok(())
     }
 
-    /// Deletes all descendants, including ephemeral ones, so that the node itself can be deleted.
+    /// Adds operations that delete all descendants of a node, including ephemeral ones. This is
+    /// required before the node itself can be deleted.
     fn delete_descendants(&mut self, path: &str, entry: &Entry) {
         let children = entry.children.as_deref();
         for entry in children.into_iter().flat_map(|dir| dir.entries()) {
@@ -201,8 +201,9 @@ impl Planner {
     }
 }
 
-/// Applies the difference between `old` and `new` to `value`. Keys of `value` that appear in
-/// neither `old` nor `new` are preserved.
+/// Updates `value` with the changes between `old` and `new`.
+///
+/// Keys that exist only in `value` are preserved.
 fn patch(value: &mut Value, old: Option<&Value>, new: &Value) {
     match (&mut *value, old, new) {
         (Value::Object(value), Some(Value::Object(old)), Value::Object(new)) => {

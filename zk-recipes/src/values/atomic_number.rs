@@ -29,7 +29,7 @@ macro_rules! atomic_number {
                 Ok(Self { value })
             }
 
-            /// Configures updates to acquire `lock` after repeated conflicts.
+            /// Sets a lock that updates fall back to after repeated conflicts.
             ///
             /// See [`DistributedAtomicValue::promote_to`] for details.
             #[doc(alias = "PromotedToLock")]
@@ -216,7 +216,7 @@ macro_rules! atomic_number {
 }
 
 atomic_number! {
-    /// A 64-bit counter shared between clients, with updates that are applied exactly once.
+    /// A 64-bit counter that is shared between clients. Each update is applied exactly once.
     ///
     /// Uses the same node format as Curator's `DistributedAtomicLong`.
     ///
@@ -244,10 +244,10 @@ atomic_number! {
 }
 
 atomic_number! {
-    /// A 32-bit counter shared between clients, with updates that are applied exactly once.
+    /// A 32-bit counter that is shared between clients. Each update is applied exactly once.
     ///
-    /// Uses the same node format as Curator's `DistributedAtomicInteger`, which is also the format
-    /// of a [`SharedCount`](crate::SharedCount).
+    /// Uses the same node format as Curator's `DistributedAtomicInteger` and as
+    /// [`SharedCount`](crate::SharedCount).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -1,8 +1,9 @@
 //! `DistributedAtomicValue`: a byte string with atomic updates that are never applied twice.
 //!
-//! Each update is a multi with two writes: the new value, conditional on the version that was read,
-//! and a commit marker. The marker is an ephemeral child node that only this client writes. After a
-//! lost reply, the client reads the marker to find out whether the update was applied.
+//! Each update is a multi with two writes. One stores the new value if the node's version has not
+//! changed since it was read. The other updates a *commit marker*, an ephemeral child node that
+//! only this client writes to. If the reply is lost, the client reads the marker to find out
+//! whether the update was applied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +23,9 @@ use crate::locks::InterProcessMutex;
 
 /// The number of conflicts after which an update acquires the lock set by `promote_to`.
 const CONFLICTS_BEFORE_LOCK: u32 = 3;
-/// How long an update waits for the `promote_to` lock before retrying without it. The timeout keeps
-/// a client that holds the lock for unrelated work from blocking updates.
+/// How long an update waits for the `promote_to` lock before retrying without it.
+///
+/// Without this timeout, a client that holds the lock for unrelated work could block all updates.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A byte string shared between clients, with atomic read-modify-write updates.
@@ -62,11 +64,12 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// its [`client_error`](Error::client_error) is [`Unknown`](Outcome::Unknown). Any other error
 /// means that the value was not changed.
 ///
-/// The check relies on a commit marker: an ephemeral child node named `receipt-<uuid>` that the
-/// client keeps until the instance is dropped. This has three consequences:
+/// The check relies on a *commit marker*, which is an ephemeral child node named `receipt-<uuid>`.
+/// The marker exists until this value and its clones are dropped. This has three consequences:
 ///
 /// * The client needs permission to create children of the value's node.
-/// * Deleting the value requires deleting the markers too, which [`delete`](Self::delete) does.
+/// * The markers must be deleted before the value's node can be deleted. [`delete`](Self::delete)
+///   does this automatically.
 /// * The value's node must not be a container, because the server would delete it once the last
 ///   marker is gone.
 #[derive(Clone, Debug)]
@@ -78,11 +81,13 @@ pub struct DistributedAtomicValue {
 #[derive(Debug)]
 struct Inner {
     client: Client,
-    /// The client for plain reads. It retries requests only for a limited time.
+    /// The client for reads that are not part of an update. It retries requests only for a limited
+    /// time.
     query_client: Client,
     path: ZPathBuf,
     commit_markers: CommitMarkers,
-    /// Held during each write, because concurrent local updates would only conflict and retry.
+    /// Serializes writes from clones of this value. Concurrent writes would conflict with each
+    /// other and have to be retried.
     update_mutex: Mutex<()>,
 }
 
@@ -90,9 +95,9 @@ struct Inner {
 #[derive(Clone, Copy, Debug)]
 enum Precondition {
     Absent,
-    /// The node has this version and czxid.
+    /// The node must have the given version and czxid.
     Version(i32, Zxid),
-    /// The node exists, with any version.
+    /// The node must exist, but can have any version.
     Exists,
 }
 
@@ -121,11 +126,11 @@ impl DistributedAtomicValue {
         })
     }
 
-    /// Configures updates to acquire `lock` after repeated conflicts, so that contending clients
-    /// take turns.
+    /// Sets a lock that updates fall back to after repeated conflicts. The lock makes contending
+    /// clients take turns.
     ///
-    /// If the lock cannot be acquired within ten seconds, the update is retried without it. Java
-    /// programs share the lock if their `PromotedToLock` uses the same path.
+    /// If the lock cannot be acquired within ten seconds, the update is retried without it. To
+    /// share the lock with a Java program, configure Curator's `PromotedToLock` with the same path.
     ///
     /// Do not update the value while holding the lock yourself.
     #[doc(alias = "PromotedToLock")]
@@ -187,7 +192,7 @@ impl DistributedAtomicValue {
             .await
     }
 
-    /// Updates the value like `try_update`, but with a fallible `change`.
+    /// Like `try_update`, except that the `change` closure can return an error.
     pub(crate) async fn update(
         &self,
         mut change: impl FnMut(Option<&[u8]>) -> Result<Option<Bytes>, Error>,
@@ -277,9 +282,9 @@ impl DistributedAtomicValue {
                 Precondition::Exists => error.is_no_node(),
             };
             match precondition {
-                // The session ended, so the outcome is unknown. Retrying is safe: if the first
-                // attempt was applied, it changed the node, and the precondition of the retry will
-                // fail.
+                // The session ended, so the outcome is unknown. It is safe to retry. If the first
+                // attempt was applied, the node has changed, so the retry will fail its
+                // precondition check.
                 Precondition::Absent | Precondition::Version(..)
                     if error.outcome() == Outcome::Unknown =>
                 {
@@ -310,7 +315,8 @@ impl DistributedAtomicValue {
 
     /// Sets the value to `new` if it equals `expected`, and returns whether it was set.
     ///
-    /// A missing node never matches. Use [`initialize`](Self::initialize) to create it.
+    /// If the node does not exist, the comparison always fails. Use
+    /// [`initialize`](Self::initialize) to create the node.
     ///
     /// # Errors
     ///
@@ -363,11 +369,11 @@ impl DistributedAtomicValue {
         Ok(())
     }
 
-    /// Deletes the node along with all clients' commit markers, and returns whether it existed.
+    /// Deletes the node and the commit markers of all clients. Returns `true` if the node existed.
     ///
     /// If the reply is lost and another client re-creates the node, the retry does not delete the
-    /// new node. However, each attempt reads the node before deleting it, and a node that is
-    /// re-created between those two requests is deleted.
+    /// new node. However, each attempt reads the node and deletes it in separate requests. If the
+    /// node is re-created between those two requests, the new node is deleted.
     ///
     /// # Errors
     ///

@@ -1,5 +1,6 @@
-//! `CachedAtomicLong` and `CachedAtomicInteger`: unique number generators that reserve numbers in
-//! blocks, so that most calls need no request.
+//! `CachedAtomicLong` and `CachedAtomicInteger`: generators of unique numbers.
+//!
+//! A generator reserves numbers in blocks, so most calls do not contact the server.
 
 use std::num::{NonZeroU16, NonZeroU32};
 use std::ops::RangeInclusive;
@@ -22,7 +23,8 @@ macro_rules! cached_atomic {
         }
 
         impl $name {
-            /// Creates a generator that reserves `block_size` numbers at a time from `number`.
+            /// Creates a generator backed by the shared counter `number`. The generator reserves
+            /// `block_size` numbers at a time.
             ///
             /// Does not contact the server.
             #[doc(alias = "cacheFactor")]

@@ -1,5 +1,6 @@
-//! Values and counters shared between clients, with plain writes or atomic read-modify-write
-//! updates.
+//! Values and counters that are shared between clients.
+//!
+//! They support both plain writes and atomic read-modify-write updates.
 
 mod atomic_number;
 mod atomic_value;
@@ -28,7 +29,9 @@ fn parse_path<'p>(path: impl IntoPath<'p>) -> Result<ZPathBuf, Error> {
     ZPathBuf::new(&*path).map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))
 }
 
-/// Rejects oversized data, which would make the server drop the connection on every retry.
+/// Returns an error if `data` exceeds the node size limit.
+///
+/// Sending oversized data would cause the server to drop the connection on every retry.
 fn check_size(path: ZPath<'_>, data: Bytes) -> Result<Bytes, Error> {
     let (bytes, limit) = (data.len(), MAX_DATA_BYTES);
     if bytes > limit {

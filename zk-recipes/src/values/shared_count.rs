@@ -47,8 +47,8 @@ pub struct VersionedCount {
     pub value: i32,
     /// The node's version, which increases with each write and can wrap around.
     pub version: i32,
-    /// The zxid of the write that set this count. A higher zxid means a newer count, even if the
-    /// version has wrapped.
+    /// The zxid of the write that set this count. A higher zxid means a more recent write, even if
+    /// the version has wrapped around.
     pub zxid: Zxid,
 }
 
@@ -128,7 +128,8 @@ impl SharedCount {
     /// Sets the count if it has not been written since `previous` was read.
     ///
     /// Returns the new count and version, or `None` if `previous` is stale. In that case, read the
-    /// count again before retrying. A re-created node is handled as in [`SharedValue::try_set`].
+    /// count again before retrying. See [`SharedValue::try_set`] for what happens if the node is
+    /// deleted and re-created.
     ///
     /// # Errors
     ///
@@ -166,8 +167,9 @@ impl SharedCount {
         }
     }
 
-    /// Waits until the count differs from `last`, and returns the new count. Keeps waiting across
-    /// connection loss and session expiry.
+    /// Waits until the count differs from `last`, and returns the new count.
+    ///
+    /// Connection loss and session expiry do not interrupt the wait.
     ///
     /// # Cancellation
     ///

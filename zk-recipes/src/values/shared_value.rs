@@ -187,9 +187,10 @@ impl SharedValue {
     /// Returns the new value and version, or `None` if `previous` is stale. In that case, read the
     /// value again before retrying.
     ///
-    /// A node that was deleted and re-created counts as changed. Detecting this requires a separate
-    /// read, because with Curator's node layout the write itself can check only the version. A node
-    /// that is re-created with the same version between that read and the write goes undetected. A
+    /// If the node was deleted and re-created, `previous` is considered stale. This method detects
+    /// that case with a separate read, because Curator's node layout allows the write to check only
+    /// the version. This leaves a small race: if the node is re-created with the same version
+    /// between the read and the write, the write still succeeds. A
     /// [`DistributedAtomicValue`](crate::DistributedAtomicValue) does not have this race.
     ///
     /// # Errors
@@ -253,8 +254,9 @@ impl SharedValue {
         }
     }
 
-    /// Waits until `condition` returns `Some` for the node. Keeps waiting across connection loss
-    /// and session expiry.
+    /// Watches the node until `condition` returns `Some`.
+    ///
+    /// Connection loss and session expiry do not interrupt the wait.
     ///
     /// # Cancellation
     ///
@@ -282,7 +284,8 @@ impl SharedValue {
     }
 }
 
-/// A stream of [`SharedValue`] data, returned by [`SharedValue::changes`].
+/// A stream that yields the data of a [`SharedValue`] as it changes, returned by
+/// [`SharedValue::changes`].
 ///
 /// The stream ends after yielding an error.
 #[derive(Debug)]

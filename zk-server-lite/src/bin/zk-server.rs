@@ -22,18 +22,18 @@ use zk_server_lite::{ZkServer, ZkServerBuilder};
 /// file that sets only dataDir and clientPort, except that the server listens only on the loopback
 /// address.
 ///
-/// Given a zoo.cfg, the server runs in the foreground like `zkServer.sh start-foreground`. If the
-/// file has multiple server.N lines, the server joins an ensemble. To set one of Apache ZooKeeper's
-/// `zookeeper.X` JVM properties, add the key `X` to the file. Keys for unsupported features (TLS,
-/// SASL, the admin server) produce a warning. If such a key restricts access, the server refuses to
-/// start instead.
+/// Pass a zoo.cfg file to run the server in the foreground, like `zkServer.sh start-foreground`. If
+/// the file has multiple server.N lines, the server joins an ensemble. To set one of Apache
+/// ZooKeeper's `zookeeper.X` JVM properties, add the key `X` to the file. Keys for unsupported
+/// features (TLS, SASL, the admin server) produce a warning. If such a key restricts access, the
+/// server refuses to start instead.
 ///
 /// SIGTERM and SIGINT shut the server down cleanly. Acknowledged writes survive SIGKILL unless
-/// forceSync=no.
+/// forceSync=no is set.
 ///
 /// Logs go to stderr. Set RUST_LOG to change the log level (default: info), for example
 /// RUST_LOG=zk_server_lite=debug. The server prints `ready on <address>` to stdout once clients can
-/// connect. An ensemble member starts serving them once a leader has been elected.
+/// connect. An ensemble member does not serve requests until a leader has been elected.
 #[derive(Debug, Parser)]
 #[command(name = "zk-server", version)]
 struct Arguments {
@@ -65,7 +65,8 @@ struct Arguments {
 }
 
 impl Arguments {
-    /// Builds the server configuration, or logs the errors and returns the exit code.
+    /// Builds the server configuration. On failure, logs the errors and returns the process exit
+    /// code.
     fn server_config(self) -> Result<ServerConfig, ExitCode> {
         if let Some(dir) = self.data_dir {
             let mut config = ServerConfig::default();
@@ -152,7 +153,8 @@ fn warn_if_file_size_is_limited() {
 
 /// Handlers for the signals that shut the server down.
 ///
-/// Without a handler, each of these signals would kill the process before it could log the reason.
+/// Handling these signals lets the server log why it is exiting. By default, they would kill the
+/// process immediately.
 struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,

@@ -23,7 +23,7 @@ pub enum ConfigError {
         /// A description of the valid values.
         expected: &'static str,
     },
-    /// A setting restricts access in a way that this server cannot enforce.
+    /// A setting specifies an access restriction that this server cannot enforce.
     #[error(
         "line {line}: {key} cannot be enforced: this server has no {feature}; keep using Apache \
          ZooKeeper, or remove the line to run without this protection"
@@ -39,11 +39,11 @@ pub enum ConfigError {
     /// A required key is missing.
     #[error("{0} is not set")]
     Missing(&'static str),
-    /// The file has a single `server.N` line that sets the client port, but the `myid` file does
-    /// not identify this server as `N`.
+    /// The client port is set in the file's only `server.N` line, but that line cannot be used
+    /// because `myid` does not contain `N`.
     #[error(
-        "line {line}: cannot use the client port in {key} because {problem}; write the server id \
-         from {key} to myid, or set clientPort"
+        "line {line}: cannot use the client port in {key} because {problem}; put the server id \
+         from {key} in the myid file, or set clientPort"
     )]
     MyId {
         /// The 1-based line number.
@@ -53,7 +53,7 @@ pub enum ConfigError {
         /// The path of the `myid` file and a description of the problem with it.
         problem: String,
     },
-    /// The file is encoded in UTF-16, so none of its keys would be recognized.
+    /// The file is encoded in UTF-16, which is not supported.
     #[error("the file is encoded in UTF-16; save it as ASCII")]
     Utf16,
     /// Any other error, such as two settings that contradict each other.
@@ -62,7 +62,10 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// Returns whether the error concerns a `server.N` line, which may also set the client address.
+    /// Returns whether the error is about a `server.N` line.
+    ///
+    /// Such a line can set the client address, so the error may explain why that address is
+    /// missing.
     pub(super) fn is_server_line_error(&self) -> bool {
         match self {
             Self::MyId { .. } => true,
@@ -77,7 +80,7 @@ impl ConfigError {
 pub struct ConfigErrors(Vec<ConfigError>);
 
 impl ConfigErrors {
-    /// Returns `None` if `errors` is empty.
+    /// Wraps a list of errors, or returns `None` if the list is empty.
     pub(super) fn from_vec(errors: Vec<ConfigError>) -> Option<Self> {
         (!errors.is_empty()).then_some(Self(errors))
     }
@@ -110,7 +113,7 @@ impl std::fmt::Display for ConfigErrors {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConfigWarning {
-    /// A known key configures a feature that this server does not have.
+    /// A key is recognized but has no effect, because this server does not support the feature.
     NoEffect {
         /// The 1-based line number.
         line: usize,
@@ -128,8 +131,8 @@ pub enum ConfigWarning {
     },
     /// A line contains an unknown key and no value.
     ///
-    /// The warning does not include the key, because the text may be a password that wrapped from
-    /// the previous line.
+    /// The warning omits the key, because it may actually be a password that belongs on the
+    /// previous line.
     MissingValue {
         /// The 1-based line number.
         line: usize,
@@ -161,7 +164,7 @@ pub enum ConfigWarning {
     ByteOrderMark {
         /// The 1-based line number.
         line: usize,
-        /// The key that is ignored as a result.
+        /// The key that is ignored because of the byte order mark.
         key: String,
     },
     /// `peerType` contradicts the role in this server's `server.N` line. The `server.N` line takes
@@ -172,17 +175,17 @@ pub enum ConfigWarning {
         /// This server's id.
         my_id: i64,
     },
-    /// A value is used verbatim but is probably not what was intended.
+    /// A value looks like a mistake. The server still uses it as written.
     Suspicious {
         /// The 1-based line number.
         line: usize,
         /// The configuration key.
         key: String,
-        /// The value in effect, or `None` if it might be a secret.
+        /// The configured value, or `None` if it is omitted because it might be a secret.
         value: Option<String>,
         /// The reason the value is suspicious.
         reason: SuspiciousValue,
-        /// The absolute path that the value resolves to, if the key names a directory.
+        /// The value as an absolute path, if the setting is a directory.
         directory: Option<PathBuf>,
     },
 }
@@ -205,9 +208,9 @@ impl ConfigWarning {
     }
 }
 
-/// The reason a value looks like a mistake.
+/// The reason why a configuration value looks like a mistake.
 ///
-/// In every case the value is still used verbatim, as in Apache ZooKeeper.
+/// Like Apache ZooKeeper, the server still uses the value as written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SuspiciousValue {

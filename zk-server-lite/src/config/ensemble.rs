@@ -14,7 +14,7 @@ use zk_proto::properties::Property;
 /// The minimum length of the session secret. Shorter secrets are too easy to guess.
 const MIN_SECRET_LEN: usize = 16;
 
-/// The configuration of the ensemble that a server belongs to.
+/// The ensemble configuration of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EnsembleConfig {
@@ -29,8 +29,8 @@ pub struct EnsembleConfig {
     pub weights: BTreeMap<i64, u64>,
     /// The number of ticks allowed for learners to connect and sync with the leader (`initLimit`).
     pub init_limit: u32,
-    /// The number of ticks that a leader or learner waits for a message from its peer before it
-    /// disconnects (`syncLimit`).
+    /// How long a leader or learner waits for a message from its peer before disconnecting
+    /// (`syncLimit`), in ticks.
     pub sync_limit: u32,
     /// The timeout for connecting to another member (`cnxTimeout`).
     pub connect_timeout: Duration,
@@ -43,16 +43,16 @@ pub struct EnsembleConfig {
     /// How long to keep client connections open while there is no leader
     /// (`zkServerLite.leaderWait`).
     ///
-    /// After this time, the member closes the connections so that its clients try another server.
-    /// For comparison, an election takes a few hundred milliseconds, or longer on slow disks.
+    /// When this timeout expires, the member closes the connections so that its clients try another
+    /// server. An election typically takes a few hundred milliseconds, or longer on slow disks.
     /// Apache ZooKeeper has no such setting.
     pub leader_wait: Duration,
-    /// The shared secret from which all members derive session passwords
+    /// The shared secret that all members use to derive session passwords
     /// (`zkServerLite.sessionSecret`).
     ///
     /// Apache ZooKeeper has no such setting. If `None`, passwords are derived with Apache
-    /// ZooKeeper's algorithm. This allows sessions to move to members that run Apache ZooKeeper,
-    /// but it also allows any client that knows a session id to hijack that session.
+    /// ZooKeeper's algorithm, so sessions can move to members that run Apache ZooKeeper. The
+    /// drawback is that any client that knows a session id can hijack that session.
     pub session_secret: Option<Secret>,
 }
 
@@ -130,7 +130,7 @@ enum PeerType {
     Observer,
 }
 
-/// Settings that apply to an ensemble member and have no effect on a standalone server.
+/// Settings that apply only to ensemble members. A standalone server ignores them.
 #[derive(Debug, Default)]
 pub(super) struct EnsembleSettings {
     init_limit: Option<u32>,
@@ -144,7 +144,7 @@ pub(super) struct EnsembleSettings {
     session_secret: Option<Secret>,
     groups: BTreeMap<i64, Vec<i64>>,
     weights: BTreeMap<i64, u64>,
-    /// The line number and key of each ensemble setting found.
+    /// The line number and key of each ensemble setting in the file.
     seen_keys: Vec<(usize, String)>,
     /// Errors for unsupported features, reported only if the server is an ensemble member.
     errors: Vec<ConfigError>,
@@ -163,8 +163,8 @@ impl EnsembleSettings {
             "syncLimit" => self.sync_limit = Some(value.number("a number of ticks")?),
             "cnxTimeout" => self.connect_timeout = Some(value.millis()?),
             "quorumListenOnAllIPs" => self.listen_on_all_ips = value.boolean()?,
-            // Accept only "yes" and "no". Apache ZooKeeper treats every value except "no" as "yes",
-            // so "false" would not do what the operator expects.
+            // Accept only "yes" and "no". Apache ZooKeeper treats any other value as "yes", so
+            // "false" would not do what the operator expects.
             "leaderServes" => {
                 self.leader_serves_disabled = match property.value.trim() {
                     "yes" => false,
@@ -184,7 +184,7 @@ impl EnsembleSettings {
             "zkServerLite.sessionSecret" => {
                 let secret = property.value.trim();
                 if secret.len() < MIN_SECRET_LEN {
-                    // Leave the secret out of the error, which will be logged.
+                    // Do not include the secret in the error, because errors are logged.
                     return Err(ConfigError::Invalid(format!(
                         "line {}: {}: expected a secret of at least 16 characters",
                         property.line, property.key

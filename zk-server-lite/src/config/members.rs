@@ -1,11 +1,11 @@
-//! Parsing of `server.N` lines, which determine the ensemble's members and their client addresses.
+//! Parsing of `server.N` lines, which define the ensemble's members and their client addresses.
 //!
 //! As in Apache ZooKeeper 3.8, a file that lists a single participant configures a standalone
 //! server, unless `standaloneEnabled=false` is set. The official container image generates such
-//! files. The client port after the `;` in that line applies only if the `myid` file in the data
-//! directory contains `N`.
+//! files. If the `server.N` line includes a client port (after the `;`), that port is used only if
+//! the `myid` file in the data directory contains `N`.
 //!
-//! Any other set of `server.N` lines defines an ensemble, in which `myid` identifies the local
+//! In all other cases, the `server.N` lines define an ensemble, and `myid` identifies the local
 //! member.
 
 use std::net::SocketAddr;
@@ -81,8 +81,8 @@ impl ServerLine {
 
     /// Resolves the client address in this line, if there is one.
     ///
-    /// This is called only for the local member, so an unresolvable host name in another member's
-    /// line is not an error.
+    /// Only the local member's address is resolved. It is not an error if another member's host
+    /// name cannot be resolved.
     fn client_address(&self) -> Result<Option<SocketAddr>, ConfigError> {
         let Some(client) = &self.config.client_address else {
             return Ok(None);
@@ -103,8 +103,8 @@ impl ServerLine {
 /// Adds `member` to `members`, rejecting duplicate ids and addresses.
 pub(super) fn add(members: &mut Vec<ServerLine>, member: ServerLine) -> Result<(), ConfigError> {
     match members.iter().find(|other| other.id == member.id) {
-        // Reject duplicate ids. They could make members disagree about the size of the ensemble and
-        // elect two leaders.
+        // With duplicate ids, members could disagree about the size of the ensemble and elect two
+        // leaders.
         Some(other) => Err(ConfigError::Invalid(format!(
             "line {}: {} has the same server id as {}; remove one of the lines",
             member.line, member.key, other.key
@@ -134,13 +134,13 @@ pub(super) fn add(members: &mut Vec<ServerLine>, member: ServerLine) -> Result<(
     }
 }
 
-/// Parses the `[host:]port` after the `;`. The host defaults to the wildcard address.
+/// Parses a client address in `[host:]port` format. The host defaults to the wildcard address.
 fn parse_client_address(text: &str) -> Option<(&str, u16)> {
     let (host, port) = split_host(text).unwrap_or(("0.0.0.0", text));
     Some((host, port.trim().parse().ok()?))
 }
 
-/// Splits `text` at the colon after the host, which may be enclosed in brackets.
+/// Splits `text` into the host and the rest of the address. The host may be enclosed in brackets.
 fn split_host(text: &str) -> Option<(&str, &str)> {
     match text.trim().strip_prefix('[') {
         Some(rest) => rest.split_once("]:"),
@@ -195,11 +195,11 @@ pub(super) fn into_configs(members: Vec<ServerLine>) -> Vec<MemberConfig> {
     members.into_iter().map(|member| member.config).collect()
 }
 
-/// Merges the client address from the `server.N` line with `configured`, the address set by
-/// `clientPort` and `clientPortAddress`.
+/// Determines the client address from the `server.N` line and `configured`.
 ///
-/// If both addresses are set, they must match. A wildcard address in `configured` matches any
-/// address with the same port.
+/// `configured` is the address set by `clientPort` and `clientPortAddress`. If both sources specify
+/// an address, the addresses must match. A wildcard address in `configured` matches any address
+/// with the same port.
 fn reconcile_client_address(
     member: &ServerLine,
     configured: Option<SocketAddr>,

@@ -92,14 +92,14 @@ pub struct ServerConfig {
     pub max_client_cnxns: usize,
     /// The maximum total number of connections (`maxCnxns`), or 0 for no limit.
     pub max_cnxns: usize,
-    /// The timeout for a new connection to establish a session (`nio.sessionlessCnxnTimeout`).
+    /// How long a new connection may take to establish a session (`nio.sessionlessCnxnTimeout`).
     pub sessionless_timeout: Duration,
     /// The maximum size of an incoming frame in bytes (`jute.maxbuffer`).
     pub jute_max_buffer: usize,
-    /// The number of bytes by which a transaction may exceed `jute_max_buffer`
+    /// The number of extra bytes that a transaction may use beyond `jute_max_buffer`
     /// (`jute.maxbuffer.extrasize`).
     ///
-    /// If `None`, it equals `jute_max_buffer`.
+    /// Defaults to `jute_max_buffer` if `None`.
     pub jute_extra_size: Option<usize>,
     /// Whether to enable TCP keepalive on client connections (`clientTcpKeepAlive`).
     pub tcp_keep_alive: bool,
@@ -107,21 +107,21 @@ pub struct ServerConfig {
     pub four_letter_words: Whitelist,
     /// The maximum number of transactions between snapshots (`snapCount`).
     ///
-    /// If the last snapshot was larger than 1 MiB, the server also waits for the log to grow by the
-    /// size of that snapshot before it takes another.
+    /// Large snapshots may be taken less often. If the last snapshot was larger than 1 MiB, the
+    /// next one is delayed until the log has grown by at least the size of the last snapshot.
     pub snap_count: u32,
     /// The maximum number of KiB written to the log between snapshots (`snapSizeLimitInKb`), or 0
     /// for no limit.
     pub snap_size_limit_kb: u64,
-    /// The maximum space to preallocate in a log file in KiB (`preAllocSize`), or 0 to disable
-    /// preallocation.
+    /// The maximum amount of space to preallocate for a log file (`preAllocSize`), in KiB. A value
+    /// of 0 disables preallocation.
     pub pre_alloc_kb: u64,
     /// The size in KiB at which the log rolls over to a new file (`txnLogSizeLimitInKb`), or 0 for
     /// no limit.
     pub txn_log_size_limit_kb: u64,
     /// Whether to fsync the log before replying to a write (`forceSync`).
     pub force_sync: bool,
-    /// Whether to start from a data directory that has a log but no snapshot
+    /// Whether the server may start if the data directory has a transaction log but no snapshot
     /// (`snapshot.trust.empty`).
     pub trust_empty: bool,
     /// The compression method for snapshots (`snapshot.compression.method`).
@@ -140,7 +140,7 @@ pub struct ServerConfig {
     pub super_digest: Option<Secret>,
     /// Whether digest authentication is enabled (`DigestAuthenticationProvider.enabled`).
     pub digest_auth: bool,
-    /// The number of in-flight writes above which the server applies backpressure
+    /// The maximum number of in-flight writes before the server applies backpressure
     /// (`globalOutstandingLimit`).
     ///
     /// While the limit is exceeded, the server stops reading from connections that are waiting for
@@ -220,8 +220,9 @@ impl ServerConfig {
             .unwrap_or_else(|| self.ticks_to_ms(20))
     }
 
-    /// Returns the size in bytes of the largest log entry that Apache ZooKeeper can read with this
-    /// configuration.
+    /// Returns the maximum size of a log entry, in bytes.
+    ///
+    /// Apache ZooKeeper could not read a larger entry with the same configuration.
     pub(crate) fn max_txn_bytes(&self) -> usize {
         let extra = self.jute_extra_size.unwrap_or(self.jute_max_buffer);
         let max = self.jute_max_buffer.saturating_add(extra.max(1024));

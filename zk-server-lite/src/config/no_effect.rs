@@ -1,13 +1,14 @@
 //! Apache ZooKeeper keys that this server ignores, grouped by feature for use in warnings.
 
-/// The feature name for ensemble keys, which a standalone server ignores.
+/// The feature name used in warnings about ensemble settings on a standalone server.
 pub(super) const ENSEMBLE: &str = "ensemble";
 
-/// The feature name for keys that tune Apache ZooKeeper's internals. It completes the warning "this
-/// server has no ...".
+/// The feature name used in warnings about Apache ZooKeeper's internal tuning settings.
+///
+/// The resulting message is "this server has no equivalent setting".
 pub(super) const TUNING: &str = "equivalent setting";
 
-/// The ignored keys, grouped by feature. An entry ending in `.` or `_` matches as a prefix.
+/// The ignored keys, grouped by feature. Entries that end in `.` or `_` are key prefixes.
 const IGNORED_KEYS_BY_FEATURE: &[(&str, &[&str])] = &[
     (
         "TLS",

@@ -1,8 +1,8 @@
 //! Detection of access restrictions that this server cannot enforce.
 //!
-//! Ignoring such a setting would leave the server less protected than the operator intended, so the
-//! server refuses to start instead. Restrictions that the server does enforce are handled
-//! elsewhere.
+//! The server refuses to start if the configuration contains such a restriction. Ignoring it would
+//! make the server less secure than the operator intended. This module does not handle supported
+//! restrictions.
 
 use std::fs::File;
 
@@ -15,10 +15,10 @@ use super::zoo_cfg::{strip_byte_order_mark, strip_jvm_prefix};
 /// The Java package of Apache ZooKeeper's built-in authentication providers.
 const PROVIDER_PACKAGE: &str = "org.apache.zookeeper.server.auth.";
 
-/// Authentication providers that only assign identities to clients.
+/// Authentication providers that identify clients but do not restrict access.
 ///
-/// It is safe to ignore these providers. Clients then lack those identities, so ACLs that require
-/// them deny access.
+/// These providers are safe to ignore. If a provider is missing, clients cannot authenticate with
+/// its scheme, so ACLs that require that scheme deny access.
 const GRANTING_PROVIDERS: [&str; 4] = [
     "SASLAuthenticationProvider",
     "X509AuthenticationProvider",
@@ -55,7 +55,8 @@ fn check_property(property: &Property, enforcement_is_disabled: bool) -> Result<
             property.line
         )));
     }
-    // Ignore case, since a miscapitalized key still shows the operator's intent.
+    // Ignore case. Even if the key is capitalized incorrectly, the operator meant to restrict
+    // access.
     let key = strip_jvm_prefix(raw_key).to_ascii_lowercase();
     let key = key.as_str();
     let text = property.value.trim();

@@ -10,10 +10,10 @@ use zk_proto::properties::Property;
 /// Keys whose value is a directory.
 const DIRECTORY_KEYS: [&str; 2] = ["dataDir", "dataLogDir"];
 
-/// The only keys whose values may appear in a warning.
+/// Keys whose values are safe to include in warnings.
 ///
 /// The value of any other key could be a password, for example if the key was mistyped. Numeric
-/// keys are not listed, because an invalid number produces an error that already shows the value.
+/// settings are not listed, because the error for an invalid number already includes the value.
 const LOGGABLE_KEYS: [&str; 5] = [
     "dataDir",
     "dataLogDir",

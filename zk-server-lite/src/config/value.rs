@@ -1,6 +1,6 @@
-//! Typed parsing of `zoo.cfg` values.
+//! Parsing of `zoo.cfg` values into Rust types.
 //!
-//! Whitespace is trimmed wherever Apache ZooKeeper trims it, and errors include the line number.
+//! Whitespace is trimmed in the same way as in Apache ZooKeeper. Errors include the line number.
 
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use super::diagnostics::ConfigError;
 use crate::four_letter::Word;
 use zk_proto::properties::Property;
 
-/// A parser for one property's value.
+/// A parser for the value of a single property.
 pub(super) struct Value<'a>(&'a Property);
 
 impl<'a> Value<'a> {
@@ -45,14 +45,16 @@ impl<'a> Value<'a> {
         parsed.map_err(|_| self.invalid(expected))
     }
 
-    /// Parses a count. Like Apache ZooKeeper, this accepts any `i32` and treats negative values as
-    /// 0, which often means "no limit".
+    /// Parses a non-negative integer.
+    ///
+    /// Like Apache ZooKeeper, this accepts any `i32` and treats negative values as 0. For many
+    /// settings, 0 means "no limit".
     pub(super) fn non_negative<T: TryFrom<i32> + Default>(&self) -> Result<T, ConfigError> {
         self.non_negative_with_hint("a number")
     }
 
-    /// Parses a count like [`non_negative`](Self::non_negative), using `expected` in the error
-    /// message.
+    /// Like [`non_negative`](Self::non_negative), but uses `expected` to describe the valid values
+    /// in the error message.
     pub(super) fn non_negative_with_hint<T: TryFrom<i32> + Default>(
         &self,
         expected: &'static str,
@@ -116,7 +118,7 @@ pub(super) fn whitelist(value: &str) -> Whitelist {
     Whitelist::Only(words.into_iter().map(str::to_owned).collect())
 }
 
-/// Returns the whitelisted four-letter words that this server does not support.
+/// Returns the four-letter words in the whitelist that this server does not support.
 pub(super) fn unknown_words(allowed: &Whitelist) -> impl Iterator<Item = String> + use<> {
     let words = match allowed {
         Whitelist::All => Vec::new(),

@@ -1,7 +1,7 @@
 //! Parsing and validation of `zoo.cfg` files.
 //!
-//! Settings that Apache ZooKeeper accepts only as a JVM property `zookeeper.X` can be written in
-//! the file as either `X` or `zookeeper.X`.
+//! Apache ZooKeeper accepts some settings only as JVM properties named `zookeeper.X`. This server
+//! reads them from `zoo.cfg`, where they can be written as either `X` or `zookeeper.X`.
 //!
 //! Keys for unsupported features produce a warning. The following are errors that prevent startup:
 //!
@@ -29,7 +29,7 @@ pub use zk_proto::properties::MalformedEscape;
 #[derive(Debug)]
 #[must_use = "warnings should be reported whether or not the configuration is valid"]
 pub struct ParsedConfig {
-    /// The configuration, or the errors that make it unusable.
+    /// The parsed configuration, or a list of errors if it is invalid.
     ///
     /// Errors include malformed values, missing required keys and unsupported ensemble
     /// configurations.
@@ -38,7 +38,7 @@ pub struct ParsedConfig {
     pub warnings: Vec<ConfigWarning>,
 }
 
-/// Reads and parses a `zoo.cfg`, decoding it as ISO-8859-1 like Java does.
+/// Reads and parses a `zoo.cfg` file. As in Java, the file is decoded as ISO-8859-1.
 ///
 /// # Errors
 ///
@@ -73,7 +73,7 @@ pub fn parse(text: &str) -> ParsedConfig {
     parse_text(text, false)
 }
 
-/// Parses `text`. `latin1` indicates that it was decoded from bytes as ISO-8859-1.
+/// Parses the contents of a `zoo.cfg` file. Set `latin1` if `text` was decoded as ISO-8859-1.
 fn parse_text(text: &str, latin1: bool) -> ParsedConfig {
     let mut warnings = Vec::new();
     let config = build_config(text, latin1, &mut warnings);
@@ -146,7 +146,10 @@ pub(super) fn strip_byte_order_mark(key: &str) -> Option<&str> {
 /// Apache ZooKeeper's prefix for JVM properties.
 const JVM_PROPERTY_PREFIX: &str = "zookeeper.";
 
-/// The byte order mark, both as a character and as its UTF-8 bytes decoded as ISO-8859-1.
+/// The two forms that a byte order mark can take in the input.
+///
+/// The first is the character U+FEFF. The second appears when a UTF-8 file is decoded as
+/// ISO-8859-1.
 const BYTE_ORDER_MARKS: [&str; 2] = ["\u{feff}", "\u{ef}\u{bb}\u{bf}"];
 
 /// The settings accumulated while parsing a file.
@@ -246,9 +249,8 @@ impl ConfigBuilder {
             }
             "extendedTypesEnabled" => config.extended_types = value.boolean()?,
             "enforceQuota" => config.enforce_quota = value.boolean()?,
-            // Apache ZooKeeper skips ACL checks only if the value is exactly "yes". Accepting
-            // "true" would silently disable ACL checks for an operator who migrates from Apache
-            // ZooKeeper.
+            // Apache ZooKeeper skips ACL checks only if the value is exactly "yes". If we accepted
+            // "true", migrating to this server would silently disable ACL checks.
             "skipACL" => {
                 config.skip_acl = value.boolean()?;
                 if config.skip_acl && property.value.trim() != "yes" {
@@ -344,10 +346,10 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// Runs the checks that involve multiple keys and returns the configuration.
+    /// Checks that the settings are consistent with each other and returns the configuration.
     ///
-    /// Follow-on errors are suppressed. For example, a key whose value was rejected is not also
-    /// reported as missing.
+    /// Errors caused by an earlier error are not reported. For example, a key with an invalid value
+    /// is not also reported as missing.
     fn build(
         mut self,
         errors: &mut Vec<ConfigError>,

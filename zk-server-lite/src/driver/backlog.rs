@@ -30,7 +30,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Runs one batch of deferred work. If more remains, `backlog_ready` is notified again.
+/// Runs one batch of deferred work. Notifies `backlog_ready` again if there is more work to do.
 fn run_batch(shared: &Shared) -> Result<(), ShuttingDown> {
     if let Some(zxid) = shared.take_durable_zxid() {
         let has_pending = shared.with_engine(|engine, now| {

@@ -1,8 +1,8 @@
 //! The server's monotonic clock and wall clock.
 //!
-//! The monotonic clock drives session expiry and normally follows the system clock. If time is
-//! paused in a client's runtime (`tokio::time::pause`), the server follows that runtime's clock
-//! instead. Otherwise, hours could pass for the client without any session expiring.
+//! The monotonic clock is used to expire sessions, and normally follows the system clock. If a
+//! client pauses time in its runtime (`tokio::time::pause`), the server follows that runtime's
+//! clock instead. This lets sessions expire when the client advances time.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -14,14 +14,14 @@ use crate::time::Time;
 #[derive(Debug)]
 pub(crate) struct Clock {
     start: Instant,
-    /// The reference point for `sync_to`: the time on the external clock and the time on this clock
-    /// when it was first called.
+    /// The readings of the external clock and this clock at the first call to `sync_to`.
     anchor: OnceLock<(Instant, Duration)>,
-    /// Whether the clock is held at `paused_nanos` instead of following the system clock.
+    /// Whether the clock is paused. If so, the current time is `paused_nanos`.
     is_paused: AtomicBool,
     /// The current time while the clock is paused, in nanoseconds since `start`.
     paused_nanos: AtomicU64,
-    /// The offset from the system clock while running, in nanoseconds.
+    /// The offset between this clock and the system clock, in nanoseconds. Unused while the clock
+    /// is paused.
     offset_nanos: AtomicI64,
 }
 
@@ -57,7 +57,8 @@ impl Clock {
         self.is_paused.load(Ordering::Acquire)
     }
 
-    /// Advances this clock to keep pace with an external clock whose current time is `other`.
+    /// Synchronizes this clock with an external clock. `other` is the external clock's current
+    /// time.
     ///
     /// This also pauses the clock, so it does not advance between calls.
     pub(crate) fn sync_to(&self, other: Instant) {
@@ -70,7 +71,7 @@ impl Clock {
         self.is_paused.store(true, Ordering::Release);
     }
 
-    /// Resumes following the system clock, starting from the current reading.
+    /// Resumes a paused clock. It continues from its current value and advances in real time.
     pub(crate) fn resume(&self) {
         if self.is_paused() {
             let offset_nanos = self.paused_nanos.load(Ordering::Acquire).cast_signed()

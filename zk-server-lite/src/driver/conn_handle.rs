@@ -1,12 +1,12 @@
 //! Thread-safe handle to a client connection's transport and output queue.
 //!
-//! Output is queued while the engine lock is held, which keeps it in the order that the engine
-//! produced it. The same thread then sends the output after releasing the lock. If another thread
-//! is already writing to the connection, that thread sends the new output instead.
+//! Threads queue output while they hold the engine lock, which preserves its order. Each thread
+//! then sends its output after releasing the lock. If another thread is already writing to the
+//! connection, that thread sends the new output instead.
 //!
 //! A connection is *blocked* when a write would block because the client is not reading. The poller
-//! then waits for the connection to become writable. Until then, further output stays in the
-//! engine, which limits how much can accumulate.
+//! then waits for the connection to become writable. In the meantime, new output is buffered in the
+//! engine, and the engine limits the size of that buffer.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr};
@@ -26,7 +26,7 @@ use crate::sync::Mutex;
 /// The byte stream between the server and a client.
 #[derive(Debug)]
 pub(crate) enum Transport {
-    /// A TCP socket whose readiness events go to the poller.
+    /// A TCP socket registered with the poller.
     Tcp(TcpStream),
     /// An in-process pipe.
     Pipe(Box<Pipe>),
@@ -103,7 +103,7 @@ impl Transport {
     }
 }
 
-/// The injected fault that is holding back a connection's output.
+/// The kind of injected fault that is delaying a connection's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HoldReason {
     /// A reply is being delayed.
@@ -123,17 +123,19 @@ struct HeldOutput {
 #[derive(Debug, Default)]
 struct OutputState {
     queued: BytesMut,
-    /// Output held back by an injected fault, to be sent after `queued`. `None` outside of tests.
+    /// Output delayed by an injected fault. It is sent after `queued`. Always `None` outside of
+    /// tests.
     held: Option<Box<HeldOutput>>,
-    /// Whether a thread is currently writing. That thread also sends any newly queued output.
+    /// Whether a thread is currently writing to the connection. If so, that thread will also send
+    /// any newly queued output.
     is_writing: bool,
 }
 
 /// The connection is open.
 const OPEN: u8 = 0;
-/// The connection closes once its output has been flushed.
+/// The connection will be closed after its output has been flushed.
 const CLOSING: u8 = 1;
-/// The connection closes immediately, discarding unsent output.
+/// The connection will be closed immediately, and unsent output will be discarded.
 const ABORTED: u8 = 2;
 
 /// The result of flushing a connection's output queue.
@@ -152,7 +154,8 @@ pub(crate) enum FlushOutcome {
 #[derive(Debug)]
 pub(crate) struct ConnHandle {
     pub(crate) id: ConnId,
-    /// The client's address. Separate `ip` and `port` fields are smaller than a `SocketAddr`.
+    /// The client's IP address. The port is stored separately because a `SocketAddr` would take
+    /// more space.
     ip: IpAddr,
     port: u16,
     index: PollerIndex,
@@ -166,9 +169,9 @@ pub(crate) struct ConnHandle {
     close_state: AtomicU8,
     /// Whether an injected fault has suspended both reads and writes.
     blackholed: AtomicBool,
-    /// Whether an injected fault has dropped a reply. All later output is discarded too.
+    /// Whether all new output is discarded. Set when an injected fault drops a reply.
     muted: AtomicBool,
-    /// Whether this connection has sent the poller a wakeup that has not been handled yet.
+    /// Whether the poller has a pending wakeup for this connection.
     wake_pending: AtomicBool,
     poll_waker: Arc<PollWaker>,
 }
@@ -364,7 +367,7 @@ impl ConnHandle {
         self.read_enabled.load(Ordering::Acquire) && !self.is_blackholed()
     }
 
-    /// Holds back all subsequent output to simulate a fault.
+    /// Starts holding back new output to simulate a fault.
     ///
     /// Returns `true` if output was already being held back for `reason`.
     pub(crate) fn hold_output(&self, reason: HoldReason) -> bool {

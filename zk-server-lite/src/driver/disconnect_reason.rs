@@ -1,8 +1,8 @@
 //! Log messages that explain why the server closed a client connection.
 //!
-//! The client sees only a closed socket, so each message names the cause and any related setting. A
-//! disconnect is considered routine if the client initiated it or was notified of it. Routine
-//! disconnects are logged at `debug` level.
+//! The client sees only a closed socket, so each message states the cause and mentions any related
+//! setting. If the client requested the disconnect or was notified of it, the message is logged at
+//! `debug` level.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -16,15 +16,15 @@ use crate::pipeline::CloseReason;
 /// The reason the server closed a client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DisconnectReason {
-    /// The engine requested the close.
+    /// The engine asked for the connection to be closed.
     Engine(CloseReason),
     /// The client sent a frame with an invalid length.
     InvalidFrame(FrameError),
     /// The client did not establish a session in time.
     HandshakeTimeout,
-    /// The connection was closing, and the client did not read the remaining replies in time.
+    /// The client did not read its remaining replies in time while the connection was closing.
     LingerTimeout,
-    /// The connection limit set by the configuration key `key` was reached.
+    /// A connection limit was reached. `key` is the name of the setting that defines the limit.
     TooManyConnections { key: &'static str, limit: usize },
 }
 
@@ -40,7 +40,8 @@ impl DisconnectReason {
         )
     }
 
-    /// Returns the static part of the message, which also serves as the log rate limiter's key.
+    /// Returns the log message without its variable fields. The message is also used as the key for
+    /// rate limiting.
     fn message(self) -> &'static str {
         match self {
             Self::Engine(CloseReason::BadHandshake) => {
@@ -100,7 +101,8 @@ impl fmt::Display for DisconnectReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.message())?;
         match self {
-            // Display the length as unsigned, so a negative one appears as more than 2 GiB.
+            // Display the length as unsigned. A negative length is shown as a value of 2 GiB or
+            // more.
             Self::InvalidFrame(FrameError { length, max }) => {
                 write!(f, " ({} bytes, {max} allowed)", length.cast_unsigned())
             }

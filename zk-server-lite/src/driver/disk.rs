@@ -1,13 +1,13 @@
 //! Transaction logging for a standalone server with a data directory.
 //!
-//! With `forceSync`, a dedicated log thread performs group commit: it writes and fsyncs one batch
-//! while the next batch accumulates. If the batch was small or no more transactions are waiting,
-//! the log thread notifies the engine and sends the replies itself. This minimizes latency for a
-//! single request. Otherwise it leaves the replies to the [`backlog`](super::backlog) task and
-//! starts on the next batch to keep the disk busy.
+//! If `forceSync` is enabled, a dedicated log thread performs group commit. It writes and fsyncs
+//! one batch while the next batch accumulates. If the batch was small or no more transactions are
+//! waiting, the log thread notifies the engine and sends the replies itself. This minimizes latency
+//! for a single request. Otherwise, the [`backlog`](super::backlog) task sends the replies, and the
+//! log thread starts on the next batch to keep the disk busy.
 //!
-//! Without `forceSync` there is no fsync to wait for, so the thread that handles a request also
-//! writes the transaction.
+//! If `forceSync` is disabled, there is no fsync to wait for, so the thread that handles a request
+//! also writes the transaction.
 //!
 //! A disk error shuts the server down. No acknowledged write is lost, because a transaction is
 //! acknowledged only after it has been persisted.
@@ -41,10 +41,10 @@ pub(crate) struct StandaloneStore {
 }
 
 impl OpenedDataDir {
-    /// Splits the opened directory into its components.
+    /// Splits this value into the database, the journal, the store and the transaction log.
     ///
     /// The database and the journal are kept behind the engine lock, and the server owns the store.
-    /// The `TxnLog` is returned only with `forceSync`, for use by the log thread.
+    /// The `TxnLog` is for the log thread, so it is returned only if `forceSync` is enabled.
     pub(crate) fn into_parts(
         self,
         config: &ServerConfig,
@@ -87,7 +87,7 @@ impl OpenedDataDir {
 }
 
 impl StandaloneStore {
-    /// Attaches the snapshotter and, with `forceSync`, spawns the log thread.
+    /// Attaches the snapshotter to the server, and spawns the log thread if `forceSync` is enabled.
     pub(crate) fn start(
         &mut self,
         shared: &Arc<Shared>,
@@ -128,18 +128,19 @@ impl StandaloneStore {
         self.snapshots.join();
     }
 
-    /// Returns the closure that `autopurge` runs at each interval.
+    /// Returns a closure that deletes old snapshots and logs. Used by the `autopurge` task.
     pub(crate) fn purger(&self, retain: usize) -> impl Fn() + Send + Sync + 'static {
         let log_dir = self.dir.log_dir().to_owned();
         self.snapshots.purger(log_dir, retain, false)
     }
 }
 
-/// The queue of transactions waiting for the log thread. The engine bounds its length.
+/// The queue of transactions waiting to be written by the log thread. The engine limits the length
+/// of the queue.
 #[derive(Debug)]
 struct LogQueue {
     state: Mutex<LogQueueState>,
-    /// The snapshot policy, stored here until the log thread starts and takes ownership of it.
+    /// The snapshot policy. The log thread takes ownership of it at startup.
     snapshot_policy: Mutex<Option<SnapshotPolicy>>,
     not_empty: Condvar,
 }
@@ -175,7 +176,7 @@ impl Journal for ThreadJournal {
     fn close(&mut self, _crash: bool) {}
 }
 
-/// A journal that writes on the calling thread, used with `forceSync=no`.
+/// A journal that writes transactions on the calling thread. Used when `forceSync` is disabled.
 #[derive(Debug)]
 struct InlineJournal {
     log: Option<TxnLog>,
@@ -205,9 +206,10 @@ impl Journal for InlineJournal {
     }
 }
 
-/// The minimum batch size at which the log thread lets the backlog task send the replies.
+/// The minimum batch size for handing replies off to the backlog task.
 ///
-/// For smaller batches, waking the task costs more than sending the replies directly.
+/// The log thread sends the replies for smaller batches itself, because that is cheaper than waking
+/// the task.
 const MIN_HANDOFF_BATCH_TXNS: usize = 16;
 
 /// Appends and fsyncs a batch, and returns its last zxid.

@@ -17,7 +17,7 @@ pub(crate) trait Journal: Send + std::fmt::Debug {
     fn close(&mut self, crash: bool);
 }
 
-/// A journal for in-memory servers that treats every transaction as persisted immediately.
+/// A no-op journal for in-memory servers. It reports every transaction as persisted immediately.
 #[derive(Debug)]
 pub(crate) struct MemoryJournal;
 

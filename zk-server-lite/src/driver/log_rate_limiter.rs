@@ -1,7 +1,6 @@
 //! Rate limiting for log messages that clients can trigger.
 //!
-//! Once a kind of message reaches its per-minute limit, further occurrences are counted instead of
-//! logged.
+//! Each kind of message has a per-minute limit. Messages over the limit are counted but not logged.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +20,7 @@ pub(crate) struct LogRateLimiter {
     windows: Mutex<BTreeMap<&'static str, Window>>,
 }
 
-/// The number of messages of one kind that were logged and suppressed in the current window.
+/// Counters for the logged and suppressed messages in one rate limit window.
 #[derive(Debug)]
 struct Window {
     started_at: Time,
@@ -30,7 +29,8 @@ struct Window {
 }
 
 impl LogRateLimiter {
-    /// Returns whether a message of this kind should be logged. If not, counts it as suppressed.
+    /// Returns whether a message of this kind should be logged. If not, the message is counted as
+    /// suppressed.
     pub(crate) fn should_log(&self, kind: &'static str, now: Time) -> bool {
         let mut windows = self.windows.lock();
         let window = windows.entry(kind).or_insert(Window {
@@ -49,8 +49,7 @@ impl LogRateLimiter {
 
     /// Removes expired windows.
     ///
-    /// Returns the message kind and the number of suppressed messages for each expired window that
-    /// suppressed any.
+    /// Returns a `(kind, count)` pair for each removed window in which messages were suppressed.
     pub(crate) fn expire_windows(&self, now: Time) -> Vec<(&'static str, u64)> {
         let mut suppressed = Vec::new();
         self.windows.lock().retain(|kind, window| {

@@ -1,4 +1,4 @@
-//! The I/O driver, which connects the engine to threads, clocks and files.
+//! The I/O driver, which provides the threads, clocks and file access needed to run the engine.
 //!
 //! The engine (`pipeline`) is a state machine that performs no I/O. The driver keeps it behind a
 //! lock, feeds it events and acts on its output by sending replies, logging transactions and
@@ -6,8 +6,8 @@
 //!
 //! The engine has three main sources of input. The poller thread delivers requests, the log thread
 //! reports which transactions are durable, and the ticker task advances time. Each source takes the
-//! lock once, delivers all of its input and collects the output. It writes to sockets only after
-//! releasing the lock.
+//! lock once, delivers all of its input and collects the output. Socket writes happen only after
+//! the lock is released.
 //!
 //! No lock is held across an `await`. No system calls are made while the engine lock is held,
 //! unless `forceSync=no` is set.

@@ -22,8 +22,8 @@ use crate::storage::{
     open_session_secret, recover,
 };
 
-/// The highest recovered zxid that the server accepts at startup. A higher value would leave too
-/// few zxids for new transactions.
+/// The maximum zxid that the server accepts from recovery. A higher value would leave too few zxids
+/// for new transactions.
 const MAX_STARTUP_ZXID: Zxid = Zxid(i64::MAX - (1 << 56));
 
 /// A locked data directory and the state recovered from it.
@@ -35,7 +35,8 @@ pub(crate) struct OpenedDataDir {
     pub(crate) database: Database,
     pub(crate) secret: Secret,
     pub(crate) elapsed: Duration,
-    /// The amount of log that was replayed on top of the latest snapshot.
+    /// The number of transactions and bytes replayed from the log after loading the latest
+    /// snapshot.
     pub(super) since_snapshot: LogSize,
     /// The uncompressed size of the latest snapshot.
     pub(super) snapshot_bytes: u64,
@@ -66,7 +67,7 @@ pub(crate) fn open(
         tracing::warn!(
             %zxid,
             "data tree digest mismatch while replaying the transaction log; the data may be \
-             corrupt, so compare it with a backup"
+             corrupt and should be compared with a backup"
         );
     }
     let matches_disk = !database.finish_standalone_recovery();

@@ -1,9 +1,9 @@
-//! Support for clients that run with tokio's time paused.
+//! Support for clients that pause time with `tokio::time::pause`.
 //!
 //! Tokio auto-advances paused time as soon as all tasks in the runtime are idle. It cannot know
 //! that a server thread is about to reply, so timeouts would fire before the reply arrives. To
-//! prevent this, each write by such a client blocks until the server is idle. This takes tens of
-//! microseconds of real time.
+//! prevent this, whenever such a client sends data, it blocks until the server is idle. This takes
+//! tens of microseconds of real time.
 
 use std::time::{Duration, Instant};
 
@@ -13,8 +13,8 @@ use super::shutdown::ShuttingDown;
 /// The maximum time to wait for the server to become idle. Without a limit, other clients could
 /// keep the server busy forever.
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(10);
-/// The interval between idle checks. Polling is needed because not every thread wakes the waiters
-/// when it finishes its work.
+/// How often to check whether the server is idle. Polling is needed because some threads do not
+/// send a notification when they finish their work.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Returns whether time is paused in the calling runtime.
@@ -48,11 +48,11 @@ pub(crate) async fn inhibit_auto_advance<T>(work: impl Future<Output = T>) -> T 
 }
 
 impl Shared {
-    /// Sets the server's clock to the paused time of the calling runtime.
+    /// Synchronizes the server's clock with the calling runtime's clock if tokio's time is paused.
     ///
     /// Called before a request is delivered to the server.
     pub(crate) fn sync_clock(&self) {
-        // Ensemble members always use real time, since the other members have separate clocks.
+        // Ensemble members always use real time, because each member has its own clock.
         if !is_time_paused() || self.quorum.is_some() {
             self.clock.resume();
         } else if !self.faults.is_paused() {
@@ -104,8 +104,8 @@ impl Shared {
             let all_flushed = locked
                 .conns()
                 .all(|conn| conn.is_flushed() || conn.is_blocked() || conn.is_blackholed());
-            // A member without a leader does not read from its clients. Keep waiting, since it will
-            // soon either find a leader or close their connections.
+            // A member does not read from its clients while it has no leader. Keep waiting, because
+            // the member will soon either find a leader or close the client connections.
             let awaits_quorum = self.quorum.as_ref().is_some_and(|quorum| {
                 let has_waiting_clients =
                     !locked.engine.is_serving() && locked.conns().next().is_some();
@@ -116,8 +116,8 @@ impl Shared {
                 && !locked.engine.has_pending()
                 && locked.engine.outstanding() == 0
         };
-        // The poller must stay asleep throughout. If it ran after `is_drained`, it may have read a
-        // request and passed it to the leader or the log thread.
+        // Check that the poller stays asleep the whole time. Otherwise it could read a request
+        // after `is_drained` returns and pass it to the leader or the log thread.
         let before = poller_wakeups();
         before.is_some() && is_drained() && poller_wakeups() == before
     }

@@ -1,7 +1,7 @@
 //! Cross-thread wakeups for the poller.
 //!
-//! Waking the poller costs a system call, so it is done only if the poller is asleep. An awake
-//! poller checks for notifications before it goes to sleep.
+//! Waking the poller requires a system call, so the call is skipped if the poller is already awake.
+//! The poller always checks for notifications before it goes to sleep.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use tokio::io::DuplexStream;
 
 use crate::sync::{Condvar, Mutex};
 
-/// A connection's index in the poller's table, which is also its socket's mio token.
+/// The index of a connection in the poller's table. It is also used as the mio token for the
+/// connection's socket.
 ///
 /// Indices are reused, so a stale notification can cause a harmless spurious wakeup for another
 /// connection.
@@ -21,7 +22,7 @@ pub(crate) struct PollerIndex(pub(crate) u32);
 pub(crate) struct PollWaker {
     waker: mio::Waker,
     state: Mutex<WakeState>,
-    /// Notified when the poller goes to sleep, if any thread is blocked in `wait_for_sleep`.
+    /// Notifies threads blocked in `wait_for_sleep` when the poller goes to sleep.
     sleep_started: Condvar,
 }
 
@@ -76,7 +77,7 @@ impl PollWaker {
         }
     }
 
-    /// Marks the poller as asleep and returns `true`, unless a notification is pending.
+    /// Tries to mark the poller as asleep. Returns `false` if a notification is pending.
     pub(crate) fn try_sleep(&self) -> bool {
         let mut state = self.state.lock();
         state.is_asleep = !state.is_notified;

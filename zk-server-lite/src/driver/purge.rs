@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use super::shared::Shared;
 
-/// Purges periodically until the server stops. `purge` blocks, so it runs on the blocking pool.
+/// Calls `purge` periodically until the server stops. The calls run on tokio's blocking thread
+/// pool.
 pub(crate) async fn run(shared: Arc<Shared>, purge: impl Fn() + Send + Sync + 'static) {
     let _guard = shared.shutdown.panic_guard("purge task");
     let hours = shared.config.purge_interval_hours;

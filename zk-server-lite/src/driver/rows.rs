@@ -1,18 +1,20 @@
-//! Batched copying of large lists out of the engine, to avoid holding the engine lock for long.
+//! Helpers for reading large lists from the engine in batches, so that the engine lock is held only
+//! briefly.
 
 use zk_proto::SessionId;
 
 use super::shared::{LockedState, Shared};
 use super::shutdown::ShuttingDown;
 
-/// The maximum number of rows to copy per acquisition of the engine lock.
+/// The maximum number of rows to copy before releasing the engine lock.
 pub(crate) const ROWS_PER_BATCH: usize = 500;
 
 impl Shared {
     /// Copies a list out of the engine in batches, releasing the engine lock between batches.
     ///
-    /// `rows_after` must return the rows that follow the given row, or all rows if it is passed
-    /// `None`. Rows that are added or removed concurrently may or may not be included.
+    /// `rows_after` receives the last row copied so far, or `None` for the first batch. It must
+    /// return the remaining rows. Rows that are added or removed concurrently may or may not be
+    /// included.
     pub(crate) fn collect_rows<T>(
         &self,
         rows_after: impl for<'a> Fn(&'a LockedState, Option<&'a T>) -> Box<dyn Iterator<Item = T> + 'a>,

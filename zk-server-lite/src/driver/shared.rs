@@ -25,11 +25,11 @@ use crate::pipeline::{Append, Budget, CloseReason, Command, ConnId, Engine};
 use crate::sync::Mutex;
 use crate::time::Time;
 
-/// Limits on the number and size of the buffers kept for reuse.
+/// The maximum number of buffers to keep in the pool.
 const MAX_POOLED_BUFFERS: usize = 8;
 const MAX_POOLED_BUFFER_BYTES: usize = 1 << 20;
 
-/// The maximum number of connections to wake per acquisition of the engine lock.
+/// The maximum number of connections to wake before releasing the engine lock.
 const WAKEUPS_PER_BATCH: usize = 500;
 
 /// The state protected by the engine lock.
@@ -92,15 +92,15 @@ impl LockedState {
 #[derive(Debug)]
 pub(crate) struct Shared {
     locked: Mutex<LockedState>,
-    /// A lock that makes `locked` fair.
+    /// An auxiliary lock that makes the engine lock (`locked`) fair.
     ///
-    /// A thread holds the turnstile while it waits for `locked`, so the previous holder cannot
-    /// reacquire `locked` first.
+    /// A thread holds this lock while it waits for the engine lock. This prevents the current
+    /// holder from reacquiring the engine lock ahead of the waiting thread.
     turnstile: Mutex<()>,
-    /// Wakes the backlog task when a thread leaves work pending in the engine.
+    /// Wakes the backlog task when the engine has pending work.
     pub(crate) backlog_ready: Notify,
-    /// The latest durable zxid, waiting for the backlog task to report it to the engine. Zero if
-    /// there is nothing to report.
+    /// The latest durable zxid that has not yet been reported to the engine, or 0 if there is none.
+    /// The backlog task reports it.
     deferred_durable_zxid: AtomicI64,
     buffer_pool: Mutex<Vec<BytesMut>>,
     scratch_pool: Mutex<Vec<Scratch>>,
@@ -112,11 +112,12 @@ pub(crate) struct Shared {
     pub(crate) log_limiter: LogRateLimiter,
     pub(crate) metrics: crate::four_letter::metrics::Metrics,
     pub(crate) four_letter_queue: crate::four_letter::SlowCommandQueue,
-    /// I/O with the rest of the ensemble, or `None` for a standalone server.
+    /// The I/O handle for communicating with other ensemble members, or `None` for a standalone
+    /// server.
     pub(crate) quorum: Option<QuorumIo>,
 }
 
-/// Pooled buffers that a thread borrows to process one batch of requests.
+/// Reusable buffers for processing a batch of requests.
 #[derive(Debug, Default)]
 pub(crate) struct Scratch {
     pub(crate) bytes: BytesMut,
@@ -152,8 +153,8 @@ impl Shared {
 
     /// Acquires the engine lock.
     ///
-    /// The turnstile makes the lock fair to waiting threads. With a plain mutex, the releasing
-    /// thread could reacquire it before a waiter wakes up.
+    /// The lock is fair. Unlike with a plain mutex, a thread that releases the lock cannot
+    /// reacquire it ahead of a waiting thread.
     ///
     /// # Errors
     ///
@@ -169,7 +170,8 @@ impl Shared {
         locked
     }
 
-    /// Runs the engine's remaining work at shutdown, when no other thread needs the lock.
+    /// Finishes the engine's pending work during shutdown. Called once no other thread needs the
+    /// engine lock.
     pub(crate) fn finish_pending(&self) {
         if !self.faults.is_crashed() {
             let durable_zxid = self.take_durable_zxid();
@@ -186,8 +188,8 @@ impl Shared {
 
     /// Closes all remaining connections after the poller has exited.
     ///
-    /// The application may never drop a failed server, so the connections must be closed explicitly
-    /// or clients would be left waiting.
+    /// An application might keep a failed server around without dropping it. Closing the
+    /// connections explicitly ensures that clients are not left waiting.
     pub(crate) fn drop_all_connections(&self) {
         // Ignoring lock poisoning is safe here, because this code does not access the engine.
         let mut locked = self.locked.lock();
@@ -284,8 +286,8 @@ impl Shared {
 
     /// Passes a connection's requests to the engine and queues the replies.
     ///
-    /// Requests stay in `scratch.frames` if the engine cannot accept them yet or if processing them
-    /// would delay other connections.
+    /// Some requests may be left in `scratch.frames`. This happens if the engine cannot accept them
+    /// yet, or if processing them would delay other connections.
     pub(crate) fn process_frames(
         &self,
         conn: &ConnHandle,
@@ -329,7 +331,7 @@ impl Shared {
         }
     }
 
-    /// Calls `f` with the engine locked, then performs the resulting I/O.
+    /// Calls `f` while holding the engine lock, then performs any I/O that the engine requested.
     pub(crate) fn with_engine<T>(
         &self,
         f: impl FnOnce(&mut Engine, Time) -> T,
@@ -379,9 +381,9 @@ impl Shared {
 
     /// Advances the engine to the current time, expiring sessions as needed.
     ///
-    /// When tokio's time is paused, the clock advances in jumps, which the engine would mistake for
-    /// a server stall. To avoid this, the engine is ticked at every deadline that the jump skipped,
-    /// as if time had passed normally.
+    /// When tokio's time is paused, the clock can jump forward. The engine would treat such a jump
+    /// as a server stall. To avoid this, this method ticks the engine once for each skipped
+    /// deadline, as if time had passed normally.
     pub(crate) fn tick(&self) -> Result<(), ShuttingDown> {
         let mut last = None;
         while self.clock.is_paused() {
@@ -481,8 +483,8 @@ impl Shared {
     /// engine requested it.
     fn collect_output(&self, locked: &mut LockedState, conn: &Arc<ConnHandle>) {
         let close_reason = locked.engine.close_reason(conn.id);
-        // If the connection is closing, take its remaining output even if it is blocked. It may
-        // never become unblocked, because the client may never read again.
+        // If the connection is closing, collect its remaining output even if the connection is
+        // blocked. The client may never read again, so we cannot wait for it.
         if (close_reason.is_some() || !conn.is_blocked())
             && let Some(out) = locked.engine.output(conn.id)
             && !out.is_empty()

@@ -1,4 +1,4 @@
-//! Server shutdown, whether requested or caused by a failure.
+//! Handling of normal shutdown and of shutdown after a fatal error.
 //!
 //! A panic in any thread shuts down the whole server. Otherwise the server would keep running
 //! without that thread, and some requests would never get a reply.
@@ -27,7 +27,8 @@ pub enum Failure {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ShuttingDown;
 
-/// The shutdown signal for a server's threads, along with the failure that triggered it, if any.
+/// The shutdown signal shared by a server's threads. It also stores the error if the shutdown was
+/// caused by a failure.
 #[derive(Debug, Default)]
 pub(crate) struct Shutdown {
     token: CancellationToken,
@@ -55,7 +56,7 @@ impl Shutdown {
         self.failure.lock().clone()
     }
 
-    /// Returns a guard that shuts the server down if it is dropped during a panic.
+    /// Returns a guard that shuts the server down if the current thread or task panics.
     pub(crate) fn panic_guard(&self, task: &'static str) -> PanicGuard<'_> {
         PanicGuard {
             shutdown: self,

@@ -14,11 +14,13 @@ use super::snapshotter::{Snapshotter, StartOutcome};
 use crate::config::ServerConfig;
 use crate::storage::{StorageError, TxnLog};
 
-/// The maximum size of a small snapshot. Small snapshots are cheap, so the policy does not wait for
-/// the log to grow between them.
+/// The size threshold for treating a snapshot as small.
+///
+/// Small snapshots are cheap to write, so the transaction count alone is enough to trigger the next
+/// one.
 const SMALL_SNAPSHOT_BYTES: u64 = 1 << 20;
 
-/// The size of a section of the transaction log.
+/// An amount of transaction log data, measured in both transactions and bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct LogSize {
     pub(crate) transactions: u64,
@@ -27,8 +29,8 @@ pub(crate) struct LogSize {
 
 /// Returns whether a snapshot is due.
 ///
-/// `since_snapshot` is the log growth since the last snapshot started, and `snapshot_bytes` is that
-/// snapshot's size. A `limit.bytes` of 0 disables the size limit.
+/// `since_snapshot` is how much the log has grown since the last snapshot started. `snapshot_bytes`
+/// is the size of that snapshot. If `limit.bytes` is 0, there is no size limit.
 fn is_due(since_snapshot: LogSize, limit: LogSize, snapshot_bytes: u64) -> bool {
     let count_exceeded = since_snapshot.transactions > limit.transactions
         && (snapshot_bytes <= SMALL_SNAPSHOT_BYTES || since_snapshot.bytes >= snapshot_bytes);
@@ -91,7 +93,8 @@ impl SnapshotPolicy {
         };
     }
 
-    /// Records an appended batch. If a snapshot is due, starts it and rolls the log.
+    /// Records that a batch was appended to the log. If a snapshot is due, starts the snapshot and
+    /// rolls over to a new log file.
     pub(crate) fn on_appended(
         &mut self,
         log: &mut TxnLog,

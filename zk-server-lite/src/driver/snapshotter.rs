@@ -1,4 +1,4 @@
-//! Background writing of fuzzy snapshots while the server keeps serving requests.
+//! Writes fuzzy snapshots in the background while the server continues to serve requests.
 //!
 //! A dedicated thread copies the tree in small chunks, taking the engine lock for each one. A
 //! failed snapshot is not fatal, because the log still contains every transaction.
@@ -21,9 +21,10 @@ use crate::pipeline::{Engine, Work};
 use crate::storage::{Compression, Disk, SnapshotWriter, StorageError, purge};
 use crate::sync::Mutex;
 
-/// The amount of the tree to copy per acquisition of the engine lock.
+/// The maximum amount of tree data to copy before releasing the engine lock.
 ///
-/// Copying a chunk takes tens of microseconds. A single large node can exceed the limit.
+/// Copying a chunk takes tens of microseconds. A chunk can exceed this limit if it contains a very
+/// large node.
 pub(super) const CHUNK_LIMIT: Work = Work {
     items: 400,
     bytes: 128 << 10,
@@ -61,7 +62,8 @@ pub(crate) struct Snapshotter {
 }
 
 impl Snapshotter {
-    /// Creates a snapshotter that writes to `dir` once it is attached to a server.
+    /// Creates a snapshotter that stores snapshots in `dir`. It must be attached to a server before
+    /// use.
     ///
     /// `last_bytes` is the uncompressed size of the latest existing snapshot.
     pub(crate) fn new(
@@ -82,7 +84,7 @@ impl Snapshotter {
         }
     }
 
-    /// Sets the server whose state is written to the snapshots.
+    /// Attaches the snapshotter to a server.
     pub(crate) fn attach(&self, shared: &Arc<Shared>) {
         // Cannot fail, because `attach` is called only once and nothing else sets the cell.
         let _ = self.shared.set(Arc::downgrade(shared));
@@ -96,16 +98,19 @@ impl Snapshotter {
         }
     }
 
-    /// Waits for any snapshot in progress, and blocks new ones until the guard is dropped.
+    /// Locks the snapshot and log files.
+    ///
+    /// Waits for any snapshot in progress to finish. No new snapshot is written until the guard is
+    /// dropped.
     pub(crate) fn lock_files(&self) -> MutexGuard<'_, ()> {
         self.files_lock.lock()
     }
 
-    /// Returns the closure that `autopurge` runs at each interval.
+    /// Returns a closure that deletes old snapshots and logs. Used by the `autopurge` task.
     ///
-    /// Set `may_truncate` if the log can be truncated concurrently, as on an ensemble member. The
-    /// purge then holds the file lock. Without the lock, the purge could delete the older snapshots
-    /// while a truncation deletes the newer ones.
+    /// Set `may_truncate` if the log can be truncated concurrently, which is the case on ensemble
+    /// members. The closure will then hold the file lock while it runs. Without the lock, a purge
+    /// could delete the older snapshots while a truncation deletes the newer ones.
     pub(crate) fn purger(
         self: &Arc<Self>,
         log_dir: PathBuf,
@@ -202,8 +207,8 @@ impl Snapshotter {
         let generation = Some(generation);
         // Preallocate room for a chunk to avoid allocating under the engine lock.
         let mut out = BytesMut::with_capacity(2 * CHUNK_LIMIT.bytes as usize);
-        // Capture the zxid first. A snapshot's contents may be newer than the zxid in its file
-        // name, but never older.
+        // Read the zxid first. A snapshot may contain changes made after the zxid in its file name,
+        // but it must contain all changes up to that zxid.
         let mut cursor = read_engine(shared, generation, |engine| engine.tree().start_snapshot())?;
         let mut writer = SnapshotWriter::create(
             Arc::clone(&self.disk),
@@ -269,10 +274,10 @@ impl From<StorageError> for AbortReason {
     }
 }
 
-/// Calls `f` with the engine locked.
+/// Calls `f` while holding the engine lock.
 ///
-/// Fails if the server is shutting down or its state is being replaced. If `generation` is set,
-/// also fails if the state has been replaced since that generation was read.
+/// Fails if the server is shutting down or its state is being replaced. Also fails if `generation`
+/// is set and does not match the engine's current state generation.
 fn read_engine<T>(
     shared: &Shared,
     generation: Option<u64>,

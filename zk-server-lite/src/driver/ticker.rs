@@ -1,8 +1,8 @@
-//! Periodic task that advances the engine's time so that sessions expire.
+//! Periodic task that ticks the engine to expire sessions.
 //!
-//! After the process stalls (for example on SIGSTOP or system suspend), every session looks expired
-//! even though the clients' pings are waiting in the socket buffers. If the ticker wakes up late,
-//! it therefore waits one more tick before expiring any session.
+//! If the process stalls (for example on SIGSTOP or system suspend), every session appears to have
+//! expired, even though the clients' pings are waiting in the socket buffers. To handle this, the
+//! task delays session expiry by one tick whenever it wakes up late.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +17,8 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         let Ok(deadline) = shared.lock().map(|locked| locked.engine.next_deadline()) else {
             return;
         };
-        // Sleep for at most one tick, because a session created during the sleep could expire
-        // before `deadline`. Such a session lasts at least one tick, so its expiry is not missed.
+        // A session created during the sleep could expire before `deadline`. Sessions last at least
+        // one tick, so sleep no longer than that.
         let wait = deadline
             .map_or(tick, |deadline| deadline.since(now).min(tick))
             .max(Duration::from_millis(1));

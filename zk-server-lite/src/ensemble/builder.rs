@@ -18,12 +18,13 @@ use crate::server::{StartError, ZkServer, ZkServerBuilder};
 use crate::storage::memory::MemoryDisk;
 use crate::storage::{Disk, RealDisk, random_session_secret};
 
-/// The path of a member's data directory on its in-memory disk.
+/// The data directory path for members that use in-memory storage.
 const MEMORY_DATA_DIR: &str = "/zookeeper";
 
 /// A builder for a [`ZkEnsemble`], created by [`ZkEnsemble::builder`].
 ///
-/// By default the ensemble has three members, each with the defaults of [`ZkServer::builder`].
+/// By default, the ensemble has three members, and each member uses the same default settings as
+/// [`ZkServer::builder`].
 #[derive(Debug, Clone)]
 #[must_use = "a builder does nothing until `start` is called"]
 pub struct ZkEnsembleBuilder {
@@ -47,8 +48,8 @@ impl Default for ZkEnsembleBuilder {
 impl ZkEnsembleBuilder {
     /// Sets the number of voting members.
     ///
-    /// Prefer an odd number. For example, four members tolerate only one failure, the same as
-    /// three, but need a larger quorum.
+    /// Prefer an odd number. For example, an ensemble of four needs a larger quorum than an
+    /// ensemble of three, but still tolerates only one failure.
     pub fn members(mut self, members: usize) -> Self {
         self.voters = members;
         self
@@ -62,10 +63,11 @@ impl ZkEnsembleBuilder {
         self
     }
 
-    /// Stores the data under `dir` in Apache ZooKeeper's on-disk formats, instead of in memory.
+    /// Stores the data under `dir` instead of in memory. The files use Apache ZooKeeper's on-disk
+    /// formats.
     ///
     /// Each member uses a subdirectory named after its server id: `1` for member 0, `2` for member
-    /// 1, and so on. An ensemble started later in the same directory recovers the data.
+    /// 1, and so on. To recover the data later, start a new ensemble with the same directory.
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.dir = Some(dir.into());
         self
@@ -209,7 +211,7 @@ impl MemberStorage {
         }
     }
 
-    /// Deletes the member's data and returns the disk to restart with.
+    /// Deletes the member's data and returns the [`Disk`] to use when the member restarts.
     pub(super) fn wipe(&self) -> io::Result<Arc<dyn Disk>> {
         if let Some(dir) = &self.dir
             && dir.exists()

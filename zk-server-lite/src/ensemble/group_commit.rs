@@ -1,8 +1,8 @@
-//! Group commit, which batches an ensemble member's log writes into one fsync.
+//! Group commit for ensemble members. Log writes are batched so that they share a single fsync.
 //!
 //! The leader disconnects a follower that goes too long without sending an ACK. The batch size is
-//! therefore limited, and the member reports its progress after every batch. This keeps ACKs
-//! flowing even when a slow disk has a large backlog.
+//! therefore limited, and the member reports its progress after every batch. This way, a member
+//! keeps sending ACKs even if its disk is slow and has a large backlog.
 
 use std::iter::Peekable;
 
@@ -10,25 +10,28 @@ use zk_zab::{Ticket, Write};
 
 use super::quorum_peer::DiskJob;
 
-/// The total transaction size at which a batch stops accepting more writes.
+/// The size limit for a batch, in bytes. No more writes are added once the batch reaches this size.
 ///
-/// This is small enough for any disk to write quickly, and large enough to amortize the fsync.
+/// The limit is small enough that even a slow disk writes a batch quickly, and large enough to
+/// amortize the cost of the fsync.
 const MAX_BATCH_BYTES: usize = 2 << 20;
 
 /// A batch of writes made durable by a single fsync.
 #[derive(Debug)]
 pub(super) struct WriteBatch {
     pub(super) writes: Vec<Write>,
-    /// The [`Ticket`] of the last write in the batch, which is reported to the engine once the
-    /// batch is durable.
+    /// The [`Ticket`] of the last write in the batch. It is reported to the engine once the batch
+    /// is durable.
     pub(super) last_ticket: Ticket,
     /// The total size of the batch's transactions.
     pub(super) bytes: usize,
 }
 
 impl WriteBatch {
-    /// Builds a batch from `write` and the consecutive writes at the front of `jobs`, up to the
-    /// size limit.
+    /// Builds a batch that starts with `write`.
+    ///
+    /// Takes more writes from `jobs` until the size limit is reached or the next job is not a
+    /// write.
     pub(super) fn collect(
         mut last_ticket: Ticket,
         write: Write,
@@ -52,7 +55,7 @@ impl WriteBatch {
     }
 }
 
-/// Returns the size of the appended transaction, or 0 for any other kind of write.
+/// Returns the transaction size in bytes if `write` is an append, or 0 otherwise.
 pub(super) fn txn_bytes(write: &Write) -> usize {
     match write {
         Write::Append(txn) => txn.bytes.len(),

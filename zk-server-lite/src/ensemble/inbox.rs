@@ -1,4 +1,5 @@
-//! The transport-independent queue of events that a member has received from its peers.
+//! The queue of events that a member has received from its peers. It is used by both the TCP and
+//! in-memory transports.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,14 +15,16 @@ use crate::pipeline::PeerEvent;
 use crate::sync::{Condvar, Mutex};
 use crate::time::Time;
 
-/// The queue length at which the transport stops reading from peer connections.
+/// The maximum number of queued events. When the queue is full, the transport stops reading from
+/// peer connections.
 const MAX_QUEUED_EVENTS: usize = 4096;
 
-/// The number of unpersisted transaction bytes at which a learner stops reading from its leader.
+/// The maximum number of transaction bytes waiting to be written to disk. At this limit, a learner
+/// stops reading from its leader.
 ///
-/// This is more than an ensemble can have in flight, so a learner reaches the limit only if the
-/// quorum is committing without it. The leader then disconnects the learner, which resyncs once its
-/// disk has caught up.
+/// The limit exceeds the amount of data that an ensemble can have in flight. A learner can
+/// therefore reach it only by falling behind the quorum. The leader then disconnects the learner,
+/// and the learner resyncs once its disk has caught up.
 const MAX_UNWRITTEN_BYTES: usize = 256 << 20;
 
 /// An item in a member's inbox.
@@ -29,12 +32,14 @@ const MAX_UNWRITTEN_BYTES: usize = 256 << 20;
 pub(crate) enum Incoming {
     /// An event to pass to the engine.
     Event(PeerEvent),
-    /// A chunk of the snapshot that follows a SNAP packet.
+    /// A chunk of snapshot data. The leader sends these chunks after a SNAP packet.
     SnapshotChunk(QuorumConnId, Bytes),
     /// An incoming connection on this member's quorum port.
     ConnectRequest(AcceptId),
-    /// A [`Command::ReadLog`](crate::pipeline::Command::ReadLog) that is ready to run, because the
-    /// previously read part of the log has been sent to the learner on this connection.
+    /// A deferred [`Command::ReadLog`](crate::pipeline::Command::ReadLog) that is now ready to run.
+    ///
+    /// The command is deferred until the previous batch of transactions has been sent to the
+    /// learner.
     ReadLog(QuorumConnId, Zxid, bool),
 }
 
@@ -43,7 +48,7 @@ pub(crate) enum Incoming {
 pub(crate) struct Inbox {
     state: Mutex<InboxState>,
     wakeup: Condvar,
-    /// Notified when the queue is drained or the disk catches up.
+    /// Notified when the queue is drained or the backlog of disk writes falls below its limit.
     capacity_freed: Notify,
     /// The number of transaction bytes queued for the disk but not yet persisted.
     unwritten_bytes: AtomicUsize,
@@ -87,12 +92,12 @@ impl Inbox {
         }
     }
 
-    /// Records that `bytes` of transactions were queued for the disk.
+    /// Adds `bytes` to the count of bytes waiting to be written to disk.
     pub(super) fn on_write_queued(&self, bytes: usize) {
         self.unwritten_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Records that `bytes` of queued transactions were persisted.
+    /// Subtracts `bytes` from the count of bytes waiting to be written to disk.
     pub(super) fn on_write_persisted(&self, bytes: usize) {
         let before = self.unwritten_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if before >= MAX_UNWRITTEN_BYTES {
@@ -133,8 +138,8 @@ impl Inbox {
 
     /// Waits up to `timeout` for events, then moves all queued events to `out`.
     ///
-    /// `until` is the server time at which `timeout` elapses. Returns `false` once the inbox is
-    /// closed.
+    /// `until` must be the same timeout expressed as a deadline on the server's clock. Returns
+    /// `false` if the inbox is closed.
     pub(crate) fn recv_all(
         &self,
         timeout: Duration,

@@ -18,8 +18,8 @@ use crate::sync::Mutex;
 
 /// One end of a quorum connection.
 ///
-/// It is identified by the member's index, the member's incarnation (its start count) and the id
-/// that the member uses for the connection.
+/// An endpoint consists of the member's index, its incarnation number (how many times it has
+/// started) and its local id for the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Endpoint {
     index: usize,
@@ -38,12 +38,14 @@ pub(crate) struct MemoryTransport {
 #[derive(Debug)]
 struct NetworkState {
     members: Vec<MemberSlot>,
-    /// The two endpoints of each open quorum connection.
+    /// The open quorum connections, each stored as a pair of endpoints.
     conns: Vec<[Endpoint; 2]>,
-    /// The initiating endpoint of each connection that has not been accepted yet.
+    /// Connections that are waiting to be accepted. Each value is the endpoint that initiated the
+    /// connection.
     pending_accepts: BTreeMap<AcceptId, Endpoint>,
     last_accept_id: u64,
-    /// The `(from, to)` pairs of member indices whose messages are dropped.
+    /// The blocked network links, as `(from, to)` member indices. Messages sent over these links
+    /// are dropped.
     blocked_pairs: BTreeSet<(usize, usize)>,
 }
 
@@ -82,7 +84,8 @@ impl MemoryTransport {
         network.members.iter().map(|slot| slot.role).collect()
     }
 
-    /// Waits until `condition` returns `Some` for the members' current roles.
+    /// Waits until `condition` returns `Some`, and returns the value. The condition is checked
+    /// immediately and after every role change.
     pub(crate) async fn wait_for<T>(&self, condition: impl Fn(&[Role]) -> Option<T>) -> T {
         loop {
             let role_changed = self.role_changed.notified();
@@ -93,7 +96,7 @@ impl MemoryTransport {
         }
     }
 
-    /// Connects a starting member to the network and returns its inbox.
+    /// Adds a member to the network at startup and returns the member's inbox.
     fn join(&self, index: usize) -> Arc<Inbox> {
         let inbox = Arc::new(Inbox::default());
         let mut network = self.state.lock();
@@ -117,7 +120,8 @@ impl MemoryTransport {
         }
     }
 
-    /// Blocks all traffic between different groups. A member that is in no group is isolated.
+    /// Blocks all traffic between different groups. Any member that is not listed in a group is
+    /// isolated.
     pub(crate) fn partition(&self, groups: &[&[usize]]) {
         let mut network = self.state.lock();
         let group = |index: usize| groups.iter().position(|group| group.contains(&index));
@@ -166,7 +170,7 @@ impl MemoryTransport {
         }
     }
 
-    /// Accepts a pending connection, which the accepting member identifies as `conn_id`.
+    /// Accepts the pending connection `accept_id` and assigns it the local id `conn_id`.
     fn accept(&self, index: usize, conn_id: QuorumConnId, accept_id: AcceptId) {
         let mut network = self.state.lock();
         let Some(remote) = network.pending_accepts.remove(&accept_id) else {
@@ -188,7 +192,7 @@ impl MemoryTransport {
     }
 }
 
-/// One member's handle to the in-memory network.
+/// A member's handle to the in-memory network.
 #[derive(Debug)]
 pub(crate) struct MemberTransport {
     pub(crate) transport: Arc<MemoryTransport>,
@@ -301,7 +305,8 @@ impl NetworkState {
         }
     }
 
-    /// Returns the other end of a connection, or `None` if it is closed or partitioned.
+    /// Returns the remote endpoint of a connection, or `None` if the connection is closed or
+    /// blocked by a partition.
     fn remote_endpoint(&self, index: usize, conn_id: QuorumConnId) -> Option<Endpoint> {
         let is_local = |endpoint: &Endpoint| (endpoint.index, endpoint.conn_id) == (index, conn_id);
         let conn = self

@@ -26,11 +26,11 @@ use crate::server::{CurrentServer, InProcessStream, StartError, StoppedServer, Z
 use crate::storage::Disk;
 use memory_transport::MemoryTransport;
 
-/// An in-process ensemble whose members can be killed, paused or partitioned by a test.
+/// An in-process ensemble for tests. Its members can be killed, paused or partitioned.
 ///
 /// Each member is a full [`ZkServer`] with its own port, data and injected faults.
 ///
-/// Members are indexed from 0. They store their data on in-memory disks, unless the ensemble was
+/// Members are indexed from 0. They store their data in memory, unless the ensemble was
 /// [built](ZkEnsemble::builder) with a data directory. Either way, a member's data survives a
 /// restart. Dropping the ensemble stops all members.
 ///
@@ -62,7 +62,7 @@ struct MemberSlot {
     address: Option<SocketAddr>,
     current: CurrentServer,
     state: MemberState,
-    /// The location of the member's data, used to wipe it.
+    /// Where the member's data is stored. Needed to wipe the data.
     storage: builder::MemberStorage,
 }
 
@@ -90,11 +90,12 @@ impl ZkEnsemble {
         ZkEnsembleBuilder::default()
     }
 
-    /// Starts an in-memory ensemble of `members` servers and waits until all of them are serving.
+    /// Starts an in-memory ensemble with the given number of members, and waits until all of them
+    /// are serving clients.
     ///
     /// # Errors
     ///
-    /// Returns an error if the OS cannot provide a port, a thread or random numbers.
+    /// Returns an error if binding a port, spawning a thread or generating random numbers fails.
     ///
     /// # Panics
     ///
@@ -118,11 +119,11 @@ impl ZkEnsemble {
         texts.join(",")
     }
 
-    /// Returns a connector that connects clients in-process, without opening a socket.
+    /// Returns a connector for in-process connections that do not use sockets.
     ///
-    /// Pass it to `ClientBuilder::connector` in `zk-client`. This is the only way to connect while
-    /// tokio's time is paused. The client picks a host from the connect string as usual, and the
-    /// connector connects it to the corresponding member.
+    /// Pass the connector to `ClientBuilder::connector` in `zk-client`. This is the only way to
+    /// connect while tokio's time is paused. The client picks a host from the connect string as
+    /// usual and is connected to the corresponding member.
     pub fn connector<H: Display + 'static>(
         &self,
     ) -> impl Fn(H) -> Ready<io::Result<InProcessStream>> + Clone + Send + Sync + use<H> {
@@ -192,9 +193,10 @@ impl ZkEnsemble {
 
     /// Waits until there is a leader and returns its index.
     ///
-    /// This waits indefinitely while there is no quorum. After the leader is [killed](Self::kill),
-    /// it returns the next leader. After [`pause`](Self::pause) or [`partition`](Self::partition),
-    /// it briefly keeps returning the old leader until the other members elect a new one.
+    /// This waits indefinitely if there is no quorum. After the leader is [killed](Self::kill),
+    /// this method returns the new leader. After [`pause`](Self::pause) or
+    /// [`partition`](Self::partition), it continues to return the old leader for a short time,
+    /// until the other members have elected a new one.
     ///
     /// # Cancellation
     ///
@@ -282,12 +284,14 @@ impl ZkEnsemble {
         Ok(())
     }
 
-    /// Kills a member and erases its disk.
+    /// Kills a member and deletes its data.
     ///
-    /// Once [restarted](Self::restart), the member has no data and resyncs from the leader. Unlike
-    /// in Apache ZooKeeper, it does not vote until it has resynced, because it may have lost an
-    /// acknowledged write. As a result, if a majority of the members are wiped while another member
-    /// still has data, the ensemble cannot elect a leader even with every member running.
+    /// When the member is [restarted](Self::restart), it resyncs from the leader. Unlike an Apache
+    /// ZooKeeper server, it does not vote until it has resynced, because it may have lost an
+    /// acknowledged write.
+    ///
+    /// As a result, wiping a majority of the members prevents leader election as long as another
+    /// member still has data. This is true even if all members are running.
     ///
     /// # Errors
     ///
@@ -340,12 +344,13 @@ impl ZkEnsemble {
 
     /// Partitions the members into `groups` until [`heal`](Self::heal) is called.
     ///
-    /// Members can communicate only within their group, and a member that is in no group is
+    /// Members can communicate only within their group. Any member that is not listed in a group is
     /// isolated. Clients can still reach every member. Use [`ZkServer::network`] to partition
     /// clients.
     ///
-    /// A member that is partitioned from the quorum keeps serving reads and pings for about 1.2
-    /// seconds. During that time its clients are unaware that the leader may expire their sessions.
+    /// A member that is cut off from the quorum keeps responding to reads and pings for about 1.2
+    /// seconds. During that time, the leader may expire client sessions without the clients
+    /// noticing.
     ///
     /// # Panics
     ///
@@ -366,8 +371,8 @@ impl ZkEnsemble {
 
     /// Panics if `member` is out of range.
     ///
-    /// This catches tests that number members from 1, which would otherwise silently test the wrong
-    /// scenario.
+    /// This catches tests that mistakenly use 1-based indices. Without the check, they would
+    /// silently test the wrong scenario.
     fn assert_member_exists(&self, member: usize) {
         let members = self.members.len();
         assert!(

@@ -1,7 +1,7 @@
-//! The runtime of an ensemble member.
+//! The threads and I/O that run an ensemble member.
 //!
-//! This module holds the member's identity and runs the threads that connect its engine to the
-//! other members and to the disk.
+//! This module stores the member's identity and runs the threads that handle peer messages and disk
+//! I/O for its engine.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -34,12 +34,11 @@ use crate::storage::{Disk, StorageError};
 use crate::sync::{Condvar, Mutex};
 use crate::time::Time;
 
-/// The maximum number of events to deliver per acquisition of the engine lock.
+/// The maximum number of events to deliver before releasing the engine lock.
 const MAX_EVENTS_PER_BATCH: usize = 64;
 
-/// The lower bound on the size limit for transactions received from a leader.
-///
-/// Transactions up to this size are accepted regardless of the local `jute.maxbuffer`.
+/// Transactions from the leader are always accepted up to this size, even if the local
+/// `jute.maxbuffer` is smaller.
 const MIN_PEER_TXN_LIMIT_BYTES: usize = 64 << 20;
 
 /// The maximum time the peer thread sleeps, regardless of the engine's next deadline.
@@ -83,7 +82,7 @@ struct DiskQueueState {
     is_closed: bool,
 }
 
-/// The queues and transport that carry out the engine's commands on an ensemble member.
+/// The queues and transport that an ensemble member uses to execute the engine's commands.
 #[derive(Debug)]
 pub(crate) struct QuorumIo {
     peer: QuorumPeer,
@@ -92,10 +91,10 @@ pub(crate) struct QuorumIo {
     disk: Arc<dyn Disk>,
 }
 
-/// The entry point of one of a member's threads.
+/// The function that a member's background thread runs.
 type ThreadFn = Box<dyn FnOnce(&Arc<Shared>) + Send>;
 
-/// Handles to a member's threads and to the snapshotter that guards its files.
+/// Handles to a member's background threads and its snapshotter.
 #[derive(Debug)]
 pub(crate) struct MemberThreads {
     threads: Vec<JoinHandle<()>>,
@@ -140,9 +139,9 @@ impl QuorumPeer {
         if config.session_secret.is_none() {
             tracing::warn!(
                 "zkServerLite.sessionSecret is not set, so any client can derive a session's \
-                 password from its id and hijack the session. Once no member runs Apache \
-                 ZooKeeper, set the same secret (at least 16 characters) on all members. Setting \
-                 the secret invalidates existing sessions"
+                 password from its id and hijack the session. Once all members have been migrated \
+                 from Apache ZooKeeper, set the same secret (at least 16 characters) on every \
+                 member. Setting the secret invalidates existing sessions"
             );
         }
         let transport_config = TransportConfig {
@@ -212,7 +211,7 @@ impl QuorumPeer {
         Ok((store, database, zab))
     }
 
-    /// Returns the server id as stored in the top byte of session ids.
+    /// Returns the 8-bit server id that is stored in the most significant byte of session ids.
     pub(crate) fn server_id(&self) -> u8 {
         // As in Apache ZooKeeper, larger ids are truncated to their low byte.
         self.id.0.to_le_bytes()[0]
@@ -361,7 +360,7 @@ impl QuorumIo {
 }
 
 impl MemberThreads {
-    /// Returns the closure that `autopurge` runs at each interval.
+    /// Returns a closure that deletes old snapshots and logs. Used by the `autopurge` task.
     pub(crate) fn purger(&self, retain: usize) -> impl Fn() + Send + Sync + 'static {
         self.snapshotter.purger(self.log_dir.clone(), retain, true)
     }
@@ -511,8 +510,8 @@ fn dispatch_incoming(
 
 /// Decodes one snapshot chunk and returns the resulting event.
 ///
-/// After the final chunk, this also returns the raw chunks to write to disk. Returns `None` if no
-/// snapshot is expected on this connection.
+/// For the final chunk, this also returns all of the raw chunks so that they can be written to
+/// disk. Returns `None` if no snapshot is expected on this connection.
 fn read_snapshot_chunk(
     quorum: &QuorumIo,
     snapshot: &mut Option<(QuorumConnId, SnapshotDecoder)>,
@@ -580,12 +579,13 @@ fn run_log_thread(shared: &Arc<Shared>, store: MemberStore, snapshotter: Arc<Sna
     }
 }
 
-/// The log thread's state, consisting of the member's store and its snapshot schedule.
+/// The state owned by the log thread, including the member's store and snapshot policy.
 struct DiskWriter {
     store: MemberStore,
     snapshotter: Arc<Snapshotter>,
     snapshot_policy: SnapshotPolicy,
-    /// Whether the disk is in memory, in which case old files must be purged automatically.
+    /// Whether in-memory storage is used. If so, old files are purged automatically whenever a
+    /// snapshot starts.
     is_in_memory: bool,
 }
 
@@ -605,7 +605,7 @@ impl DiskWriter {
         };
         let before = log.size();
         self.snapshot_policy.on_appended(log, count)?;
-        // The log shrinks only when it rolls over, which means that a snapshot was started.
+        // A smaller size means that the log rolled over to a new file, so a snapshot was started.
         if self.is_in_memory && log.size() < before {
             self.store.purge()?;
         }

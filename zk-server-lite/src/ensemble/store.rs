@@ -1,6 +1,6 @@
 //! On-disk state of an ensemble member.
 //!
-//! Executes the writes that ZAB requests and makes them durable in order.
+//! The store executes write requests from the ZAB state machine and persists them in order.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,27 +23,32 @@ use crate::summary::Summary;
 /// Number of recent transactions kept in memory for syncing learners.
 const COMMITTED_LOG_TXNS: usize = 500;
 
-/// Name of a marker file in the snapshot directory. The file exists while the log may be missing
-/// transactions that this member has acknowledged.
-const LOST_LOG_MARKER_FILE: &str = "blank";
-/// Name of a marker file that records that the data directory is empty because the ensemble is new.
+/// Name of the marker file that indicates possible data loss.
 ///
-/// The operator signals this with an `initialize` file, which is deleted at the first start. The
-/// marker preserves the information in case the member restarts before a leader is elected.
+/// The file exists in the snapshot directory as long as the log may be missing acknowledged
+/// transactions.
+const LOST_LOG_MARKER_FILE: &str = "blank";
+/// Name of the marker file that indicates a new ensemble, where an empty data directory is
+/// expected.
+///
+/// The operator marks an ensemble as new by creating an `initialize` file, but that file is deleted
+/// at the first startup. This marker takes its place in case the member restarts before a leader is
+/// elected.
 const NEW_ENSEMBLE_MARKER_FILE: &str = "new";
 
-/// Size limit for one batch of transactions read from the log to sync a learner.
+/// Maximum number of bytes to read from the log at a time when syncing a learner.
 const MAX_LOG_CHUNK_BYTES: usize = 1 << 20;
 
-/// Size up to which a DIFF is always used, even if a snapshot would be smaller.
+/// If a learner is at most this many bytes behind, a DIFF is used even if a snapshot would be
+/// smaller.
 ///
 /// A SNAP is more disruptive, because it replaces the learner's entire state and disconnects its
 /// clients.
 const ALWAYS_DIFF_BYTES: u64 = 8 << 20;
 
-/// Directories and storage settings of a [`MemberStore`].
+/// Directories and storage settings for a [`MemberStore`].
 ///
-/// Field descriptions give the corresponding `zoo.cfg` key where there is one.
+/// Where applicable, the documentation for each field lists the corresponding `zoo.cfg` key.
 #[derive(Debug, Clone, Default)]
 pub struct MemberStoreOptions {
     /// The directory for snapshots and epoch files (`dataDir`).
@@ -54,7 +59,8 @@ pub struct MemberStoreOptions {
     pub log: LogOptions,
     /// Whether extended node types, such as TTL nodes, are enabled.
     pub extended_types: bool,
-    /// Whether to treat a log without any snapshot as complete (`snapshot.trust.empty`).
+    /// Whether to allow recovery from a transaction log when there is no snapshot
+    /// (`snapshot.trust.empty`).
     pub trust_empty: bool,
 }
 
@@ -66,7 +72,8 @@ pub struct MemberStore {
     disk: Arc<dyn Disk>,
     dir: DataDir,
     options: MemberStoreOptions,
-    /// Amount of log replayed on top of the newest snapshot at startup.
+    /// Number of transactions and bytes replayed from the log at startup, after loading the latest
+    /// snapshot.
     since_snapshot: LogSize,
     /// Uncompressed size of the newest snapshot at startup.
     snapshot_bytes: u64,
@@ -76,7 +83,7 @@ pub struct MemberStore {
     /// The snapshot most recently received from a leader, awaiting installation.
     staged_snapshot: Vec<Bytes>,
     pending_appends: Vec<Txn>,
-    /// The zxid from which the log is known to have no gaps.
+    /// The log is known to be complete from this zxid onward.
     log_start: Zxid,
     chunk_reader: LogChunkReader,
     fsync_times: Arc<Summary>,
@@ -97,10 +104,10 @@ impl MemberStore {
         let (database, state, recovered) = recover_state(&*disk, &dir, &options)?;
         let mut snapshot_bytes = recovered.snapshot_bytes;
         if recovered.snapshot.is_none() {
-            // Apache ZooKeeper refuses to start from a log without a snapshot, and this server does
-            // the same. Write an empty snapshot at zxid 0 even if `snapshot.trust.empty` allowed a
-            // log to be replayed. A snapshot at a later zxid would prevent truncating the log to an
-            // earlier point.
+            // Like Apache ZooKeeper, this server normally refuses to start if there is a log but no
+            // snapshot, so write an empty one. Always use zxid 0, even if a log was just replayed
+            // because of `snapshot.trust.empty`. A snapshot at a later zxid would prevent
+            // truncating the log to an earlier point.
             let (disk, compression) = (Arc::clone(&disk), Compression::None);
             let writer = SnapshotWriter::create(disk, dir.snap_dir(), Zxid(0), compression)?;
             snapshot_bytes = write_snapshot(writer, &Database::empty(options.extended_types))?;
@@ -113,9 +120,9 @@ impl MemberStore {
         let state = RecoveredState {
             accepted_epoch: epochs.accepted(),
             current_epoch: epochs.current(),
-            // A member that has never followed a leader cannot rule out data loss, even if it has
-            // been started before. The marker file covers the case where the member's first sync
-            // was interrupted.
+            // If the member has never followed a leader, assume that it may have lost data, even if
+            // this is not its first startup. If its first sync was interrupted, the marker file
+            // exists.
             may_have_lost_log: is_empty && !is_new
                 || has_file(&*disk, dir.snap_dir(), LOST_LOG_MARKER_FILE)?,
             ..state
@@ -144,8 +151,8 @@ impl MemberStore {
     ///
     /// # Errors
     ///
-    /// Returns an error if any write may not be durable. The caller must not acknowledge any of
-    /// them and must not write to the store again.
+    /// Returns an error if the writes could not all be made durable. In that case, the caller must
+    /// not acknowledge any of them and must not write to the store again.
     pub fn write(&mut self, writes: impl IntoIterator<Item = Write>) -> Result<(), StorageError> {
         for write in writes {
             if let Write::Append(txn) = write {
@@ -170,14 +177,14 @@ impl MemberStore {
         self.sync_appends()
     }
 
-    /// Reads a batch of transactions that follow `last_zxid`, and returns them with the zxid that
-    /// precedes the batch.
+    /// Reads the next batch of transactions after `last_zxid`.
     ///
-    /// Returns `None` if the log is not known to be complete from `last_zxid` onward, or if
-    /// `allow_snapshot` is set and a snapshot would be smaller than the rest of the log.
+    /// Returns the zxid immediately before the batch, and the batch itself. Returns `None` if the
+    /// log may have gaps after `last_zxid`, or if `allow_snapshot` is set and a snapshot would be
+    /// smaller than the rest of the log.
     ///
-    /// If reading fails, this logs the error and returns `None`. The error is not fatal, because
-    /// old log files can be purged at any time and this member does not need them itself.
+    /// If reading fails, this logs the error and returns `None`. Read errors are not fatal, because
+    /// old log files can be purged at any time and are needed only to sync learners.
     pub fn read_log(&mut self, last_zxid: Zxid, allow_snapshot: bool) -> Option<(Zxid, Vec<Txn>)> {
         self.try_read_log(last_zxid, allow_snapshot)
             .unwrap_or_else(|error| {
@@ -212,7 +219,7 @@ impl MemberStore {
         if diff_bytes <= ALWAYS_DIFF_BYTES {
             return Ok(false);
         }
-        // Use the size of the newest snapshot as an estimate for the current tree.
+        // Estimate the size of the current tree from the latest snapshot.
         let dir = self.dir.snap_dir();
         let listed = self.disk.list(dir).map_err(StorageError::io("list", dir))?;
         let zxid = |name: &String| names::parse_snapshot(name).map(|(zxid, _)| zxid);
@@ -255,7 +262,8 @@ impl MemberStore {
         self.log.as_mut()
     }
 
-    /// Returns the amount of log replayed on top of the newest snapshot at startup.
+    /// Returns the number of transactions and bytes replayed from the log at startup, after loading
+    /// the latest snapshot.
     pub(crate) fn since_snapshot(&self) -> LogSize {
         self.since_snapshot
     }
@@ -287,7 +295,7 @@ impl MemberStore {
     ///
     /// # Errors
     ///
-    /// Returns an error if earlier writes may not be durable.
+    /// Returns an error if pending writes could not be made durable.
     pub fn close(mut self) -> Result<(), StorageError> {
         self.log.take().map_or(Ok(()), TxnLog::close)
     }
@@ -319,8 +327,8 @@ impl MemberStore {
         })?;
         self.log_start = self.log_start.min(last_zxid);
         match truncate(&*self.disk, self.dir.log_dir(), last_zxid) {
-            // The whole log is after `last_zxid`, so delete it. A snapshot contains the earlier
-            // transactions.
+            // Every transaction in the log is newer than `last_zxid`, so delete the whole log. The
+            // earlier transactions are stored in a snapshot.
             Err(StorageError::TruncateBeforeLogStart { .. }) => self.remove_logs(|_| true)?,
             result => drop(result?),
         }
@@ -366,7 +374,9 @@ impl MemberStore {
         Ok(())
     }
 
-    /// Deletes the matching log files newest first, so that a crash partway through leaves no gap.
+    /// Deletes the log files that match `should_remove`.
+    ///
+    /// The newest files are deleted first, so that a crash cannot leave a gap in the log.
     fn remove_logs(&self, should_remove: impl Fn(Zxid) -> bool) -> Result<(), StorageError> {
         let is_log = |name: &str| names::parse_log(name).is_some_and(&should_remove);
         self.remove_files(self.dir.log_dir(), is_log)
@@ -414,8 +424,9 @@ fn create_marker_file(disk: &dyn Disk, dir: &Path, name: &str) -> Result<(), Sto
     disk.sync_dir(dir).map_err(StorageError::io("fsync", dir))
 }
 
-/// Returns whether the operator marked the empty data directory as belonging to a new ensemble,
-/// either at this startup or at an earlier one.
+/// Returns whether the operator has marked this ensemble as new by creating an `initialize` file.
+///
+/// The result is remembered across restarts.
 fn is_new_ensemble(
     disk: &dyn Disk,
     dir: &DataDir,
@@ -436,7 +447,8 @@ fn is_new_ensemble(
     Ok(is_new)
 }
 
-/// Loads the database and the tail of the log from disk, and reports how much was replayed.
+/// Loads the database and the most recent transactions from disk. Also returns statistics about the
+/// recovery.
 fn recover_state(
     disk: &dyn Disk,
     dir: &DataDir,

@@ -1,6 +1,6 @@
-//! The network interface between ensemble members.
+//! The interface that ensemble members use to communicate with each other.
 //!
-//! Implemented over TCP, and in process by
+//! There are two implementations: a TCP transport and the in-process
 //! [`MemoryTransport`](super::memory_transport::MemoryTransport).
 
 use std::fmt::Debug;
@@ -12,11 +12,11 @@ use zk_zab::QuorumConnId;
 use super::inbox::Inbox;
 use crate::pipeline::Command;
 
-/// A unique id for an inbound connection on the quorum port that is waiting to be accepted.
+/// A unique id for an inbound quorum connection that has not been accepted yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct AcceptId(pub(super) u64);
 
-/// A member's election and quorum ports, and its connections to its peers.
+/// A transport that manages a member's election port, quorum port and peer connections.
 pub(crate) trait PeerTransport: Debug + Send + Sync {
     /// Starts the transport and returns the inbox that receives peer events.
     fn join(&self) -> io::Result<Arc<Inbox>>;

@@ -1,12 +1,12 @@
-//! Filters that select the requests a fault applies to.
+//! Filters for choosing which requests a fault affects.
 
 use zk_proto::session::{MultiOp, Request};
 use zk_proto::{OpCode, SessionId};
 
-/// A client operation, named as in the client API.
+/// A kind of client request. The variant names follow the client API.
 ///
-/// Selects the requests that a fault applies to. Use it directly, or add conditions as in
-/// `Operation::Create.under("/orders").succeeded()`.
+/// Use an `Operation` to choose which requests a fault affects. To narrow the selection, add
+/// conditions, for example `Operation::Create.under("/orders").succeeded()`.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -24,11 +24,10 @@ use zk_proto::{OpCode, SessionId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Operation {
-    /// Any operation that the application issues.
+    /// Any operation issued by the application.
     ///
-    /// Excludes requests that the client sends automatically. These are pings, the quorum
-    /// heartbeats that confirm its session, and the requests that restore credentials and watches
-    /// after a reconnect.
+    /// This excludes requests that the client sends automatically: pings, session heartbeats sent
+    /// through the quorum, and requests that restore credentials and watches after a reconnect.
     Any,
     /// Creating a node, in any create mode.
     Create,
@@ -53,7 +52,10 @@ pub enum Operation {
     /// The operations inside a multi are not matched individually. For example, a create inside a
     /// transaction does not match [`Create`](Self::Create).
     Multi,
-    /// Adding a persistent watch. A one-shot watch counts as part of the read that sets it.
+    /// Adding a persistent watch.
+    ///
+    /// This does not match one-shot watches. To match those, use the read operation that sets the
+    /// watch.
     Watch,
     /// Closing the session.
     Close,
@@ -109,14 +111,15 @@ impl Operation {
     }
 }
 
-/// An [`Operation`] plus conditions that select the requests a fault applies to.
+/// A filter that selects which requests a fault affects.
 ///
-/// A request must satisfy all conditions to match.
+/// It consists of an [`Operation`] and optional conditions. A request must satisfy all conditions
+/// to match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestFilter {
     operation: Operation,
-    /// The path that requests must be at or under. It has no trailing slash, so the root is the
-    /// empty string.
+    /// If set, only requests for this path or its descendants match. The path has no trailing
+    /// slash, so the root is stored as the empty string.
     path_prefix: Option<String>,
     only_succeeded: bool,
     session: Option<SessionId>,
@@ -160,7 +163,7 @@ impl RequestFilter {
         self
     }
 
-    /// Returns whether a request satisfies the conditions that do not depend on its reply.
+    /// Returns whether a request matches the filter, ignoring whether it succeeded.
     pub(super) fn matches(&self, session: SessionId, op: OpCode, request: &Request<'_>) -> bool {
         self.operation.matches(op)
             && self.session.is_none_or(|expected| expected == session)

@@ -1,9 +1,9 @@
 //! Fault injection for tests.
 //!
-//! Faults act between the engine and its clients and never modify the engine, so clients observe
-//! exactly what they would in a real failure. [`rules`] decides which requests and replies a fault
-//! affects, and this module applies the result. With no fault active, the overhead is one atomic
-//! load per request and per reply.
+//! Faults are injected between the engine and its clients and never modify the engine's state.
+//! Clients therefore see the same behavior as in a real failure. [`rules`] decides which requests
+//! and replies a fault affects, and this module carries out those decisions. When no fault is
+//! active, the overhead is one atomic load per request and per reply.
 
 mod filter;
 mod rules;
@@ -38,7 +38,8 @@ pub enum AfterDrop {
 
 /// A handle to an injected fault.
 ///
-/// Use it to check that the fault was triggered. A test whose fault never triggers proves nothing.
+/// Use the handle to check that the fault was triggered. Otherwise, a test could pass without ever
+/// exercising the failure.
 ///
 /// Dropping the handle leaves the fault active. Call [`clear`](Self::clear) to remove it.
 ///
@@ -140,7 +141,7 @@ impl Shared {
     }
 
     pub(crate) fn pause(self: &Arc<Self>, session: Option<SessionId>) -> Fault {
-        // Under paused tokio time, first deliver all pending output to the clients.
+        // If tokio's time is paused, deliver all pending output to the clients first.
         self.quiesce();
         let fault = self.inject_fault(Effect::Pause(session));
         match session {
@@ -160,7 +161,7 @@ impl Shared {
         fault
     }
 
-    /// Clears all server and session pauses.
+    /// Resumes the server and all paused sessions.
     pub(crate) fn resume(&self) {
         self.clear_faults(|effect, _| matches!(effect, Effect::Pause(_)));
     }
@@ -232,8 +233,8 @@ impl FaultInjector {
         self.armed.load(Ordering::Acquire)
     }
 
-    /// Returns whether an injected fault refuses new connections. If so, marks the fault as
-    /// triggered.
+    /// Returns whether an injected fault requires new connections to be refused. If so, marks the
+    /// fault as triggered.
     pub(crate) fn should_refuse_connection(&self) -> bool {
         let refusal = self
             .is_armed()
@@ -249,7 +250,8 @@ impl FaultInjector {
         *self.paused.borrow()
     }
 
-    /// Marks the server pause as triggered. Called by the poller once it has stopped reading.
+    /// Marks the fault that paused the server as triggered. Called by the poller once it has
+    /// stopped reading.
     pub(crate) fn on_poller_paused(&self) {
         if let Some(fault) = self.rules.lock().server_pause() {
             fault.mark_triggered();
@@ -308,7 +310,7 @@ impl FaultInjector {
         false
     }
 
-    /// Records a request that the engine has accepted, so that rules can match its reply.
+    /// Records a request that the engine has accepted, so that faults can be applied to its reply.
     pub(crate) fn on_request(&self, engine: &Engine, conn_id: ConnId, frame: &Bytes) {
         if self.is_armed() {
             self.rules
@@ -323,7 +325,7 @@ impl FaultInjector {
         }
     }
 
-    /// Queues a connection's output, dropping or delaying replies as the rules require.
+    /// Queues output for a connection. Replies that match an active fault are dropped or delayed.
     pub(crate) fn send(&self, conn: &Arc<ConnHandle>, mut out: BytesMut) {
         if !self.is_armed() {
             conn.push(out);

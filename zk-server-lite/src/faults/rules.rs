@@ -1,7 +1,8 @@
-//! Rules that match faults against requests and replies. This module uses no I/O, clocks or locks.
+//! Rules that decide which requests and replies a fault affects. This module uses no I/O, clocks or
+//! locks.
 //!
-//! The driver passes the rules each request that the engine accepts, and each buffer of output
-//! before it is sent. The driver then carries out the action that the rules return.
+//! The driver consults the rules for each request that the engine accepts, and before sending each
+//! output buffer. It then performs the returned action.
 //!
 //! The type parameter `F` is the driver's handle for a fault. The rules only store the handle and
 //! return it when the fault applies.
@@ -17,16 +18,17 @@ use super::AfterDrop;
 use super::filter::RequestFilter;
 use crate::pipeline::ConnId;
 
-/// The effect of a fault, and the requests or sessions that it targets.
+/// What a fault does, and which requests or sessions it affects.
 #[derive(Debug)]
 pub(super) enum Effect {
     /// Drops the reply to the next matching request. Fires once.
     DropReply(RequestFilter, AfterDrop),
     /// Delays the replies to matching requests.
     Delay(RequestFilter, Duration),
-    /// Stops all reads and writes for the session, or for the whole server if `None`.
+    /// Stops all reads and writes for the given session. `None` pauses the whole server.
     Pause(Option<SessionId>),
-    /// Closes connections that try to reattach to the session, or all new connections if `None`.
+    /// Refuses connections that try to resume the given session. `None` refuses all new
+    /// connections.
     Refuse(Option<SessionId>),
 }
 
@@ -59,9 +61,11 @@ pub(super) enum Admission<F> {
 /// The faults to apply to a buffer of output.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct OutputAction<F> {
-    /// The byte offset from which output is delayed, and the length of the delay.
+    /// If set, output is delayed starting at a byte offset. Holds the offset, the delay and the
+    /// fault.
     pub(super) delay: Option<(usize, Duration, F)>,
-    /// The byte offset from which all output is dropped.
+    /// If set, all output is dropped starting at a byte offset. Holds the offset, the action to
+    /// take afterward and the fault.
     pub(super) drop: Option<(usize, AfterDrop, F)>,
 }
 
@@ -104,8 +108,8 @@ impl<F: Clone> Rules<F> {
     fn retain(&mut self, keep: impl Fn(&Rule<F>) -> bool) {
         self.rules.retain(keep);
         if self.rules.is_empty() {
-            // When there are no rules, the driver stops reporting replies and disconnects, so the
-            // tracked requests would never be removed.
+            // The driver does not report replies or disconnects while there are no rules. Clear the
+            // tracked requests now, or they would never be removed.
             self.tracked.clear();
         }
     }
@@ -247,7 +251,7 @@ impl<F: Clone> Rules<F> {
         }
     }
 
-    /// Stops tracking the requests of a closed connection, which will never get a reply.
+    /// Stops tracking a connection's requests after it closes, since they will never get a reply.
     pub(super) fn on_disconnect(&mut self, conn_id: ConnId) {
         self.tracked.retain(|tracked| tracked.conn_id != conn_id);
     }

@@ -87,7 +87,9 @@ fn dir_size(dir: &Path) -> u64 {
         .sum()
 }
 
-/// Returns the `envi` response, with `<NA>` for Java system properties that have no equivalent.
+/// Returns the response to the `envi` command.
+///
+/// Java system properties that do not apply to this server are reported as `<NA>`.
 pub(super) fn envi() -> String {
     let mut text = format!("Environment:\nzookeeper.version={VERSION}\n");
     let mut line = |key: &str, value: &str| {

@@ -3,8 +3,7 @@
 //! Request and session counters live in the engine. This module holds the metrics that the I/O
 //! driver records.
 //!
-//! No reported value is a placeholder: keys for unsupported features are omitted instead of being
-//! reported as 0.
+//! Metrics for unsupported features are omitted from the output instead of being reported as 0.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -29,7 +28,7 @@ fn write_summary(name: &str, summary: &Summary, text: &mut String) {
     );
 }
 
-/// Metrics recorded by the driver.
+/// Metrics recorded by the server's I/O layer.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     rejected_connections: AtomicU64,
@@ -60,7 +59,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Resets the counters and summaries (`srst`).
+    /// Resets the counters and summaries, as requested by the `srst` command.
     pub(crate) fn reset(&self) {
         for counter in [
             &self.rejected_connections,

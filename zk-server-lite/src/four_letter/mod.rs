@@ -28,7 +28,7 @@ macro_rules! words {
         pub(crate) enum Word { $($variant),+ }
 
         impl Word {
-            /// Parses the first four bytes of a connection as a four-letter word.
+            /// Parses the first four bytes received on a connection as a four-letter word.
             pub(crate) fn parse(bytes: &[u8; 4]) -> Option<Self> {
                 match std::str::from_utf8(bytes) {
                     $(Ok($name) => Some(Self::$variant),)+
@@ -54,8 +54,9 @@ impl Word {
         self == Self::Stmk
     }
 
-    /// Returns whether the command is too slow for the poller thread, because it may produce a lot
-    /// of output or access the file system.
+    /// Returns whether the command is too slow to run on the poller thread.
+    ///
+    /// A command is considered slow if it can produce a lot of output or accesses the file system.
     fn is_slow(self) -> bool {
         use Word::*;
         matches!(self, Stat | Cons | Crst | Dirs | Dump | Wchc | Wchp | Mntr)

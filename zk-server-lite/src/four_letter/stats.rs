@@ -75,7 +75,7 @@ fn connections(shared: &Shared) -> Result<Vec<ConnectionRow>, ShuttingDown> {
     })
 }
 
-/// Writes the start of a connection's line, which is the same for `stat` and `cons`.
+/// Writes the address and counters that begin each connection line in `stat` and `cons` output.
 ///
 /// The caller must append the closing parenthesis.
 fn write_connection_prefix(conn: Option<&ConnHandle>, info: &ConnectionInfo, text: &mut String) {

@@ -80,7 +80,9 @@ pub(super) fn wchc(shared: &Shared) -> Result<String, ShuttingDown> {
     Ok(text)
 }
 
-/// A session, its expiry time (`None` if it is already closing) and its client's address.
+/// A session id, the session's expiry time and the client's address.
+///
+/// The expiry time is `None` if the session is already closing.
 type SessionExpiry = (SessionId, Option<Time>, Option<SocketAddr>);
 
 fn session_expiries(shared: &Shared) -> Result<Vec<SessionExpiry>, ShuttingDown> {
@@ -103,8 +105,8 @@ pub(super) fn dump(shared: &Shared) -> Result<String, ShuttingDown> {
             deadline.since(now).as_millis() as i64 - now.since(deadline).as_millis() as i64;
         super::conf::java_date(wall + remaining_ms)
     };
-    // Unlike in Apache ZooKeeper, connections have no expiry time of their own, so list each one
-    // under its session's deadline.
+    // This server does not track a separate expiry time per connection, as Apache ZooKeeper does.
+    // List each connection under its session's expiry time instead.
     let mut sessions: BTreeMap<Time, Vec<String>> = BTreeMap::new();
     let mut connections: BTreeMap<Time, Vec<String>> = BTreeMap::new();
     for (session, deadline, peer) in session_expiries(shared)? {

@@ -9,7 +9,7 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 /// The listen backlog used if none is configured.
 const DEFAULT_BACKLOG: i32 = 1024;
 
-/// A bound socket that is not listening. It reserves the port for the server.
+/// A socket that is bound but not yet listening, used to reserve the server's port.
 #[derive(Debug)]
 pub(crate) struct BoundPort(Socket);
 
@@ -39,8 +39,10 @@ impl BoundPort {
     }
 }
 
-/// Returns whether a bind failed because the port is in use or not permitted, rather than because
-/// IPv6 is unavailable.
+/// Returns whether a bind error means that the port is already in use or that permission was
+/// denied.
+///
+/// This distinguishes such errors from those caused by missing IPv6 support.
 fn is_port_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -74,7 +76,8 @@ impl Listener {
 }
 
 impl Drop for Listener {
-    /// Stops listening even if the descriptor has been duplicated.
+    /// Shuts down the socket so that it stops listening even if its file descriptor has been
+    /// duplicated.
     ///
     /// While a child process is being spawned, it briefly holds a copy of every socket. If that
     /// copy kept listening, the server could not restart on the same port.

@@ -1,10 +1,11 @@
 //! The poller's state machine for a single client connection.
 //!
-//! A connection starts with either a four-letter word or a session handshake followed by requests.
+//! A client sends either a four-letter word, or a session handshake followed by requests.
 //!
-//! The poller reads into a buffer shared by all connections, so an idle connection needs no buffer.
-//! It passes the complete requests to the engine as a batch. If the engine cannot accept some of
-//! them yet, the connection stores them and is not read until they have been handled.
+//! The poller reads into a buffer shared by all connections, so an idle connection needs no buffer
+//! of its own. Complete requests are passed to the engine as a batch. Any requests that the engine
+//! cannot accept yet are buffered, and the poller stops reading from the connection until they have
+//! been handled.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,8 +20,9 @@ use crate::driver::shared::{Scratch, Shared};
 use crate::driver::shutdown::ShuttingDown;
 use crate::four_letter::{self, Word};
 
-/// Whether a short read means that the socket is drained and that new data will raise another
-/// readiness event. True for epoll and kqueue.
+/// Whether the poller can assume that a socket has no more data after a short read.
+///
+/// This is safe with epoll and kqueue, which report a new readiness event when more data arrives.
 const SHORT_READ_DRAINS_SOCKET: bool = cfg!(any(
     target_os = "linux",
     target_os = "android",
@@ -32,7 +34,7 @@ const SHORT_READ_DRAINS_SOCKET: bool = cfg!(any(
     target_os = "dragonfly",
 ));
 
-/// The largest receive buffer that is kept for reuse.
+/// The maximum capacity of a receive buffer that is kept for reuse. Larger buffers are freed.
 const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
 /// The lifecycle stage of a connection.
@@ -64,10 +66,11 @@ pub(super) enum NextStep {
 struct PendingInput {
     /// Complete requests that the engine has not accepted yet.
     frames: VecDeque<Bytes>,
-    /// The start of an incomplete frame.
+    /// The bytes received so far of an incomplete frame.
     partial: BytesMut,
-    /// The error from an invalid frame length received after `frames`. The connection is closed
-    /// once those frames have been handled.
+    /// The decoding error, if the client sent an invalid frame length.
+    ///
+    /// The connection is closed once the valid requests in `frames` have been handled.
     frame_error: Option<FrameError>,
 }
 
@@ -85,11 +88,11 @@ pub(super) struct Connection {
     pub(super) queued: bool,
 }
 
-/// Buffers that the poller lends to each connection while processing it.
+/// Reusable buffers that are shared by all of the poller's connections.
 #[derive(Debug)]
 pub(super) struct Buffers {
-    /// The buffer that socket reads go into. Its contents are then appended to the connection's
-    /// partial frame, if there is one.
+    /// The buffer for socket reads. If the connection has a partial frame, the data read is then
+    /// appended to that frame.
     pub(super) read_buf: Box<[u8]>,
     pub(super) scratch: Scratch,
 }
@@ -106,7 +109,9 @@ impl Connection {
         }
     }
 
-    /// Makes as much progress as possible without blocking, reading at most once.
+    /// Performs any pending work for the connection without blocking.
+    ///
+    /// Reads from the socket at most once per call.
     pub(super) fn process(
         &mut self,
         shared: &Shared,
@@ -170,8 +175,8 @@ impl Connection {
                 return Ok(NextStep::Remove);
             }
         };
-        // Keep reading an in-memory pipe after a short read, because it registers its waker only
-        // when a read finds it empty.
+        // An in-memory pipe registers its waker only when a read finds no data, so keep reading
+        // from it even after a short read.
         let short_read_drains = SHORT_READ_DRAINS_SOCKET && !self.handle.is_pipe();
         if short_read_drains && bytes_read < buffers.read_buf.len() && !self.read_closed {
             self.readable = false;
@@ -248,7 +253,8 @@ impl Connection {
         self.submit_frames(shared, buffers)
     }
 
-    /// Passes as many complete requests to the engine as it currently accepts.
+    /// Passes buffered requests to the engine until none are left or the engine stops accepting
+    /// them.
     fn submit_frames(
         &mut self,
         shared: &Shared,
@@ -306,8 +312,9 @@ impl Connection {
     }
 }
 
-/// The result of parsing a connection's first bytes, which start either a four-letter word or a
-/// frame.
+/// The result of parsing the first bytes received on a connection.
+///
+/// These bytes are the start of either a four-letter word or a frame.
 enum Preamble {
     Incomplete,
     Word(Word, Option<i64>),
@@ -332,7 +339,7 @@ fn parse_preamble(bytes: &[u8]) -> Preamble {
 ///
 /// # Errors
 ///
-/// Returns an error on reaching an invalid frame length.
+/// Returns an error if a frame has an invalid length.
 fn decode_frames(
     decoder: FrameDecoder,
     bytes: &mut BytesMut,

@@ -1,6 +1,7 @@
-//! A queue of connection deadlines that share one timeout and therefore expire in FIFO order.
+//! A queue of connection deadlines.
 //!
-//! Most deadlines become obsolete before they expire. They are discarded lazily when they reach the
+//! All deadlines in a queue use the same timeout, so they expire in the order in which they were
+//! added. Most become obsolete before they expire, and are discarded lazily when they reach the
 //! front of the queue.
 
 use std::collections::VecDeque;
@@ -13,8 +14,8 @@ use crate::pipeline::ConnId;
 #[derive(Debug)]
 pub(super) struct DeadlineQueue {
     timeout: Duration,
-    /// The deadlines, oldest first. Each entry includes the `ConnId`, because its poller index may
-    /// be reused by another connection.
+    /// The deadlines, oldest first. Each entry includes the `ConnId`, because a poller index can be
+    /// reused by a later connection.
     entries: VecDeque<(Instant, PollerIndex, ConnId)>,
 }
 
@@ -34,7 +35,9 @@ impl DeadlineQueue {
         }
     }
 
-    /// Returns the earliest active deadline, discarding the inactive ones before it.
+    /// Returns the earliest deadline for which `is_active` returns `true`.
+    ///
+    /// Any earlier deadlines are removed from the queue.
     pub(super) fn next_deadline(
         &mut self,
         is_active: impl Fn(PollerIndex, ConnId) -> bool,
@@ -45,7 +48,7 @@ impl DeadlineQueue {
             }
             self.entries.pop_front();
         }
-        // Release the capacity left over from a burst.
+        // The queue is empty, so release any excess capacity.
         self.entries.shrink_to(64);
         None
     }

@@ -1,21 +1,22 @@
-//! A reserve of file descriptors that connections may not use.
+//! Reserves file descriptors for the server's own use, so that connections cannot exhaust them.
 //!
-//! The server needs the reserve because failing to open the next log file is fatal.
+//! This is necessary because a failure to open the next log file is fatal.
 //!
-//! The reserve consists of the highest descriptor numbers below the process limit. The OS always
-//! allocates the lowest free number, so if a new descriptor falls within the reserve, all other
-//! descriptors are in use. They may be held by connections or by the application that embeds the
-//! server.
+//! The highest descriptor numbers below the process limit are reserved. The OS always allocates the
+//! lowest free number. If a new descriptor falls in the reserved range, all unreserved descriptors
+//! must therefore be in use, either by connections or by the application that embeds the server.
 
 use std::os::fd::{AsFd, AsRawFd};
 
 use rlimit::Resource;
 
-/// The number of file descriptors to reserve. This is several times what log files, snapshots,
-/// directory fsyncs and a purge need.
+/// The number of file descriptors reserved for the server's own use.
+///
+/// This is several times the number needed for log files, snapshots, directory fsyncs and purging.
 const RESERVED_FDS: u64 = 32;
 
-/// The process's file descriptor limit, and the number of descriptors that connections may not use.
+/// The process's file descriptor limit and the number of descriptors reserved for the server's own
+/// use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FdLimit {
     pub(super) total: u64,
@@ -23,7 +24,9 @@ pub(crate) struct FdLimit {
 }
 
 impl FdLimit {
-    /// Reads the current limit, which the embedding application may change at any time.
+    /// Reads the process's current file descriptor limit.
+    ///
+    /// The application that embeds the server may change the limit at any time.
     pub(crate) fn current() -> Self {
         // If the limit cannot be read, assume there is none. `has_free_fd` still detects when the
         // process runs out of descriptors.

@@ -28,8 +28,9 @@ use crate::driver::shutdown::{Failure, ShuttingDown};
 
 const READ_BUFFER_BYTES: usize = 128 << 10;
 const MAX_EVENTS_PER_POLL: usize = 1024;
-/// The maximum number of connections accepted per iteration, so that existing connections are not
-/// starved.
+/// The maximum number of connections to accept per event loop iteration.
+///
+/// The limit prevents new connections from starving existing ones.
 const MAX_ACCEPTS_PER_POLL: usize = 64;
 /// Time allowed for a closing connection to flush its remaining output.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,7 +41,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 const LISTENER: Token = Token(usize::MAX);
 const WAKER: Token = Token(usize::MAX - 1);
 
-/// A poller that has completed all fallible setup and is ready to run.
+/// A poller that has been initialized but is not running yet.
+///
+/// All setup that can fail has already been done.
 #[derive(Debug)]
 pub(crate) struct PreparedPoller {
     poll: Poll,
@@ -95,14 +98,13 @@ struct Poller<'a> {
     listener: Option<Listener>,
     /// Whether the listener may have a pending connection.
     accept_ready: bool,
-    /// The time at which to try accepting again after a failure. Cleared early if a connection
-    /// closes.
+    /// When to retry `accept` after a failure. The poller retries sooner if a connection closes.
     accept_retry_at: Option<Instant>,
     connections: Vec<Option<Connection>>,
     free_indices: Vec<PollerIndex>,
-    /// Connections to process in the next pass, without duplicates.
+    /// The connections to process in the next event loop iteration. Contains no duplicates.
     ready: Vec<PollerIndex>,
-    /// Connections being processed in the current pass.
+    /// The connections being processed in the current event loop iteration.
     processing: Vec<PollerIndex>,
     /// Closed connections awaiting removal.
     finished: Vec<PollerIndex>,
@@ -183,8 +185,8 @@ impl Poller<'_> {
                         let closed = event.is_read_closed() || event.is_error();
                         connection.readable |= event.is_readable() || closed;
                         connection.read_closed |= closed;
-                        // Ignore a writable event unless the connection has output waiting. Every
-                        // new socket reports one.
+                        // Every new socket reports a writable event. Ignore such events unless the
+                        // connection has output to send.
                         if connection.readable || connection.handle.is_blocked() {
                             enqueue(&mut self.ready, connection, index);
                         }

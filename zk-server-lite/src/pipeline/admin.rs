@@ -102,15 +102,16 @@ pub struct Counters {
     pub revalidations: u64,
     /// The number of sessions created.
     pub sessions_created: u64,
-    /// The number of sessions that the server expired.
+    /// The number of sessions that have expired.
     pub expired_sessions: u64,
     /// The number of failed authentication attempts.
     pub auth_failed: u64,
     /// The number of container and TTL nodes that the server deleted.
     pub swept: u64,
-    /// The number of transactions after which the tree's digest differed from the leader's.
+    /// The number of times that the tree's digest differed from the leader's after a transaction
+    /// was applied.
     ///
-    /// A mismatch found during recovery also counts as one.
+    /// A mismatch found during recovery is also counted.
     pub digest_mismatches: u64,
     /// Request latency statistics.
     pub latency: Latency,
@@ -154,7 +155,7 @@ impl Engine {
         &self.replica.counters
     }
 
-    /// Resets the server-wide counters (`srst`).
+    /// Resets the server-wide counters, as requested by the `srst` command.
     pub fn reset_counters(&mut self) {
         self.replica.counters = Counters::default();
         if let Some(quorum) = &mut self.quorum {
@@ -168,7 +169,7 @@ impl Engine {
         Some(self.quorum.as_ref()?.zab.counters())
     }
 
-    /// Resets the statistics of up to `max` connections (`crst`).
+    /// Resets the statistics of up to `max` connections, as requested by the `crst` command.
     ///
     /// Starts after the connection `last`, or at the first connection if `last` is `None`. Returns
     /// the value to pass as `last` in the next call, or `None` if there were no more connections to
@@ -184,7 +185,9 @@ impl Engine {
         last_reset
     }
 
-    /// Returns connection statistics ordered by id, starting after `last` if given.
+    /// Returns the statistics of each connection, ordered by connection id.
+    ///
+    /// If `last` is set, iteration starts after that connection.
     pub fn connections(&self, last: Option<ConnId>) -> impl Iterator<Item = ConnectionInfo> {
         let conns = self.replica.conns.range(range_after(last));
         conns.map(|(conn, state)| ConnectionInfo {
@@ -238,9 +241,10 @@ impl Engine {
         self.prep.is_some()
     }
 
-    /// Returns sessions and their expiry times ordered by id, starting after `last` if given.
+    /// Returns each session and its expiry time, ordered by session id.
     ///
-    /// The expiry time is `None` for a session that is already closing.
+    /// If `last` is set, iteration starts after that session. The expiry time is `None` for a
+    /// session that is already closing.
     pub fn session_deadlines(
         &self,
         last: Option<SessionId>,
@@ -255,15 +259,17 @@ impl Engine {
         self.replica.sessions.len()
     }
 
-    /// Returns the number of watching connections, watched paths and data watches, as `wchs`
-    /// reports them.
+    /// Returns the three counts that `wchs` reports: connections with watches, watched paths and
+    /// data watches.
     #[must_use]
     pub fn watch_summary(&self) -> (usize, usize, usize) {
         let counts = self.replica.watches.counts();
         (counts.conns, self.replica.watches.path_count(), counts.data)
     }
 
-    /// Returns data watches ordered by connection and then by path, starting after `last` if given.
+    /// Returns the data watches, ordered by connection and then by path.
+    ///
+    /// If `last` is set, iteration starts after that watch.
     pub fn watches(
         &self,
         last: Option<(ConnId, &str)>,

@@ -1,14 +1,15 @@
 //! Scheduling of the engine's deferred work.
 //!
-//! Thousands of transactions can become durable at once, thousands of sessions can expire together,
-//! and every connection can watch the same node. Each engine call therefore does only as much work
-//! as its [`Budget`] allows. The driver calls [`run_pending`](Engine::run_pending) while
-//! [`has_pending`](Engine::has_pending) returns `true`, releasing the lock between calls. Any work
-//! can be spread over several calls, except for applying one transaction or encoding one reply.
+//! A single event can cause a lot of work. For example, thousands of transactions can become
+//! durable at once, thousands of sessions can expire together, and every connection can watch the
+//! same node. Each engine call therefore does only as much work as its [`Budget`] allows. The
+//! driver calls [`run_pending`](Engine::run_pending) while [`has_pending`](Engine::has_pending)
+//! returns `true`, releasing the lock between calls. Any work can be spread over several calls,
+//! except for applying one transaction or encoding one reply.
 //!
-//! The highest priority goes to requests that were waiting for a transaction that has now been
-//! applied. Applying further transactions comes second, because clients are waiting for them. All
-//! other work gets a fixed share of each call, so that a steady stream of writes cannot starve it.
+//! The engine first serves requests that were unblocked by an applied transaction. It then applies
+//! further transactions, because clients are waiting for them. All other work gets a fixed share of
+//! each call's budget, so that a steady stream of writes cannot starve it.
 
 use std::collections::BTreeSet;
 
@@ -23,18 +24,20 @@ use super::{Budget, ConnId, Engine};
 use crate::session::tracker::Expiry;
 use crate::time::Time;
 
-/// The number of undelivered watch events above which the engine stops applying transactions.
+/// The maximum number of undelivered watch events. The engine stops applying transactions while
+/// this limit is exceeded.
 const MAX_UNDELIVERED_EVENTS: usize = 1 << 20;
-/// The total size of undelivered watch events above which the engine stops applying transactions.
+/// The maximum total size of undelivered watch events. The engine stops applying transactions while
+/// this limit is exceeded.
 const MAX_UNDELIVERED_EVENT_BYTES: usize = 16 << 20;
 
 /// A function that performs one step of deferred work, or returns `false` if it has nothing to do.
 type StepFn = fn(&mut Engine, Time, i64) -> bool;
 
-/// The kinds of background work that are interleaved with applying transactions.
+/// The background tasks that the engine runs in between applying transactions.
 ///
-/// Under sustained writes there is always another transaction to apply. To avoid starvation, up to
-/// half of each budget is divided equally among these steps.
+/// Under a sustained write load, there is always another transaction to apply. To keep these tasks
+/// from being starved, up to half of each work budget is divided equally among them.
 const BACKGROUND_STEPS: [StepFn; 8] = [
     |engine, now, _| engine.advance_expiry_scan(now),
     |engine, _, _| engine.resume_next_set_watches(),
@@ -47,7 +50,7 @@ const BACKGROUND_STEPS: [StepFn; 8] = [
 ];
 
 impl Engine {
-    /// Returns whether there is deferred work that can make progress now.
+    /// Returns whether any deferred work is ready to run.
     #[must_use]
     pub fn has_pending(&self) -> bool {
         let replica = &self.replica;
@@ -87,7 +90,7 @@ impl Engine {
         self.run_pending_quorum(Timestamp { now, wall_ms });
     }
 
-    /// Applies all committed transactions and finishes the work that they cause, ignoring the work
+    /// Applies all committed transactions and completes any follow-up work, ignoring the work
     /// limit.
     ///
     /// This can take a long time, so call it only when no clients are waiting on the engine.
@@ -95,8 +98,10 @@ impl Engine {
         while self.advance_committed(now) {}
     }
 
-    /// Performs one step of the work caused by committed transactions. Returns `false` if there is
-    /// none.
+    /// Applies the next committed transaction or performs one step of follow-up work, such as
+    /// delivering watch events.
+    ///
+    /// Returns `false` if there is nothing to do.
     pub(super) fn advance_committed(&mut self, now: Time) -> bool {
         self.serve_next_request(now)
             || self.apply_next_txn(now)
@@ -144,7 +149,7 @@ impl Engine {
         can_apply.then_some(next)
     }
 
-    /// Returns whether undelivered watch events must drain before another transaction is applied.
+    /// Returns whether there are too many undelivered watch events to apply another transaction.
     pub(super) fn is_event_backlog_full(&self) -> bool {
         let notifications = &self.replica.notifications;
         notifications.undelivered() > MAX_UNDELIVERED_EVENTS
@@ -183,7 +188,7 @@ impl Engine {
         true
     }
 
-    /// Continues the next setWatches request that was too large to process in one step.
+    /// Processes another batch of the oldest unfinished setWatches request.
     pub(super) fn resume_next_set_watches(&mut self) -> bool {
         let Some(conn) = self.replica.pending_set_watches.front().copied() else {
             return false;
@@ -248,7 +253,9 @@ impl Engine {
         true
     }
 
-    /// Touches the session of a paused connection, whose pings may be waiting unread in its socket.
+    /// Extends the session of a paused connection.
+    ///
+    /// The server is not reading from the connection, so it cannot see the client's pings.
     fn keep_alive(&mut self, conn: ConnId, now: Time) {
         if let Some(state) = self.replica.conns.get(&conn)
             && let Some(session) = state.session()
@@ -287,8 +294,9 @@ impl Engine {
         }
     }
 
-    /// Proposes the next transaction for a closing session whose ephemeral nodes are being deleted
-    /// in batches.
+    /// Proposes the next transaction needed to close a session with many ephemeral nodes.
+    ///
+    /// The nodes of such a session are deleted in batches.
     fn advance_session_close(&mut self, now: Time, wall_ms: i64) -> bool {
         let at = Timestamp { now, wall_ms };
         let prep = self.prep.as_mut();

@@ -10,7 +10,9 @@ use zk_proto::{Acl, SessionId, Zxid};
 
 use crate::tree::{DataTree, RestoreError};
 
-/// The data tree and sessions that a server starts with, either recovered or empty.
+/// The data tree and session table that a server starts with.
+///
+/// A database is either recovered from disk or created empty.
 #[derive(Debug)]
 pub struct Database {
     /// The data tree.
@@ -22,11 +24,13 @@ pub struct Database {
     extended_types: bool,
     /// Whether any node has been restored from a snapshot.
     has_nodes: bool,
-    /// The first zxid at which digests can be verified. At earlier zxids, the fuzzy snapshot may
-    /// already contain changes that have not been replayed yet.
+    /// The zxid at which digest verification starts.
+    ///
+    /// Earlier digests cannot be verified, because a fuzzy snapshot may already contain changes
+    /// from later transactions.
     verify_digests_from: Option<Zxid>,
-    /// The digest stored in the snapshot and the zxid that it applies to. It is verified when
-    /// replay reaches that zxid.
+    /// The zxid and tree digest recorded in the snapshot. The digest is verified when replay
+    /// reaches that zxid.
     expected_digest: Option<(Zxid, u64)>,
     first_mismatch: Option<Zxid>,
 }
@@ -41,10 +45,10 @@ impl Database {
         }
     }
 
-    /// Creates a database without any nodes, to be filled by recovery.
+    /// Creates a database with no nodes, for use during recovery.
     ///
-    /// Restore sessions, ACLs and nodes in that order, call
-    /// [`on_snapshot_loaded`](Self::on_snapshot_loaded), and then replay transactions.
+    /// To populate it, first restore the sessions, ACLs and nodes, in that order. Then call
+    /// [`on_snapshot_loaded`](Self::on_snapshot_loaded) and replay the transactions.
     #[must_use]
     pub fn for_restore(extended_types: bool) -> Self {
         Self {
@@ -59,7 +63,9 @@ impl Database {
         }
     }
 
-    /// Discards all restored state, so that recovery can try another snapshot after a corrupt one.
+    /// Discards all restored state.
+    ///
+    /// Recovery calls this when it finds that a snapshot is corrupt, before trying another one.
     pub fn reset(&mut self) {
         *self = Self::for_restore(self.extended_types);
     }
@@ -154,16 +160,19 @@ impl Database {
     ///
     /// This repairs the state in two ways:
     ///
-    /// * Ephemeral nodes whose session no longer exists are deleted.
-    /// * The last zxid advances to the highest zxid in any node. A fuzzy snapshot can be ahead of
-    ///   the zxid in its file name, and the log that covers the difference may be lost
-    ///   (`forceSync=no`, deleted files). Reusing a zxid would break client guarantees; for
-    ///   example, a lock's fencing token could go backward. Ensemble members must not advance the
-    ///   zxid, because changes that are not in their log may never have been committed. Only the
-    ///   leader can decide whether to keep those changes.
+    /// * It deletes ephemeral nodes whose session no longer exists.
+    /// * It advances the last zxid to the highest zxid found in any node.
     ///
-    /// Returns `true` if the state now differs from what the snapshot and log produce. The caller
-    /// must then write a snapshot before logging any more transactions.
+    /// The second repair prevents zxids from being reused. A fuzzy snapshot can contain changes
+    /// that are newer than the zxid in its file name. The log entries for those changes may have
+    /// been lost, for example with `forceSync=no` or because files were deleted. Reusing their
+    /// zxids would break client guarantees: a lock's fencing token could go backward.
+    ///
+    /// Ensemble members must not advance the zxid, because changes that are not in their log may
+    /// never have been committed. Only the leader can decide whether to keep those changes.
+    ///
+    /// Returns `true` if the state was modified. In that case, the caller must write a snapshot
+    /// before logging any more transactions.
     pub fn finish_standalone_recovery(&mut self) -> bool {
         let was_ahead = self.tree.advance_to_max_restored_zxid();
         let changed = self
@@ -174,8 +183,8 @@ impl Database {
 
     /// Finishes recovery on an ensemble member.
     ///
-    /// Deletes no nodes and does not advance the zxid. The leader determines what was committed and
-    /// closes unknown sessions.
+    /// Unlike standalone recovery, this does not delete any nodes or advance the zxid. It is up to
+    /// the leader to determine what was committed and to close unknown sessions.
     pub fn finish_quorum_recovery(&mut self) {
         self.tree.finish_restore(|_| true);
     }
@@ -201,7 +210,9 @@ mod tests {
 
     use super::*;
 
-    /// Returns the root node after transaction `zxid` has set its data to the single byte `zxid`.
+    /// Returns the root node as it is after the test transaction with the given `zxid`.
+    ///
+    /// Each test transaction sets the root's data to a single byte equal to its zxid.
     fn root_after(zxid: u8) -> NodeEntry<'static> {
         NodeEntry {
             path: "".into(),

@@ -1,10 +1,10 @@
 //! Flow control for client connections.
 //!
 //! A small request can produce a large reply, so a request is accepted only if there is room for
-//! its reply. Each connection has a window of reply bytes, which covers both unsent output and the
-//! estimated replies of requests in flight. While the window is full, or the server has too many
-//! outstanding writes, further requests wait and the connection is not read. A single reply may
-//! exceed the window.
+//! its reply. Each connection has a reply window, which limits the combined size of its unsent
+//! output and the replies expected for its in-flight requests. A single reply may exceed the
+//! window. The server stops reading from a connection while its window is full, or while there are
+//! too many outstanding writes.
 //!
 //! The server does not see the pings of a paused connection. [`PauseReason`] describes when the
 //! session is kept alive anyway.
@@ -19,18 +19,23 @@ use super::replica::conn::Conn;
 use super::{ConnId, Engine};
 use crate::time::Time;
 
-/// The total size of outstanding transactions above which the server pauses connections that have a
-/// request in flight.
+/// The maximum total size of outstanding transactions.
+///
+/// When this limit is exceeded, the server stops reading from connections that have a request in
+/// flight.
 const MAX_OUTSTANDING_BYTES: usize = 64 << 20;
-/// The total size of a connection's queued reads above which the connection is paused.
+/// The maximum total size of a connection's queued requests.
+///
+/// When this limit is exceeded, the server stops reading from the connection.
 const MAX_QUEUED_BYTES: usize = 4 << 20;
 /// Estimated size of a reply, excluding its path and data.
 const REPLY_OVERHEAD_BYTES: usize = 128;
 
-/// The reason why a connection's requests are not being accepted.
+/// The reason why the server has stopped reading requests from a connection.
 ///
-/// A session does not expire while the server is the cause of the pause. A dead client's session
-/// still expires eventually, because its requests complete and no new ones arrive.
+/// If the pause is caused by the server, the session is kept alive. This cannot keep a dead
+/// client's session alive forever, because the pause ends once the client's requests have
+/// completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PauseReason {
     /// The server has too many outstanding requests, and this connection is awaiting a reply.
@@ -41,18 +46,19 @@ pub(super) enum PauseReason {
     NoLeader,
     /// The client is not reading its replies fast enough.
     ///
-    /// The session stays alive as long as the client keeps reading. The server detects this when
-    /// the socket accepts more data after being full.
+    /// The session stays alive as long as the client keeps reading. The server knows that the
+    /// client is reading when a previously full socket accepts more data.
     OutputFull,
 }
 
-/// The server-wide limits and state that determine whether a connection's next request is accepted.
+/// The server-wide limits and state used to decide whether to accept a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FlowLimits {
     window_bytes: usize,
     /// The maximum number of requests in flight per connection.
     max_requests: usize,
-    /// Whether the server is so busy that connections with a request in flight must wait.
+    /// Whether the server is overloaded. If so, connections that already have a request in flight
+    /// are paused.
     is_overloaded: bool,
     /// Whether the server is serving clients. `false` on an ensemble member that has no leader.
     is_serving: bool,
@@ -116,10 +122,11 @@ impl Engine {
         reason.is_none()
     }
 
-    /// Reports how many bytes of output the driver is holding because the socket is full.
+    /// Records the number of output bytes that the driver could not send because the socket is
+    /// full.
     ///
-    /// The driver calls this after every write attempt. A decrease shows that the client is alive
-    /// and extends its session.
+    /// The driver calls this after every write attempt. If the number decreases, the client must
+    /// still be reading, so its session is extended.
     pub fn set_unsent_bytes(&mut self, conn: ConnId, bytes: usize, now: Time) {
         let Some(state) = self.replica.conns.get_mut(&conn) else {
             return;
@@ -134,12 +141,13 @@ impl Engine {
         }
     }
 
-    /// Returns the connections that are paused because of unsent output, starting after `last` if
-    /// given.
+    /// Returns the connections that are paused because they have too much unsent output.
     ///
-    /// A socket only becomes writable once it has plenty of free space, so the driver retries
-    /// writing to these connections on every tick. This lets even a very slow reader keep its
-    /// session alive.
+    /// If `last` is set, iteration starts after that connection.
+    ///
+    /// The driver retries writing to these connections on every tick, because a socket is not
+    /// reported as writable until it has plenty of free space. This lets even a very slow reader
+    /// keep its session alive.
     pub fn paused_by_output(&self, last: Option<ConnId>) -> impl Iterator<Item = ConnId> {
         self.replica
             .paused_by_output
@@ -160,11 +168,12 @@ impl Engine {
             || in_flight.is_some_and(|in_flight| exceeds_limit(&in_flight))
     }
 
-    /// Estimates the maximum reply size of a read that is queued after earlier writes.
+    /// Estimates the maximum reply size for a read request that is queued behind earlier writes.
     ///
-    /// If the size has no known bound, the read reserves the connection's entire reply window, so
-    /// later requests wait for its reply. For getData, the bound is the largest data size that the
-    /// node has now or after any outstanding transaction.
+    /// For getData, the estimate is based on the largest size that the node's data has now or will
+    /// have after any outstanding transaction. If the reply size cannot be bounded, this returns
+    /// the size of the connection's entire reply window, which makes later requests wait for the
+    /// reply.
     pub(super) fn estimate_read_reply_len(
         &self,
         header: RequestHeader,
@@ -199,16 +208,16 @@ impl Engine {
         }
     }
 
-    /// Returns the largest data length in any outstanding transaction.
+    /// Returns an upper bound on the size of the node data in any outstanding transaction.
     ///
-    /// Followers and observers do not have this information and return 0, so their replies can
-    /// occasionally exceed the estimate.
+    /// Returns 0 on followers and observers, which do not have this information. Their replies can
+    /// therefore occasionally be larger than estimated.
     fn max_pending_data_len(&self) -> usize {
         let prep = self.prep.as_ref();
         prep.map_or(0, |prep| prep.changes.max_data_len_overall())
     }
 
-    /// Extends a session after activity from its client.
+    /// Extends a session's expiry deadline in response to client activity.
     pub(super) fn touch_session(&mut self, session: SessionId, timeout_ms: i32, now: Time) {
         if let Some(prep) = &mut self.prep {
             prep.tracker.touch(session, timeout_ms, now);
@@ -217,7 +226,8 @@ impl Engine {
         }
     }
 
-    /// Returns the largest data length of `path`, now or after any outstanding transaction.
+    /// Returns the maximum data length of the node at `path`, considering both its current data and
+    /// all outstanding transactions.
     fn max_data_len(&self, path: &str) -> usize {
         let path = normalize_root(path);
         let hash = self.replica.tree.hash(path);

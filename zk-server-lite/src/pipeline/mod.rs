@@ -1,31 +1,32 @@
-//! The engine, which implements request processing without I/O, clocks or threads.
+//! The request processing engine. It performs no I/O and uses no clocks or threads.
 //!
-//! The driver, which owns the sockets and the log, reports events to the engine:
+//! The driver, which owns the sockets and the log, reports events by calling these methods:
 //!
 //! * [`attach`](Engine::attach) and [`detach`](Engine::detach) when a connection opens or closes.
 //! * [`handle_frame`](Engine::handle_frame) when a client sends a request.
 //! * [`on_persisted`](Engine::on_persisted) when transactions become durable.
-//! * [`tick`](Engine::tick) as time passes, no later than [`next_deadline`](Engine::next_deadline).
-//!   An ensemble member also needs [`tick_quorum`](Engine::tick_quorum).
+//! * [`tick`](Engine::tick) periodically, and no later than
+//!   [`next_deadline`](Engine::next_deadline). On an ensemble member, the driver must also call
+//!   [`tick_quorum`](Engine::tick_quorum).
 //!
 //! The driver then performs the resulting I/O:
 //!
-//! * It logs the transactions from [`take_appends`](Engine::take_appends).
-//! * For each connection from [`take_dirty`](Engine::take_dirty), it sends the
-//!   [`output`](Engine::output), closes the connection if it has a
-//!   [`close_reason`](Engine::close_reason), and reads only while [`can_read`](Engine::can_read)
-//!   returns `true`. If some output cannot be sent, it calls
+//! * It logs the transactions returned by [`take_appends`](Engine::take_appends).
+//! * It sends the [`output`](Engine::output) of each connection returned by
+//!   [`take_dirty`](Engine::take_dirty). If some output cannot be sent, it calls
 //!   [`set_unsent_bytes`](Engine::set_unsent_bytes).
+//! * It closes each of those connections that has a [`close_reason`](Engine::close_reason), and
+//!   reads from a connection only while [`can_read`](Engine::can_read) returns `true`.
 //!
 //! Each call does a bounded amount of work. The driver must keep calling
 //! [`run_pending`](Engine::run_pending) while [`has_pending`](Engine::has_pending) returns `true`.
 //!
-//! The engine has two stages. `Prep` turns writes into transactions by validating them against the
-//! tree and all earlier writes, and assigning the next zxid. As in Apache ZooKeeper, a rejected
-//! write also becomes a transaction. Once a transaction is committed, `Replica` applies it to the
-//! tree and sends the reply. The replica also serves reads. A read waits only for earlier requests
-//! on the same connection. Every ensemble member has a `Replica`, but only the leader has a `Prep`.
-//! This module routes requests between the two stages and schedules their work.
+//! The engine has two stages. `Prep` turns writes into transactions: it validates each write
+//! against the tree and all earlier writes, and assigns the next zxid. As in Apache ZooKeeper, a
+//! rejected write also becomes a transaction. Once a transaction is committed, `Replica` applies it
+//! to the tree and sends the reply. The replica also serves reads. A read waits only for earlier
+//! requests on the same connection. Every ensemble member has a `Replica`, but only the leader has
+//! a `Prep`. This module routes requests between the two stages and schedules their work.
 //!
 //! # Invariants
 //!
@@ -71,7 +72,7 @@ use replica::Replica;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u64);
 
-/// A transaction to append to the log, encoded exactly as the log entry stores it.
+/// An encoded transaction that is ready to be appended to the transaction log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append {
     /// The transaction's zxid.
@@ -80,9 +81,9 @@ pub struct Append {
     pub payload: Bytes,
 }
 
-/// Engine settings.
+/// Configuration for an [`Engine`].
 ///
-/// Field descriptions give the corresponding `zoo.cfg` key where there is one.
+/// Where a field corresponds to a `zoo.cfg` setting, its documentation names that setting.
 #[derive(Debug, Clone)]
 pub struct EngineConfig {
     /// The granularity of session expiry (`tickTime`).
@@ -98,9 +99,10 @@ pub struct EngineConfig {
     /// How long a member keeps client connections open while there is no leader
     /// (`zkServerLite.leaderWait`).
     pub leader_wait: Duration,
-    /// The first session id, excluding the top byte.
+    /// The initial value for generated session ids. The top byte is replaced with the server id.
     ///
-    /// Must be chosen at random on every start, or session ids could be reused.
+    /// Choose a new random value each time the server starts. Otherwise session ids could be
+    /// reused.
     pub session_id_seed: u64,
     /// Whether TTL nodes are enabled (`extendedTypesEnabled`).
     pub extended_types: bool,
@@ -112,11 +114,13 @@ pub struct EngineConfig {
     pub super_digest: Option<Secret>,
     /// Whether digest authentication is enabled (`DigestAuthenticationProvider.enabled`).
     pub digest_auth: bool,
-    /// The limit on outstanding requests (`globalOutstandingLimit`). Above it, the server stops
-    /// reading from connections that already have a request in flight.
+    /// The maximum number of outstanding requests (`globalOutstandingLimit`).
+    ///
+    /// When the limit is exceeded, the server stops reading from connections that already have a
+    /// request in flight.
     pub global_outstanding_limit: usize,
-    /// The number of bytes of watch events that may queue up for a slow client before it is
-    /// disconnected.
+    /// The maximum number of bytes of watch events to buffer for a slow client. The client is
+    /// disconnected if this limit is exceeded.
     pub max_unsent_bytes: usize,
     /// The maximum transaction size in bytes. Apache ZooKeeper would be unable to read a larger
     /// transaction from the log.
@@ -126,14 +130,17 @@ pub struct EngineConfig {
     pub container_check_interval: Duration,
     /// The rate limit for deleting container and TTL nodes (`znode.container.maxPerMinute`).
     pub container_max_per_minute: u32,
-    /// The age at which a container that never had children is deleted
-    /// (`znode.container.maxNeverUsedIntervalMs`). If zero, such containers are never deleted.
+    /// How long to keep a container node that has never had children
+    /// (`znode.container.maxNeverUsedIntervalMs`).
+    ///
+    /// If zero, such containers are never deleted.
     pub container_max_never_used: Duration,
     /// The secret from which session passwords are derived. Each data directory has its own.
     ///
     /// If `None`, passwords are derived as in Apache ZooKeeper, so anyone can compute them.
     pub secret: Option<Secret>,
-    /// The amount of work that a call does before deferring the rest to [`Engine::run_pending`].
+    /// The maximum amount of work per engine call. Any remaining work is deferred to
+    /// [`Engine::run_pending`].
     pub work_limit: Work,
 }
 
@@ -170,23 +177,24 @@ impl Default for EngineConfig {
 pub struct Engine {
     config: Arc<EngineConfig>,
     replica: Replica,
-    /// The prep stage. Only a leader or a standalone server has one.
+    /// The stage that turns write requests into transactions. `None` unless this is a leader or a
+    /// standalone server.
     prep: Option<Prep>,
     /// The ensemble state, or `None` on a standalone server.
     quorum: Option<Box<Quorum>>,
-    /// The last zxid that is durable in the log.
+    /// The zxid of the last transaction that has been durably written to the log.
     last_durable_zxid: Zxid,
     /// The progress of the current session expiry scan, if one is running.
     ///
-    /// Holds the scan's start time and the last paused connection that it has visited.
+    /// Holds the time at which the scan started and the last paused connection visited so far.
     expiry_scan: Option<(Time, Option<ConnId>)>,
 }
 
 impl Engine {
     /// Creates a standalone engine from a recovered database.
     ///
-    /// Every session gets its full timeout, starting at `now`. A server with a transaction log must
-    /// call [`Database::finish_standalone_recovery`] first.
+    /// The timeout of every session restarts at `now`. If the server has a transaction log, call
+    /// [`Database::finish_standalone_recovery`] first.
     #[must_use]
     pub fn new(config: EngineConfig, mut database: Database, now: Time) -> Self {
         database.finish_standalone_recovery();
@@ -233,7 +241,7 @@ impl Engine {
 
     /// Removes a closed connection and its watches.
     ///
-    /// The session stays alive unless the client has already requested to close it.
+    /// The session stays alive unless the client has already sent a closeSession request.
     pub fn detach(&mut self, conn: ConnId) {
         let state = self.replica.conns.get(&conn);
         let pending_close = state.and_then(|state| state.queue.pending_close_session());
@@ -244,7 +252,7 @@ impl Engine {
         }
     }
 
-    /// Marks all transactions through `up_to` as durable and starts applying them.
+    /// Marks all transactions up to and including `up_to` as durable and starts applying them.
     ///
     /// If the work limit is reached, the remaining transactions are left for
     /// [`run_pending`](Self::run_pending). Use [`has_pending`](Self::has_pending) to check for
@@ -263,8 +271,8 @@ impl Engine {
     ///
     /// `wall_ms` is the wall-clock time in milliseconds, used for transaction timestamps.
     pub fn tick(&mut self, now: Time, wall_ms: i64) {
-        // Followers and observers run the scan too. It touches the sessions of their paused
-        // connections, which the leader would otherwise expire.
+        // Followers and observers also run the scan, because it keeps the sessions of paused
+        // connections alive. Otherwise the leader would expire those sessions.
         if self.prep.is_some() || self.is_serving() {
             self.expiry_scan.get_or_insert((now, None));
         }
@@ -274,7 +282,7 @@ impl Engine {
         self.run_pending(now, wall_ms);
     }
 
-    /// Returns the time at which [`tick`](Self::tick) next has work to do.
+    /// Returns the time at which [`tick`](Self::tick) should next be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let prep = self.prep.as_ref()?;
@@ -302,7 +310,8 @@ impl Engine {
         marked
     }
 
-    /// Moves the transactions prepared since the last call into `into`, in log order.
+    /// Drains the transactions prepared since the last call and appends them to `into`, in log
+    /// order.
     pub fn take_appends(&mut self, into: &mut Vec<Append>) {
         // In an ensemble, transactions reach the log through ZAB instead.
         if self.quorum.is_none()
@@ -312,7 +321,7 @@ impl Engine {
         }
     }
 
-    /// Appends to `into` the connections that have become dirty since the last call.
+    /// Drains the list of dirty connections and appends them to `into`.
     ///
     /// A connection is dirty if it has new output, must be closed, or must pause or resume reading.
     pub fn take_dirty(&mut self, into: &mut Vec<ConnId>) {
@@ -321,8 +330,8 @@ impl Engine {
 
     /// Returns a connection's output buffer.
     ///
-    /// If the driver cannot send the output yet, it should leave the output in this buffer, because
-    /// the engine limits the buffer's size.
+    /// The driver should leave any output that it cannot send yet in this buffer, so that the
+    /// engine can limit how much output is buffered.
     pub fn output(&mut self, conn: ConnId) -> Option<&mut BytesMut> {
         self.replica.output(conn)
     }
@@ -338,9 +347,9 @@ impl Engine {
             .and_then(|conn| conn.close_reason)
     }
 
-    /// Returns the total work done so far.
+    /// Returns the total amount of work that the engine has done so far.
     ///
-    /// Loops that hold the engine lock use this with a [`Budget`] to bound how long they run.
+    /// Compare this with a [`Budget`] to limit how long a loop holds the engine lock.
     #[must_use]
     pub fn work(&self) -> Work {
         let prep = self.prep.as_ref();

@@ -21,7 +21,7 @@ impl Engine {
     /// Returns `false` if the engine cannot accept the frame yet. The driver must then wait until
     /// [`can_read`](Self::can_read) returns `true` and pass the same frame again, before any later
     /// frame from that connection.
-    #[must_use = "a frame that was not accepted must be passed again or it is lost"]
+    #[must_use = "a frame that was not accepted must be retried, or it will be lost"]
     pub fn handle_frame(&mut self, conn: ConnId, frame: &Bytes, now: Time, wall_ms: i64) -> bool {
         let accepted = self.try_handle_frame(conn, frame, now, wall_ms);
         self.run_pending_quorum(Timestamp { now, wall_ms });
@@ -67,8 +67,8 @@ impl Engine {
             return true;
         };
         let (timeout_ms, Some(session)) = (state.timeout_ms, state.session()) else {
-            // No session id means that the handshake was rejected. A session that is still being
-            // created already has an id.
+            // If there is no session id, the handshake was rejected. A new session already has an
+            // id while it is being created.
             return true;
         };
         if let Some(prep) = &mut self.prep {

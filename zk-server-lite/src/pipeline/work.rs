@@ -7,12 +7,13 @@
 
 /// An amount of work done by the engine.
 ///
-/// Accounting is always enabled and costs two additions per step.
+/// The engine always tracks its work. The overhead is only two integer additions per step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Work {
-    /// The number of steps, each taking at most about a microsecond.
+    /// The number of work items. Each item takes about a microsecond or less.
     ///
-    /// A step is a request, an operation in a transaction, a touched node or a sent watch event.
+    /// Each request, transaction operation, modified node and delivered watch event counts as one
+    /// item.
     pub items: u64,
     /// The number of bytes read from requests and written to replies and watch events.
     pub bytes: u64,
@@ -28,9 +29,9 @@ impl Work {
         }
     }
 
-    /// Divides this amount into `count` equal shares and returns one share.
+    /// Returns this amount of work divided by `count`.
     ///
-    /// A share has at least one item and one byte, which guarantees progress.
+    /// The result is at least one item and one byte, so that the engine can always make progress.
     pub(crate) fn divided_by(self, count: u64) -> Self {
         Self {
             items: (self.items / count).max(1),
@@ -43,11 +44,11 @@ impl Work {
         self.bytes += bytes as u64;
     }
 
-    /// Adds the cost of checking `ids` identities against an ACL with `entries` entries.
+    /// Adds the cost of an ACL check, given the number of ACL entries and client identities.
     ///
-    /// An ACL can have tens of thousands of entries.
+    /// This cost can be significant, because an ACL can have tens of thousands of entries.
     pub(crate) const fn add_acl_check(&mut self, entries: usize, ids: usize) {
-        // The constant 8 allows for `ip` entries, which are several times slower to check.
+        // The extra 8 accounts for `ip` entries, which are several times slower to check.
         self.items += (entries * (ids + 8) / 200) as u64;
     }
 }
@@ -63,29 +64,31 @@ impl std::ops::Add for Work {
     }
 }
 
-/// The maximum number of work items per request. A request that needs more is rejected.
+/// The maximum number of work items per request. Requests that exceed this limit are rejected.
 ///
-/// A limit is needed because a request cannot be split across batches, and each small operation in
-/// a multi can force a scan of a megabyte-sized ACL.
+/// A request cannot be split across batches, so its cost must be bounded. Without a limit, a single
+/// multi could scan a megabyte-sized ACL once for each of its operations.
 pub(crate) const MAX_WORK_ITEMS_PER_REQUEST: u64 = 100_000;
 
-/// A limit on one batch of work.
+/// A limit on the amount of work that the engine does in one batch.
 ///
-/// The budget is spent once either the items or the bytes in the engine's [`Work`] total have
-/// increased by their limit.
+/// A budget limits both the number of [`Work`] items and the number of bytes. It is exhausted as
+/// soon as either limit is reached.
 #[derive(Debug, Clone, Copy)]
 pub struct Budget {
     end: Work,
 }
 
 impl Budget {
-    /// The default limit per batch, which corresponds to about a millisecond.
+    /// The default work limit for one batch, roughly equivalent to one millisecond of processing.
     pub const DEFAULT_LIMIT: Work = Work {
         items: 1000,
         bytes: 1 << 20,
     };
 
-    /// Creates a budget with the default limit, given the engine's current `work` total.
+    /// Creates a budget with the default limit.
+    ///
+    /// `work` is the total amount of work that the engine has done so far.
     #[must_use]
     pub const fn new(work: Work) -> Self {
         Self::with_limit(Self::DEFAULT_LIMIT, work)
@@ -100,7 +103,9 @@ impl Budget {
         }
     }
 
-    /// Returns whether the budget is spent, given the engine's current `work` total.
+    /// Returns whether the budget is exhausted.
+    ///
+    /// `work` is the total amount of work that the engine has done so far.
     #[must_use]
     pub const fn is_spent(self, work: Work) -> bool {
         work.items >= self.end.items || work.bytes >= self.end.bytes

@@ -115,8 +115,8 @@ impl ZkServerBuilder {
 
     /// Sets whether TTL nodes are enabled (`extendedTypesEnabled`).
     ///
-    /// Disabled by default, as in Apache ZooKeeper, so that a service that depends on them fails in
-    /// its tests rather than in production.
+    /// TTL nodes are disabled by default, as in Apache ZooKeeper. This way, a service that needs
+    /// them fails during testing rather than in production.
     pub fn ttl_nodes(mut self, enabled: bool) -> Self {
         self.config.extended_types = enabled;
         self
@@ -147,7 +147,8 @@ impl ZkServerBuilder {
         }
     }
 
-    /// Places the data directory on a simulated disk, for this crate's fault injection tests.
+    /// Stores the data directory on a simulated disk. This is used by this crate's fault injection
+    /// tests.
     ///
     /// Only the directory's lock file is created on the real file system.
     #[cfg(feature = "unstable-internals")]
@@ -162,7 +163,7 @@ impl ZkServerBuilder {
 
     /// Binds the client port early, for callers that need the port number before the server starts.
     ///
-    /// Returns `None` if the server has no port.
+    /// Returns `None` if the client port is disabled.
     pub(crate) fn bind_port(&self) -> Result<Option<BoundPort>, StartError> {
         let Some(address) = self.config.client_address else {
             return Ok(None);

@@ -1,4 +1,6 @@
-//! In-process connections, which need no port and work while tokio's time is paused.
+//! In-process client connections.
+//!
+//! These connections do not use a TCP port, and they work while tokio's time is paused.
 
 use std::io;
 use std::pin::Pin;
@@ -13,18 +15,18 @@ use crate::sync::Mutex;
 /// The buffer size for each direction of a connection.
 const DUPLEX_BUFFER_BYTES: usize = 64 << 10;
 
-/// The client's end of an in-process connection.
+/// The client side of an in-process connection.
 ///
 /// Returned by [`ZkServer::connect_duplex`](crate::ZkServer::connect_duplex).
 ///
-/// The stream also works while tokio's time is paused. A write then returns only after the server
-/// has replied, so that no timeout fires before the reply arrives.
+/// The stream also works while tokio's time is paused. In that case, each write blocks until the
+/// server has replied, so that a timeout cannot fire before the reply arrives.
 pub struct InProcessStream {
     stream: DuplexStream,
     server: Weak<Shared>,
 }
 
-/// Omits the buffered bytes, which may contain credentials.
+/// The `Debug` output omits the buffered bytes, because they may contain credentials.
 impl std::fmt::Debug for InProcessStream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("InProcessStream").finish_non_exhaustive()
@@ -91,9 +93,9 @@ impl AsyncWrite for InProcessStream {
     }
 }
 
-/// A handle to whichever server instance currently accepts in-process connections.
+/// A handle to the currently running server, used to open in-process connections.
 ///
-/// A restart points the handle at the new instance.
+/// When the server restarts, the handle is updated to refer to the new instance.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CurrentServer(Arc<Mutex<Weak<Shared>>>);
 

@@ -182,7 +182,8 @@ fn run(
     })
 }
 
-/// Leaves the ensemble, if any, and joins the member's threads.
+/// Leaves the ensemble and waits for the member's threads to exit. Does nothing for a standalone
+/// server.
 fn leave_ensemble(shared: &Shared, member_threads: Option<MemberThreads>) {
     if let Some(peers) = &shared.quorum {
         peers.leave();

@@ -66,7 +66,8 @@ pub struct ZkServer {
     current: CurrentServer,
 }
 
-/// Omits the data tree and connection buffers, which contain credentials and session passwords.
+/// The `Debug` output omits the data tree and connection buffers, because they contain credentials
+/// and session passwords.
 impl fmt::Debug for ZkServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ZkServer")
@@ -85,7 +86,7 @@ impl ZkServer {
     ///
     /// # Errors
     ///
-    /// Fails if the operating system cannot provide a port, a thread or random numbers.
+    /// Returns an error if binding the port, spawning a thread or generating random numbers fails.
     ///
     /// # Cancellation
     ///
@@ -94,14 +95,14 @@ impl ZkServer {
         Self::builder().start().await
     }
 
-    /// Returns the address that the server listens on, or `None` if it has no port.
+    /// Returns the address that the server listens on, or `None` if the client port is disabled.
     #[must_use]
     pub fn addr(&self) -> Option<SocketAddr> {
         self.address
     }
 
-    /// Returns the `host:port` connect string for clients, or an empty string if the server has no
-    /// port.
+    /// Returns the `host:port` connect string for clients, or an empty string if the client port is
+    /// disabled.
     #[must_use]
     #[doc(alias = "getConnectString")]
     pub fn connect_string(&self) -> String {
@@ -110,7 +111,7 @@ impl ZkServer {
             .unwrap_or_default()
     }
 
-    /// Opens an in-process connection and returns the client's end.
+    /// Opens an in-process connection and returns the client side of the stream.
     ///
     /// The server treats it as a connection from the loopback address. If the server refuses the
     /// connection, reads return EOF.
@@ -175,9 +176,9 @@ impl ZkServer {
     /// The session's ephemeral nodes are deleted and its connection is closed. Returns `false` if
     /// there is no such session.
     ///
-    /// Other clients can acquire the session's locks shortly before its client learns of the
-    /// expiry. To test mutual exclusion, use [`pause_session`](Self::pause_session) and let the
-    /// session time out instead.
+    /// There is a short window in which another client can acquire the session's locks before the
+    /// original holder learns that its session has expired. To test mutual exclusion, use
+    /// [`pause_session`](Self::pause_session) and let the session time out instead.
     pub fn expire_session(&self, session: SessionId) -> bool {
         let expired =
             self.with_engine(|engine, now| engine.expire_session(session, wall_ms(), now));
@@ -203,7 +204,7 @@ impl ZkServer {
     /// Drops the reply to the next request that matches `filter`.
     ///
     /// The request is still executed, and replies to earlier requests are still sent. [`AfterDrop`]
-    /// determines what then happens to the connection.
+    /// determines what happens to the connection afterward.
     ///
     /// ```
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -244,11 +245,12 @@ impl ZkServer {
         self.shared().refuse_connections(Some(session))
     }
 
-    /// Pauses the whole server until [`resume`](Self::resume), like SIGSTOP.
+    /// Pauses the whole server until [`resume`](Self::resume) is called, as if it had received
+    /// SIGSTOP.
     ///
-    /// Connections stay open, but the server reads no requests, sends no replies and expires no
-    /// sessions. Requests already in progress finish first, after which [`Fault::triggered`]
-    /// returns `true`.
+    /// Connections stay open, but the server does not read requests, send replies or expire
+    /// sessions. Requests that are already in progress finish first. Once they have finished,
+    /// [`Fault::triggered`] returns `true`.
     pub fn pause(&self) -> Fault {
         self.shared().pause(None)
     }
@@ -266,10 +268,11 @@ impl ZkServer {
         self.shared().pause(Some(session))
     }
 
-    /// Undoes [`pause`](Self::pause) and [`pause_session`](Self::pause_session).
+    /// Resumes the server and any paused sessions after a call to [`pause`](Self::pause) or
+    /// [`pause_session`](Self::pause_session).
     ///
-    /// When resuming from `pause`, the server waits one tick before expiring any sessions, so that
-    /// it can first read the pings that arrived during the pause.
+    /// If the whole server was paused, it waits one tick before expiring any sessions. This gives
+    /// it time to read the pings that arrived during the pause.
     pub fn resume(&self) {
         self.shared().resume();
     }
@@ -304,9 +307,10 @@ impl ZkServer {
         self.shut_down(false).await
     }
 
-    /// Stops the server abruptly, like SIGKILL.
+    /// Stops the server abruptly, as if it had received SIGKILL.
     ///
-    /// Nothing more is persisted or sent. A server without a data directory loses its data.
+    /// Pending writes are not persisted, and pending replies are not sent. A server without a data
+    /// directory loses its data.
     ///
     /// # Cancellation
     ///

@@ -10,10 +10,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::in_process::{CurrentServer, InProcessStream};
 use crate::sync::Mutex;
 
-/// A simulated network between one or more clients and the server, which a test can partition and
-/// heal.
+/// A simulated network between the server and one or more clients.
 ///
-/// Created by [`ZkServer::network`](crate::ZkServer::network).
+/// Tests can partition the network and later heal it. Created by
+/// [`ZkServer::network`](crate::ZkServer::network).
 ///
 /// Unlike [`pause_session`](crate::ZkServer::pause_session), which affects a single session, a
 /// partition also blocks a client that reconnects with a new session.
@@ -77,7 +77,8 @@ impl Network {
 
     /// Heals the partition.
     ///
-    /// Data sent in the meantime is delivered on the connections that both sides have kept open.
+    /// Data that was sent during the partition is now delivered, unless either side has closed the
+    /// connection.
     pub fn reconnect(&self) {
         let mut state = self.state.lock();
         state.is_disconnected = false;
@@ -86,8 +87,8 @@ impl Network {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Returns `Ready` if the network is connected, and otherwise registers the task to be woken
-    /// when it heals.
+    /// Returns `Ready` if the network is connected. Otherwise, registers the task to be woken when
+    /// the partition heals.
     fn poll_connected(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.state.lock();
         if !state.is_disconnected {
@@ -121,7 +122,7 @@ impl Future for Connecting {
     }
 }
 
-/// The client's end of a connection over a [`Network`].
+/// The client side of a connection over a [`Network`].
 #[derive(Debug)]
 pub struct NetworkStream {
     stream: InProcessStream,

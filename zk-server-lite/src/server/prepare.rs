@@ -27,9 +27,10 @@ use crate::storage::{Disk, random_session_secret};
 #[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The client address could not be bound.
+    /// The server could not bind its client address.
     ///
-    /// It is already in use, does not belong to this machine, or requires privileges.
+    /// The address is already in use, does not belong to this machine, or requires elevated
+    /// privileges.
     #[error("cannot listen on {address}: {reason}")]
     Listen {
         /// The address that could not be bound.
@@ -43,7 +44,7 @@ pub enum StartError {
     /// Another startup step failed, such as spawning a thread or getting random numbers.
     #[error("cannot {action}: {reason}")]
     System {
-        /// The step that failed, as a verb phrase.
+        /// The step that failed, such as "spawn the server thread".
         action: &'static str,
         /// The underlying error.
         reason: Arc<io::Error>,
@@ -75,7 +76,8 @@ pub(super) struct PreparedServer {
     pub(super) shared: Arc<Shared>,
     pub(super) address: Option<SocketAddr>,
     pub(super) poller: poller::PreparedPoller,
-    /// The session secret of an in-memory server, kept here because there is no data directory.
+    /// The secret used to derive session passwords. This is set only for an in-memory server, which
+    /// has no data directory to store it in.
     pub(super) secret: Option<Secret>,
     pub(super) store: Option<StandaloneStore>,
     /// The background threads of an ensemble member.

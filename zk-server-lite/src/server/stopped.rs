@@ -35,18 +35,20 @@ pub struct StoppedServer {
     pub(super) config: ServerConfig,
     /// The port reserved for the restart.
     ///
-    /// This is `None` if the server had no port, or if another socket took the port before it could
-    /// be reserved. In the latter case, a restart tries to bind the port again.
+    /// This is `None` if the client port is disabled, or if another socket took the port before it
+    /// could be reserved. In the latter case, the server tries to bind the port again when it
+    /// restarts.
     pub(super) port: Option<BoundPort>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) memory_state: Option<MemoryState>,
     pub(super) failure: Option<Failure>,
     pub(super) peer: Option<Box<QuorumPeer>>,
-    /// The handle through which existing connectors will reach the restarted server.
+    /// The server handle shared with existing connectors. A restart updates it to refer to the new
+    /// server.
     pub(super) current: CurrentServer,
 }
 
-/// Omits the data tree, which contains ACLs and client data.
+/// The `Debug` output omits the data tree, because it contains ACLs and client data.
 impl fmt::Debug for StoppedServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StoppedServer")
@@ -57,20 +59,21 @@ impl fmt::Debug for StoppedServer {
 }
 
 impl StoppedServer {
-    /// Returns the cause of the failure if the server had already failed when it was stopped.
+    /// Returns the error that caused the server to fail, or `None` if it had not failed before it
+    /// was stopped.
     #[must_use]
     pub fn failure(&self) -> Option<&Failure> {
         self.failure.as_ref()
     }
 
-    /// Replaces the disk that the next restart loads its data from.
+    /// Replaces the disk that the server will load its data from when it restarts.
     pub(crate) fn replace_disk(&mut self, disk: Arc<dyn Disk>) {
         self.disk = disk;
     }
 
     /// Restarts the server on the same port with the same data.
     ///
-    /// Existing sessions survive, and their timeouts start over.
+    /// Existing sessions are preserved, and their expiry timers are reset.
     ///
     /// # Errors
     ///
@@ -94,7 +97,7 @@ impl StoppedServer {
     }
 }
 
-/// The state of an in-memory server, carried over to its next start.
+/// The state of an in-memory server that is preserved across restarts.
 #[derive(Debug)]
 pub(super) struct MemoryState {
     pub(super) database: Database,

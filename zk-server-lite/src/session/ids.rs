@@ -14,10 +14,10 @@ use zk_proto::{EphemeralOwner, SessionId};
 ///
 /// Bit 55 is left clear so that incrementing the id cannot overflow into the server id.
 const SEED_MASK: u64 = (1 << 55) - 1;
-/// An upper bound on the number of sessions that a server creates in one run.
+/// An upper bound on the number of sessions that a server creates between restarts.
 const MAX_IDS_PER_RUN: i64 = 1 << 40;
 
-/// A generator of sequential session ids for one run of a server.
+/// A generator of sequential session ids. The server creates a new one each time it starts.
 #[derive(Debug)]
 pub(crate) struct SessionIdGenerator {
     next: i64,
@@ -26,7 +26,8 @@ pub(crate) struct SessionIdGenerator {
 impl SessionIdGenerator {
     /// Creates a generator whose first id is derived from the random `seed`.
     ///
-    /// If the generator could later reach an id in `known`, it starts after that id instead.
+    /// `known` contains the ids that are already in use. If the generated ids could collide with
+    /// one of them, the generator starts after that id instead.
     pub(crate) fn new(server_id: u8, seed: u64, known: &BTreeSet<SessionId>) -> Self {
         let mut next = ((u64::from(server_id) << 56) | (seed & SEED_MASK)) as i64;
         let last_conflict = |from: i64| {

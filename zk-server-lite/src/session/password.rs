@@ -1,9 +1,11 @@
 //! Session passwords, which a client must present to resume its session.
 //!
 //! Apache ZooKeeper derives the password from the session id alone, so anyone who knows the id can
-//! take over the session. This server also mixes in a secret, which is stored in the data directory
-//! or shared by the members of an in-process ensemble. A multi-process ensemble may include Apache
-//! ZooKeeper members, so it uses no secret and derives passwords the way Apache does.
+//! take over the session. This server also mixes in a secret. The secret is stored in the data
+//! directory, or shared between the members of an in-process ensemble.
+//!
+//! A multi-process ensemble may include Apache ZooKeeper servers. Its members therefore do not use
+//! a secret, and derive passwords the same way as Apache ZooKeeper.
 
 use ctutils::CtEq as _;
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -73,8 +75,8 @@ mod tests {
         assert!(!verify(Some(&secret), SessionId(7), &[]));
     }
 
-    /// The expected bytes come from `new java.util.Random(session ^ 0xB3415C00L).nextBytes(new
-    /// byte[16])`.
+    /// The expected bytes were generated in Java with `new java.util.Random(session ^
+    /// 0xB3415C00L).nextBytes(new byte[16])`.
     #[test]
     fn password_matches_apache_zookeeper_when_no_secret_is_set() {
         let password = derive(None, SessionId(0x1000_0000_0000_0000));
@@ -86,8 +88,8 @@ mod tests {
         ));
     }
 
-    /// Changing the derivation would invalidate existing sessions on upgrade. The expected value
-    /// comes from Python's `hmac`.
+    /// The password algorithm must not change, or an upgrade would invalidate existing sessions.
+    /// The expected value was computed with Python's `hmac` module.
     #[test]
     fn password_is_truncated_hmac_sha1_of_session_id() {
         let password = derive(Some(&[1; 32].into()), SessionId(7));

@@ -1,12 +1,12 @@
 //! Tracks live sessions and their expiry deadlines.
 //!
 //! The tracker never reads a clock; callers pass in the time. A session expires at the first tick
-//! after its timeout elapses (client-protocol, 9.1), so sessions that expire on the same tick are
+//! after its timeout elapses (client-protocol, 9.1). Sessions that expire on the same tick are
 //! grouped into a *bucket*.
 //!
-//! [`SessionTracker::scan`] decides in one step which sessions have expired, and that decision is
-//! final. [`SessionTracker::expire_next`] then returns them one at a time, because closing a
-//! session takes time.
+//! Expiry has two phases. First, [`SessionTracker::scan`] determines which sessions have expired.
+//! Those sessions can no longer be renewed. Then [`SessionTracker::expire_next`] returns them one
+//! at a time, because closing a session can be slow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -21,7 +21,7 @@ use crate::time::Time;
 #[derive(Debug, Clone, Copy)]
 struct Session {
     timeout_ms: i32,
-    /// The tick at which the session expires, which is also its bucket key.
+    /// The time at which the session expires. This is also the session's key in `buckets`.
     deadline: Time,
     /// Whether the session is being closed. This cannot be undone.
     closing: bool,
@@ -31,8 +31,8 @@ struct Session {
 }
 
 impl Session {
-    /// Returns `true` if the session is being closed, or if the scan at time `last_scan` found it
-    /// expired.
+    /// Returns `true` if the session is being closed, or if it had expired as of the last expiry
+    /// scan.
     fn is_closing_or_expired(&self, last_scan: Time, tick: Duration) -> bool {
         let is_overdue = self.deadline <= last_scan;
         self.closing || is_overdue && (self.grace_granted || last_scan.since(self.deadline) <= tick)
@@ -46,16 +46,17 @@ pub struct SessionTracker {
     sessions: BTreeMap<SessionId, Session>,
     /// Sessions grouped by the tick at which they expire. Closing sessions are not in any bucket.
     buckets: BTreeMap<Time, BTreeSet<SessionId>>,
-    /// The time of the last scan. Sessions whose deadline is at or before this time are overdue.
+    /// The time of the last expiry scan. A session is overdue if its deadline is at or before this
+    /// time.
     last_scan: Time,
 }
 
-/// The outcome for a session whose deadline has passed.
+/// The result of processing a session whose deadline has passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expiry {
     /// The session has expired and is now marked as closing.
     Expired(SessionId),
-    /// The session was granted one more tick because the server had stalled.
+    /// The session's deadline was extended by one tick because the server had stalled.
     Extended(SessionId),
 }
 
@@ -88,8 +89,7 @@ impl SessionTracker {
         Time::from_millis(end / tick * tick + tick)
     }
 
-    /// Adds a session. If the session already exists, its state is reset and the new timeout
-    /// applies.
+    /// Adds a session. If the session already exists, resets its state and updates its timeout.
     pub fn add(&mut self, id: SessionId, timeout_ms: i32, now: Time) {
         let deadline = self.deadline_for(now, timeout_ms);
         let session = Session {
@@ -154,19 +154,20 @@ impl SessionTracker {
         }
     }
 
-    /// Determines which sessions have expired at `now`.
+    /// Determines which sessions have expired as of `now`.
     ///
-    /// Does nothing until all overdue sessions from the previous scan have been processed.
+    /// Does nothing if some overdue sessions from the previous scan have not been processed yet.
     ///
-    /// If a session is overdue by more than a tick, the server must have stalled, and a ping may be
-    /// waiting in a socket buffer. Such a session is granted one more tick, but only once.
+    /// If a session's deadline passed more than one tick ago, the server must have stalled, and a
+    /// ping may still be waiting in a socket buffer. The deadline of such a session is extended by
+    /// one tick, but only once.
     pub fn scan(&mut self, now: Time) {
         if !self.has_expired() {
             self.last_scan = now;
         }
     }
 
-    /// Returns whether overdue sessions from the last scan remain to be processed.
+    /// Returns `true` if the last scan found overdue sessions that have not been processed yet.
     #[must_use]
     pub fn has_expired(&self) -> bool {
         let first = self.buckets.keys().next();
@@ -198,7 +199,7 @@ impl SessionTracker {
         Some(Expiry::Extended(id))
     }
 
-    /// Returns when the next scan is due.
+    /// Returns the time at which [`scan`](Self::scan) should next be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let upcoming = (Excluded(self.last_scan), Unbounded);
@@ -253,7 +254,7 @@ impl SessionTracker {
         self.sessions.is_empty()
     }
 
-    /// Removes a session from its bucket. Every session is in a bucket unless it is closing.
+    /// Removes a session from its expiry bucket. A session that is closing is not in any bucket.
     fn remove_from_bucket(&mut self, id: SessionId, session: Session) {
         let mut removed = false;
         if let Some(bucket) = self.buckets.get_mut(&session.deadline) {

@@ -14,12 +14,12 @@ use super::disk::DiskFile;
 
 /// The compression method of a snapshot file.
 ///
-/// The `snapshot.compression.method` setting selects the method for writing. The file extension
-/// selects it for reading.
+/// New snapshots use the method set by `snapshot.compression.method`. When a snapshot is read, its
+/// file extension determines the method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Compression {
-    /// No compression. This is the default and the fastest to recover from.
+    /// No compression. This is the default and gives the fastest recovery.
     #[default]
     None,
     /// Gzip compression (`gz`).
@@ -75,8 +75,8 @@ impl Read for FileReader {
 
 /// A sequential writer over a [`DiskFile`] that fsyncs periodically.
 ///
-/// A single fsync of an entire snapshot would saturate the disk and delay the transaction log's
-/// fsyncs.
+/// Syncing an entire snapshot at once would saturate the disk and delay fsyncs of the transaction
+/// log.
 #[derive(Debug)]
 pub(crate) struct FileWriter {
     file: Arc<dyn DiskFile>,
@@ -175,8 +175,10 @@ impl CompressingWriter {
 const SNAPPY_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 /// The uncompressed chunk size used for writing, matching snappy-java's default.
 const SNAPPY_CHUNK_BYTES: usize = 32 << 10;
-/// The largest uncompressed chunk accepted when reading. Other writers may exceed the default size,
-/// because snappy-java makes it configurable.
+/// The maximum uncompressed chunk size accepted when reading.
+///
+/// The chunk size is configurable in snappy-java, so files written by other servers may use chunks
+/// larger than the default.
 const MAX_SNAPPY_CHUNK_BYTES: usize = 8 << 20;
 
 /// A decoder for the snappy-java stream format.

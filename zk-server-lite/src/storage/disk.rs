@@ -12,7 +12,8 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Owner-only permissions, because the files contain every node's data and ACL.
+/// The permissions for new files. Only the owner has access, because the files contain every node's
+/// data and ACL.
 pub(super) const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
 
@@ -72,7 +73,7 @@ pub trait Disk: Debug + Send + Sync {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
-/// An open file with positional I/O and no shared cursor.
+/// An open file that is read and written at explicit offsets.
 pub trait DiskFile: Debug + Send + Sync {
     /// Returns the file's length in bytes.
     ///
@@ -81,7 +82,8 @@ pub trait DiskFile: Debug + Send + Sync {
     /// Returns an error if the file's metadata cannot be read.
     fn size(&self) -> io::Result<u64>;
 
-    /// Reads up to `buf.len()` bytes at `offset` and returns the count, which is 0 at end of file.
+    /// Reads up to `buf.len()` bytes at `offset`. Returns the number of bytes read, or 0 at end of
+    /// file.
     ///
     /// # Errors
     ///

@@ -28,7 +28,7 @@ pub(crate) fn encode(out: &mut Vec<u8>, payload: &[u8]) {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EntryPrefix {
     pub(crate) checksum: u64,
-    /// The payload length, or 0 in an unwritten part of the file.
+    /// The payload length. This is 0 if no entry has been written at this position.
     pub(crate) length: u32,
 }
 

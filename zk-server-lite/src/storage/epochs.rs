@@ -88,35 +88,38 @@ impl EpochFiles {
         self.current
     }
 
-    /// Durably stores a new accepted epoch.
+    /// Writes a new accepted epoch to disk and fsyncs it.
     ///
     /// # Errors
     ///
-    /// Returns an error if the write fails. The caller must then not acknowledge the epoch.
+    /// Returns an error if the write fails. In that case, the caller must not acknowledge the
+    /// epoch.
     pub fn set_accepted(&mut self, epoch: u32) -> Result<(), StorageError> {
         self.accepted = self.write(ACCEPTED_EPOCH_FILE, epoch)?;
         Ok(())
     }
 
-    /// Durably stores a new current epoch.
+    /// Writes a new current epoch to disk and fsyncs it.
     ///
     /// # Errors
     ///
-    /// Returns an error if the write fails. The caller must then not acknowledge the epoch.
+    /// Returns an error if the write fails. In that case, the caller must not acknowledge the
+    /// epoch.
     pub fn set_current(&mut self, epoch: u32) -> Result<(), StorageError> {
         self.current = self.write(CURRENT_EPOCH_FILE, epoch)?;
         Ok(())
     }
 
-    /// Durably writes a new current epoch to a temporary file.
+    /// Writes a new current epoch to a temporary file and fsyncs it.
     ///
-    /// If the server crashes after saving a snapshot from the new epoch but before calling
-    /// [`commit_current`](Self::commit_current), the next startup recovers the epoch from this
-    /// file.
+    /// The server may crash after saving a snapshot from the new epoch but before calling
+    /// [`commit_current`](Self::commit_current). If so, it recovers the epoch from this file on the
+    /// next startup.
     ///
     /// # Errors
     ///
-    /// Returns an error if the write fails. The caller must then not finish the snapshot.
+    /// Returns an error if the write fails. In that case, the caller must not finish writing the
+    /// snapshot.
     pub fn stage_current(&self, epoch: u32) -> Result<(), StorageError> {
         let path = self.dir.join(temp_name(CURRENT_EPOCH_FILE));
         let write = || {
@@ -128,15 +131,15 @@ impl EpochFiles {
         write().map_err(StorageError::io("write", &path))
     }
 
-    /// Makes the [staged](Self::stage_current) epoch the current epoch.
+    /// Commits the epoch written by [`stage_current`](Self::stage_current) as the current epoch.
     ///
-    /// The staged file is renamed rather than rewritten, because a crash during a rewrite would
-    /// leave no usable epoch, old or new.
+    /// The staged file is renamed rather than rewritten, because a crash during a rewrite could
+    /// leave the server without a usable epoch.
     ///
     /// # Errors
     ///
-    /// Returns an error if the rename cannot be made durable. The caller must then not acknowledge
-    /// the epoch.
+    /// Returns an error if the rename or an fsync fails. In that case, the caller must not
+    /// acknowledge the epoch.
     pub fn commit_current(&mut self, epoch: u32) -> Result<(), StorageError> {
         let staged = self.dir.join(temp_name(CURRENT_EPOCH_FILE));
         let rename = || {

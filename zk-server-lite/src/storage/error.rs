@@ -1,4 +1,6 @@
-//! Storage errors, each of which identifies the affected path and, for corruption, the offset.
+//! Storage error types.
+//!
+//! Every error includes the affected path. Corruption errors also include the byte offset.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,14 +15,14 @@ pub enum StorageError {
     /// An I/O operation failed.
     #[error("failed to {action} {}", path.display())]
     Io {
-        /// The operation that failed, as a verb such as `open` or `fsync`.
+        /// The operation that failed, such as `open` or `fsync`.
         action: &'static str,
         /// The file or directory that the operation was applied to.
         path: PathBuf,
         /// The underlying I/O error.
         source: Arc<io::Error>,
     },
-    /// A file is corrupt in a way that a crash cannot explain.
+    /// A file is corrupt, and the damage cannot have been caused by a crash.
     ///
     /// The server refuses to start, because skipping the corrupt record would lose data.
     #[error("{} is corrupt at byte {offset}: {corruption}", file.display())]
@@ -32,7 +34,7 @@ pub enum StorageError {
         /// The kind of corruption.
         corruption: Corruption,
     },
-    /// Transactions are missing from the middle of the history.
+    /// There is a gap in the transaction log.
     #[error(
         "transactions are missing between zxid {previous} and zxid {found} in {} at byte {offset}",
         file.display()
@@ -138,9 +140,9 @@ pub enum StorageError {
         smaller_name: &'static str,
         /// The value of the epoch that is too low.
         smaller: u32,
-        /// The name of the epoch that serves as the lower bound.
+        /// The name of the epoch that is unexpectedly greater than `smaller`.
         larger_name: &'static str,
-        /// The value of the epoch that serves as the lower bound.
+        /// The value of the epoch that is unexpectedly greater than `smaller`.
         larger: u32,
     },
     /// An earlier write or fsync of the log failed, so further appends would be unsafe.
@@ -154,7 +156,7 @@ pub enum StorageError {
     TruncateBeforeLogStart {
         /// The log directory.
         dir: PathBuf,
-        /// The zxid that the log was to be truncated to.
+        /// The zxid that the caller tried to truncate the log to.
         zxid: Zxid,
     },
 }

@@ -106,8 +106,8 @@ fn is_same_dir(a: &Path, b: &Path) -> Result<bool, StorageError> {
 
 /// Checks that no log or snapshot is in the wrong directory.
 ///
-/// As in Apache ZooKeeper, a `log.*` file in the snapshot directory or a `snapshot.*` file in the
-/// log directory is an error if the two directories differ.
+/// If the two directories differ, the snapshot directory must not contain `log.*` files, and the
+/// log directory must not contain `snapshot.*` files. Apache ZooKeeper performs the same check.
 fn check_no_misplaced_files(
     disk: &dyn Disk,
     data_dir: &Path,

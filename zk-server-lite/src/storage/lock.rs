@@ -1,8 +1,8 @@
 //! An exclusive lock that keeps two servers from sharing a data directory.
 //!
 //! This is an OS file lock, so it is released when the process exits. The lock file is left behind
-//! and is harmless. Apache ZooKeeper does not lock its data directory, so the lock does not keep an
-//! Apache server out.
+//! and is harmless. Apache ZooKeeper does not lock its data directory, so this lock does not stop
+//! an Apache server from using the same directory.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;

@@ -1,9 +1,9 @@
 //! An in-memory disk for crash consistency tests.
 //!
-//! The disk tracks visible state separately from durable state. [`MemoryDisk::crash`] returns the
-//! disk as a crash would leave it: each unsynced change is kept, lost or torn, depending on a seed.
-//! A new file is guaranteed to survive only if its directory was fsynced. Tests can also simulate a
-//! full disk or a failed fsync.
+//! The disk tracks which changes have been fsynced. [`MemoryDisk::crash`] simulates a crash, in
+//! which each unsynced change is kept, lost or partially written, depending on a random seed. A new
+//! file is guaranteed to survive only if its directory was fsynced. Tests can also simulate a full
+//! disk or a failed fsync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,7 +13,7 @@ use std::sync::{Arc, MutexGuard};
 use super::disk::{Disk, DiskFile};
 use crate::sync::Mutex;
 
-/// The unit of atomic writes.
+/// The sector size in bytes. Each sector is written atomically.
 const SECTOR_BYTES: usize = 512;
 
 /// The effect of a simulated crash on unsynced changes.
@@ -23,9 +23,10 @@ pub enum CrashMode {
     LoseAll,
     /// All unsynced changes are kept, as when the process is killed.
     KeepAll,
-    /// Each unsynced write is kept, lost or torn at random, using the given seed.
+    /// Each unsynced write is kept, lost or partially written at random, using the given seed.
     ///
-    /// Unsynced directory changes are kept in order up to a random point.
+    /// Unsynced directory changes are applied in order up to a randomly chosen point, and the rest
+    /// are lost.
     Tear(u64),
 }
 
@@ -38,7 +39,8 @@ pub struct MemoryDisk {
 #[derive(Debug, Default)]
 struct State {
     dirs: BTreeSet<PathBuf>,
-    /// The visible directory entries, mapping each path to an index into `files`.
+    /// The current directory entries, including unsynced ones. Each path maps to an index into
+    /// `files`.
     names: BTreeMap<PathBuf, usize>,
     /// The directory entries that survive a power failure.
     durable_names: BTreeMap<PathBuf, usize>,
@@ -81,7 +83,7 @@ impl MemoryDisk {
         Self::default()
     }
 
-    /// Returns a copy of the disk as a crash at this moment would leave it.
+    /// Simulates a crash and returns a new disk that contains the surviving data.
     ///
     /// `self` is unaffected, so a test can simulate many different crashes from the same state.
     #[must_use]
@@ -135,7 +137,7 @@ impl MemoryDisk {
         }
     }
 
-    /// Injects a single file fsync failure after `count` more successful file fsyncs.
+    /// Lets the next `count` file fsyncs succeed, then makes one fail.
     ///
     /// As on Linux, the writes covered by the failed fsync never become durable, even if a later
     /// fsync succeeds.
@@ -154,7 +156,7 @@ impl MemoryDisk {
 
     /// Limits the total size of all files.
     ///
-    /// A write that exceeds the limit stores as much as fits and then fails.
+    /// A write that would exceed the limit writes as many bytes as fit and then returns an error.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.lock().capacity = bytes;
     }
@@ -179,7 +181,8 @@ impl MemoryDisk {
         Some(state.files[*id].visible.clone())
     }
 
-    /// Creates a durable file with the given contents, along with its parent directory.
+    /// Creates a file with the given contents, as if it had been written and fsynced. The parent
+    /// directory is created if needed.
     pub fn put(&self, path: &Path, bytes: &[u8]) {
         let mut state = self.lock();
         if let Some(dir) = path.parent() {
@@ -274,7 +277,8 @@ impl State {
         }
     }
 
-    /// Counts one mutating operation, or fails if the simulated power is off.
+    /// Records a mutating operation. Returns an error if the simulated power failure has already
+    /// occurred.
     fn count_op(&mut self) -> io::Result<()> {
         match &mut self.ops_until_power_off {
             Some(0) => return Err(io::Error::other("simulated power failure")),

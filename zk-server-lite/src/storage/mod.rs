@@ -1,6 +1,6 @@
 //! Transaction logs, snapshots and epoch files in Apache ZooKeeper's on-disk formats.
 //!
-//! All I/O in this module is blocking, and none of it depends on the data tree, sessions or
+//! All I/O in this module is blocking. The module does not depend on the data tree, sessions or
 //! sockets. [`recover`](recover()) loads a data directory into a [`Restore`] implementation,
 //! [`TxnLog`] appends transactions, and [`SnapshotWriter`] writes a snapshot. File access goes
 //! through [`Disk`], so tests can substitute a simulated disk that loses unsynced writes.
@@ -12,8 +12,8 @@
 //!    Apache ZooKeeper rejects a log that has no snapshot.
 //! 3. Call [`TxnLog::open`].
 //!
-//! The formats are specified in `docs/reference/disk-formats.md`, which the comments cite by
-//! section.
+//! The formats are specified in `docs/reference/disk-formats.md`. References such as
+//! "disk-formats, 5" point to sections of that document.
 
 mod compression;
 mod disk;
@@ -56,7 +56,7 @@ pub use txn_log::{LogOptions, TxnLog};
 use zk_proto::txn::{NodeEntry, Txn, TxnDigest, TxnHeader};
 use zk_proto::{Acl, SessionId, Zxid};
 
-/// The database that recovery loads a snapshot and transactions into.
+/// A database that can be restored from a snapshot and a transaction log.
 ///
 /// Recovery calls the methods in this order:
 ///
@@ -87,23 +87,24 @@ pub trait Restore {
     /// Returns an error if the node is invalid. Recovery then treats the snapshot as corrupt.
     fn restore_node(&mut self, entry: NodeEntry<'_>) -> Result<(), RestoreError>;
 
-    /// Signals that the snapshot has been loaded and verified, and that replay starts after `zxid`.
+    /// Called after the snapshot has been loaded and verified. Log replay then starts with the
+    /// first transaction after `zxid`.
     ///
-    /// `digest` holds a zxid and the expected tree digest after that transaction. The digest's zxid
-    /// may be later than `zxid`.
+    /// `digest` contains the zxid of a transaction and the digest that the tree should have once
+    /// that transaction is applied. That zxid may be greater than `zxid`.
     ///
-    /// If there is no snapshot, recovery calls this method with zxid 0 right after `reset`. The
-    /// database must then contain ZooKeeper's initial nodes.
+    /// If there is no snapshot, recovery calls this method with zxid 0 right after `reset`. In that
+    /// case, the database must contain ZooKeeper's built-in nodes after the call.
     fn on_snapshot_loaded(&mut self, zxid: Zxid, digest: Option<(Zxid, u64)>);
 
     /// Replays a transaction from the log.
     ///
-    /// Snapshots are fuzzy and may already reflect the transaction, so replay must follow the
-    /// idempotence rules of disk-formats, 6.1.
+    /// Snapshots are fuzzy and may already reflect the transaction, so replay must be idempotent
+    /// (disk-formats, 6.1).
     ///
     /// # Errors
     ///
-    /// Returns an error if the transaction cannot be part of any valid history.
+    /// Returns an error if the transaction could not have been produced by a correct server.
     fn replay_txn(
         &mut self,
         header: &TxnHeader,

@@ -8,13 +8,14 @@ use zk_proto::Zxid;
 
 use super::compression::Compression;
 
-/// The subdirectory of a data directory that holds the files, named after the format version.
+/// The name of the subdirectory that holds the data files. The number is the on-disk format
+/// version.
 pub const VERSION_DIR: &str = "version-2";
-/// A preallocated log segment that is being zero-filled or is ready for use.
+/// The temporary file name of a preallocated log segment that is not in use yet.
 pub(crate) const SPARE_LOG: &str = "next-log.spare";
-/// A new log file whose first entry is not durable yet.
+/// The temporary name of a new log file, used until its first entry has been fsynced.
 pub(crate) const TEMP_LOG: &str = "next-log.new";
-/// A snapshot that is still being written.
+/// The temporary file name of a snapshot that is still being written.
 pub(crate) const TEMP_SNAPSHOT: &str = "next-snapshot.new";
 /// The temporary files that a crash can leave behind.
 pub(crate) const TEMP_FILES: [&str; 3] = [SPARE_LOG, TEMP_LOG, TEMP_SNAPSHOT];

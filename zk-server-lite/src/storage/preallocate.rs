@@ -21,20 +21,22 @@ use super::names;
 use crate::sync::Mutex;
 
 const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
-/// The minimum size of every segment except the first. Smaller segments would be inefficient,
-/// because each new segment costs several fsyncs.
+/// The minimum size of every log segment except the first.
+///
+/// Smaller segments would be inefficient, because each new segment costs several fsyncs.
 const MIN_SEGMENT_BYTES: u64 = 4 << 20;
 const SEGMENTS_PER_SNAPSHOT: u64 = 2;
 /// The number of bytes written between fsyncs while zero-filling a segment.
 ///
-/// A single fsync of an entire segment would occupy the disk for tens of milliseconds and delay the
-/// transaction log's fsyncs.
+/// Syncing an entire segment at once would keep the disk busy for tens of milliseconds and delay
+/// fsyncs of the transaction log.
 const FSYNC_INTERVAL_BYTES: u64 = 1 << 20;
 /// The size of the buffer used for zero-filling. It is kept small to limit an idle server's memory
 /// use.
 const ZERO_BUFFER_BYTES: usize = 64 << 10;
 
-/// A zero-filled, fsynced file that has not been renamed to a log file yet.
+/// A preallocated file that is ready to become the next log file. It has been zero-filled and
+/// fsynced.
 #[derive(Debug)]
 pub(crate) struct SpareSegment {
     pub(crate) path: PathBuf,
@@ -42,10 +44,10 @@ pub(crate) struct SpareSegment {
     pub(crate) size: u64,
 }
 
-/// The state of the spare file.
+/// The state of the preallocated spare segment.
 ///
-/// Zero-filling begins by truncating the file, so it may start only in the `Empty` state. Otherwise
-/// it could erase a spare that the log has taken and is writing to.
+/// Preallocation may start only in the `Empty` state, because it first truncates the file. In any
+/// other state, it could erase a segment that the log has started writing to.
 #[derive(Debug)]
 enum Slot {
     Empty,
@@ -189,7 +191,8 @@ impl FillWorker {
                     size,
                 }),
                 Ok(None) => Slot::Empty,
-                // Not fatal: the log extends its current file instead and reports its own errors.
+                // This error is not fatal, because the log can keep growing its current file. If
+                // that fails too, the log reports the error itself.
                 Err(error) => {
                     tracing::warn!(
                         path = %self.path.display(),

@@ -70,9 +70,9 @@ pub fn purge(
         .iter()
         .filter(|(first_zxid, _)| needed.is_some_and(|needed| *first_zxid < needed))
         .map(|(_, name)| log_dir.join(name));
-    // Durably remove snapshots before logs, so that a crash can leave extra logs but never a
-    // snapshot without its log. Also fsync the directory before the first removal, because the
-    // rename of the newest snapshot may not be durable yet.
+    // Remove the snapshots and fsync the directory before removing any logs. A crash can then leave
+    // extra logs behind, but never a snapshot without its logs. Also fsync the directory before the
+    // first removal, because the rename of the newest snapshot may not be durable yet.
     let mut removed = Vec::new();
     for old in [old_snapshots.collect::<Vec<_>>(), old_logs.collect()] {
         if !old.is_empty() {

@@ -1,9 +1,11 @@
 //! A reader for a single transaction log file.
 //!
-//! The reader yields the valid entries in order and then reports how the file ends.
-//! [`recover`](mod@super::recover) decides whether a torn tail is acceptable, because that depends
-//! on whether the file is the last one. Memory use depends on the data actually present, not on
-//! lengths declared in the file.
+//! The reader yields the valid entries in order, and then reports whether any invalid data follows
+//! them. A torn write at the end of a file is not treated as an error here.
+//! [`recover`](mod@super::recover) makes that decision, because it knows whether the file is the
+//! last one.
+//!
+//! Memory use depends on the data actually present, not on lengths declared in the file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +20,8 @@ use super::entry::{self, EntryPrefix, OVERHEAD_BYTES, PREFIX_LEN};
 use super::error::{Corruption, StorageError};
 
 const READ_BLOCK_BYTES: usize = 1 << 20;
-/// The smallest unit that a disk writes. A lost write leaves at least one aligned sector of zeros.
+/// The size of a disk sector in bytes. If a write is lost, at least one aligned sector reads back
+/// as zeros.
 const SECTOR_BYTES: u64 = 512;
 
 /// The maximum number of bytes to checksum while searching for a valid entry after a torn one.
@@ -49,19 +52,21 @@ pub struct LogEnd {
     pub next_valid_offset: Option<u64>,
     /// The offset just past the last nonzero byte, or `offset` if only zeros follow.
     pub data_end: u64,
-    /// Whether a zeroed sector precedes `next_valid_offset`, which indicates a lost write.
+    /// Whether there is an all-zero sector between `offset` and `next_valid_offset`. Such a sector
+    /// indicates that a write was lost.
     pub has_zeroed_sector: bool,
 }
 
-/// The state of a search for valid entries after an invalid one.
+/// An invalid log entry, along with the state needed to scan for valid entries after it.
 ///
-/// The invalid entry's payload contains arbitrary client data, which may imitate log entries.
-/// Mistaking such data for a real entry would make a torn write look like corruption and keep the
-/// server from starting.
+/// The invalid entry's payload contains arbitrary client data, which may look like log entries.
+/// Mistaking such data for a real entry would make a torn write look like corruption and prevent
+/// the server from starting.
 ///
-/// A candidate entry that starts within the invalid entry's declared length is therefore ignored,
-/// unless the invalid entry's checksum and end marker show that it really ends where the candidate
-/// starts. In that case, only its length field is corrupt.
+/// The scan therefore ignores any candidate entry that starts within the invalid entry's declared
+/// length. There is one exception: the checksum and end marker may show that the invalid entry
+/// actually ends where the candidate starts. In that case, only the length field is corrupt, and
+/// the candidate is considered.
 struct TornEntry {
     offset: u64,
     /// The offset at which the entry ends according to its length field. If the entry's first bytes
@@ -71,7 +76,7 @@ struct TornEntry {
     /// The running checksum of the payload up to `checksummed_to`.
     checksum: Adler32,
     checksummed_to: u64,
-    /// The total size of the candidate payloads checksummed so far.
+    /// The total number of payload bytes checksummed so far while scanning for a valid entry.
     scanned_bytes: u64,
 }
 
@@ -81,7 +86,7 @@ pub struct LogReader {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
     size: u64,
-    /// Read-ahead data starting at `position`.
+    /// Data that has been read ahead from the file, starting at offset `position`.
     buffer: Bytes,
     /// The file offset of the next entry.
     position: u64,
@@ -147,7 +152,8 @@ impl LogReader {
         self.size
     }
 
-    /// Returns how the file ends, once [`next_entry`](Self::next_entry) has returned `None`.
+    /// Returns information about the end of the log file, or `None` if
+    /// [`next_entry`](Self::next_entry) has not reached the end yet.
     #[must_use]
     pub fn end(&self) -> Option<LogEnd> {
         self.end
@@ -203,7 +209,7 @@ impl LogReader {
             return Ok(None);
         }
         let length = prefix.length as usize;
-        // The length was checked against the file size, so this allocation is bounded by real data.
+        // The length was checked above, so this allocation cannot exceed the file size.
         if !self.fill(length + OVERHEAD_BYTES)?
             || self.buffer[PREFIX_LEN + length] != entry::END_OF_RECORD
         {
@@ -243,10 +249,10 @@ impl LogReader {
         Ok(self.buffer.len() >= needed)
     }
 
-    /// Scans the rest of the file, starting at the `offset` where the valid entries stop.
+    /// Scans the rest of the file, starting at `offset`, which is the end of the last valid entry.
     ///
     /// A later entry counts as valid only if its checksum matches and its zxid is greater than the
-    /// last zxid read. See [`TornEntry`] for how the scan ignores node data that imitates log
+    /// last zxid read. See [`TornEntry`] for how the scan ignores node data that looks like log
     /// entries.
     fn scan_tail(&self, offset: u64) -> Result<LogEnd, StorageError> {
         let mut end = LogEnd {

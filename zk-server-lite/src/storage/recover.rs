@@ -1,8 +1,9 @@
 //! Startup recovery, which loads the newest valid snapshot and replays the log (disk-formats, 6).
 //!
-//! Damage that a crash could have caused is repaired with a warning. Any other corruption is an
-//! error that identifies the file and offset. Recovered data is fsynced before the server
-//! continues. Zxids are checked from the snapshot onward, so the recovered history never has gaps.
+//! If a crash could have caused the damage to a file, recovery repairs it and logs a warning. For
+//! any other corruption, it returns an error that includes the file and offset. Recovered data is
+//! fsynced before the server continues. Recovery also checks that there are no gaps in the zxids
+//! after the snapshot.
 
 use std::fmt;
 use std::io;
@@ -25,7 +26,8 @@ const MAX_SNAPSHOT_CANDIDATES: usize = 100;
 /// Options for [`recover()`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecoverOptions {
-    /// Whether to assume that a log without a snapshot is complete and replay it.
+    /// Whether to replay the log even if there is no snapshot. This assumes that the log is
+    /// complete.
     ///
     /// Corresponds to `snapshot.trust.empty` in `zoo.cfg`. Defaults to `false`.
     pub trust_empty: bool,
@@ -33,7 +35,8 @@ pub struct RecoverOptions {
     ///
     /// Corresponds to `db.autocreate` in `zoo.cfg`. Defaults to `true`.
     pub autocreate: bool,
-    /// Whether to truncate torn tails, remove temporary files and fsync the recovered data.
+    /// Whether to truncate incomplete log entries, remove temporary files and fsync the recovered
+    /// data.
     ///
     /// Defaults to `true`. If `false`, recovery does not modify the directory.
     pub repair: bool,
@@ -49,21 +52,21 @@ impl Default for RecoverOptions {
     }
 }
 
-/// The source of the recovered history.
+/// Indicates whether recovery found existing data or an empty data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HistoryOrigin {
     /// The history was restored from a snapshot, or from the log alone if `snapshot.trust.empty` is
     /// enabled.
     Restored,
-    /// The directory is empty and is meant to become a new database.
+    /// The directory is empty, and a new database should be created in it.
     ///
     /// The caller must write a snapshot at zxid 0 before logging any transaction, or Apache
     /// ZooKeeper will reject the log.
     New,
     /// The directory is unexpectedly empty (`db.autocreate=false` and no `initialize` file).
     ///
-    /// The server may have lost its data, so it must not vote as if its history were known to be
-    /// empty.
+    /// The server may have lost its data. During leader election, it must not assume that it never
+    /// logged any transactions.
     Uninitialized,
 }
 
@@ -80,15 +83,15 @@ pub struct RecoveryReport {
     pub replayed: u64,
     /// The total size of the replayed log entries in bytes.
     pub replayed_bytes: u64,
-    /// The source of the recovered history.
+    /// Whether recovery found existing data or an empty data directory.
     pub history: HistoryOrigin,
-    /// The problems caused by a crash that recovery worked around.
+    /// Warnings about crash damage that was found during recovery.
     pub warnings: Vec<RecoveryWarning>,
 }
 
-/// Damage that recovery tolerated because a crash could have caused it.
+/// A non-fatal problem found during recovery, most likely caused by a crash.
 ///
-/// Recovery has already logged each warning that it returns.
+/// These warnings have already been logged by the time they are returned.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum RecoveryWarning {
@@ -141,14 +144,16 @@ impl fmt::Display for RecoveryWarning {
     }
 }
 
-/// Loads the newest valid snapshot into `restore` and replays the log after it.
+/// Loads the newest valid snapshot into `restore`, then replays the transactions logged after that
+/// snapshot.
 ///
 /// `snap_dir` and `log_dir` are `version-2` directories and may be the same.
 ///
 /// # Errors
 ///
-/// Returns an error if a file cannot be read, the history has a gap, or there is corruption that a
-/// crash cannot explain. `restore` is then only partially loaded and must not be used.
+/// Returns an error if a file cannot be read, transactions are missing, or a file has damage that
+/// cannot have been caused by a crash. In that case, `restore` is only partially loaded and must
+/// not be used.
 pub fn recover(
     disk: &dyn Disk,
     snap_dir: &Path,

@@ -1,4 +1,5 @@
-//! Replay of the log files that follow a snapshot, including validation of each file's tail.
+//! Replays the transaction log on top of a snapshot, and checks the end of each log file for
+//! damage.
 //!
 //! A helper thread reads the files and verifies checksums while the calling thread decodes and
 //! applies the transactions.
@@ -18,15 +19,17 @@ use super::reader::{LogEnd, LogEntry, LogReader};
 use super::recover::{RecoverOptions, RecoveryWarning};
 use super::txn_log::MAX_UNSYNCED_BYTES;
 
-/// The maximum number of entries in a batch sent to the replaying thread.
+/// The maximum number of log entries in each batch that the reader thread sends.
 const BATCH_ENTRIES: usize = 2048;
-/// The total payload size at which a batch is sent, even if it has fewer than [`BATCH_ENTRIES`]
-/// entries.
+/// The payload size threshold for a batch, in bytes. A batch that reaches this size is sent even if
+/// it has fewer than [`BATCH_ENTRIES`] entries.
 const BATCH_BYTES: usize = 1 << 20;
-/// The capacity of the channel between the reading and replaying threads.
+/// The maximum number of batches that can be queued between the reader thread and the replay
+/// thread.
 const MAX_QUEUED_BATCHES: usize = 4;
 
-/// Consecutive entries from one log file. `end` is set on the file's last batch.
+/// A batch of consecutive entries from one log file. `end` is set only for the last batch of each
+/// file.
 struct Batch {
     file_index: usize,
     entries: Vec<LogEntry>,
@@ -90,8 +93,8 @@ pub(crate) struct Replay<'a, R: ?Sized> {
     pub(crate) bytes: u64,
     /// The offset of the last entry read from the current file.
     pub(crate) last_entry_offset: u64,
-    /// The zxids of the corrupt snapshots that were skipped. Replay must reach each of these zxids,
-    /// and removes it from the list when it does.
+    /// The zxids of the corrupt snapshots that were skipped. The log must contain each of these
+    /// zxids. A zxid is removed from the list once its transaction has been replayed.
     pub(crate) required_zxids: Vec<Zxid>,
     pub(crate) warnings: Vec<RecoveryWarning>,
 }
@@ -199,8 +202,9 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
 
     /// Validates the tail of a log file and repairs it if needed (disk-formats, 2).
     ///
-    /// A crash can leave a torn tail on the last file. An invalid entry followed by valid entries
-    /// is treated as corruption, unless it could be the result of a lost sector in the last batch.
+    /// A crash can leave an incomplete entry at the end of the last file. If valid entries follow
+    /// an invalid one, the file is treated as corrupt. The exception is damage that could have been
+    /// caused by losing a sector of the last, unsynced batch.
     fn on_file_end(&mut self, path: &Path, end: LogEnd, is_last: bool) -> Result<(), StorageError> {
         if let Some(next) = end.next_valid_offset {
             // A power failure can lose any sector of the last, unsynced batch while keeping later
@@ -240,15 +244,15 @@ impl<R: Restore + ?Sized> Replay<'_, R> {
         Ok(())
     }
 
-    /// Makes a replayed file durable before any later transaction is logged.
+    /// Ensures that a replayed log file is durable before any new transactions are logged.
     ///
-    /// Readable data is not necessarily durable. If the process was killed between a write and its
-    /// fsync, the entries exist only in the page cache. The same is true after a failed fsync, and
-    /// retrying does not help because the pages are marked clean. A power failure could then lose
-    /// those entries while keeping the next log file, leaving a gap.
+    /// Data that can be read is not necessarily on disk. If the process was killed between a write
+    /// and its fsync, the entries exist only in the page cache. The same is true after a failed
+    /// fsync, and retrying does not help because the pages are marked clean. A power failure could
+    /// then lose those entries but keep the next log file, leaving a gap.
     ///
-    /// To prevent this, the part of the last file that may be unsynced is rewritten in place to
-    /// dirty its pages, and then fsynced. The file size is also set again. Otherwise, an earlier
+    /// To prevent this, the end of the last file is rewritten in place, which marks its pages
+    /// dirty, and is then fsynced. The file size is also set again. Otherwise, an earlier
     /// truncation could be lost, and the discarded entries would reappear before those in the next
     /// log file.
     fn make_durable(&self, path: &Path, end: &LogEnd, is_last: bool) -> Result<(), StorageError> {

@@ -1,4 +1,4 @@
-//! Loading of a snapshot file into a [`Restore`] implementation (disk-formats, 5).
+//! Loads a snapshot file into a [`Restore`] implementation (disk-formats, 5).
 //!
 //! A helper thread reads and decompresses the file while the calling thread decodes it. The
 //! checksums are at the end of the file, so corruption may be detected only after some records have
@@ -22,17 +22,19 @@ use super::error::{Corruption, StorageError};
 
 /// The uncompressed size of each block sent to the decoding thread.
 const BLOCK_BYTES: usize = 1 << 20;
-/// The capacity of the channel between the reading and decoding threads.
+/// The maximum number of blocks that can be queued between the reader thread and the decoder
+/// thread.
 const MAX_QUEUED_BLOCKS: usize = 4;
-/// The jute-encoded string `/`, which ends the node list and an uncompressed snapshot.
+/// The jute encoding of the string `/`. It marks the end of the node list, and also the end of an
+/// uncompressed snapshot file.
 const END_MARKER: [u8; 5] = *b"\0\0\0\x01/";
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const SNAPPY_MAGIC: [u8; 8] = *b"\x82SNAPPY\0";
 
-/// Returns `true` if a snapshot passes the quick check that Apache ZooKeeper makes before loading.
+/// Returns `true` if a snapshot file appears to be complete.
 ///
-/// This checks only the end marker of an uncompressed file, or the magic number of a compressed
-/// file.
+/// Apache ZooKeeper performs the same quick check before loading a snapshot. It looks only at the
+/// end marker of an uncompressed file, or the magic number of a compressed file.
 ///
 /// # Errors
 ///
@@ -167,8 +169,8 @@ struct SnapshotParser<F> {
     buffer: Bytes,
     /// The offset of `buffer` in the uncompressed stream.
     position: u64,
-    /// The last two blocks and their offsets, kept for verifying checksums. The next stored
-    /// checksum always starts in one of these blocks.
+    /// The two most recently read blocks and their offsets, kept for verifying checksums. The next
+    /// checksum field in the file always starts in one of these blocks.
     recent_blocks: [Option<(u64, Block)>; 2],
     next_block_offset: u64,
     eof: bool,
@@ -287,7 +289,8 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         Ok(comparable.map(|digest| (zxid, digest.cast_unsigned())))
     }
 
-    /// Reads a seal (a checksum followed by `/`) and verifies it against all preceding bytes.
+    /// Reads a stored checksum and the `/` marker that follows it, and verifies the checksum
+    /// against all preceding bytes.
     fn verify_seal(&mut self) -> Result<(), StorageError> {
         let checksum = self.checksum_at_position();
         let stored = self.read_record("seal", |reader| reader.long("checksum"))?;
@@ -342,7 +345,8 @@ impl<F: FnMut() -> io::Result<Option<Block>>> SnapshotParser<F> {
         self.position += count as u64;
     }
 
-    /// Refills the buffer if `error` only means that more input is needed, and fails otherwise.
+    /// Reads more data if `error` was caused by incomplete input. Returns a corruption error if the
+    /// file has ended or `error` has any other cause.
     fn refill_or_fail(&mut self, error: DecodeError) -> Result<(), StorageError> {
         let is_truncated = matches!(error.kind, DecodeErrorKind::Truncated { .. });
         if is_truncated && self.refill()? {

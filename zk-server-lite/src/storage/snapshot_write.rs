@@ -1,11 +1,10 @@
-//! Writing of snapshot files (disk-formats, 5).
+//! Writes snapshot files (disk-formats, 5).
 //!
-//! A snapshot keeps a temporary name until it is complete and fsynced.
+//! A snapshot is written under a temporary name, and renamed once it is complete and fsynced.
 //!
 //! The caller supplies the sessions, ACLs and nodes, in that order, encoded with [`zk_proto::txn`].
-//! The writer adds the header, checksums and digest. Because the ACL map precedes the nodes, nodes
-//! can refer only to ACLs that existed when the map was written, even if the tree changes in the
-//! meantime.
+//! The writer adds the header, checksums and digest. The ACL map is written before the nodes. Nodes
+//! can therefore refer only to ACLs that existed at that point, even if the tree has changed since.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -88,11 +87,11 @@ impl SnapshotWriter {
         self.write(&out)
     }
 
-    /// Appends already encoded snapshot data.
+    /// Appends pre-encoded data to the snapshot.
     ///
-    /// The caller must write the session table and ACL map first, either here or with
-    /// [`write_sessions_and_acls`](Self::write_sessions_and_acls). They are followed by the nodes,
-    /// parents first, and then the path `/` that terminates the tree.
+    /// The caller must write the session table and ACL map first, using either this method or
+    /// [`write_sessions_and_acls`](Self::write_sessions_and_acls). It must then write the nodes,
+    /// parents before children, followed by the path `/` to mark the end of the tree.
     ///
     /// # Errors
     ///
@@ -123,8 +122,8 @@ impl SnapshotWriter {
     ///
     /// # Errors
     ///
-    /// Returns an error if the snapshot cannot be made durable. The caller must then not rely on
-    /// the new snapshot, but earlier snapshots remain valid.
+    /// Returns an error if the snapshot cannot be made durable. In that case, the caller must not
+    /// rely on the new snapshot, but earlier snapshots remain valid.
     pub fn finish(mut self, digest: Option<SnapshotDigest>) -> Result<PathBuf, StorageError> {
         self.write_seal()?;
         if let Some(digest) = digest {
@@ -166,7 +165,7 @@ impl SnapshotWriter {
         Ok(path)
     }
 
-    /// Writes a seal: the checksum of all preceding bytes, followed by the `/` end marker.
+    /// Writes the checksum of all preceding bytes, followed by the `/` end marker.
     fn write_seal(&mut self) -> Result<(), StorageError> {
         let mut out = BytesMut::new();
         put_long(&mut out, i64::from(self.checksum.finish()));

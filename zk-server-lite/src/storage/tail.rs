@@ -1,4 +1,4 @@
-//! Reading of recent transactions from the active log, used to sync lagging learners.
+//! Reads recent transactions from the log in order to sync learners that have fallen behind.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -42,7 +42,7 @@ pub fn read_log_tail(
                 older.push_back(entry);
             }
         }
-        // The newer file may start with a repeat of this file's last zxid.
+        // The first entry of the newer file may have the same zxid as the last entry of this file.
         while entries.front().is_some_and(|entry| entry.zxid <= last) {
             entries.pop_front();
         }
@@ -71,9 +71,9 @@ pub struct LogChunkReader {
 impl LogChunkReader {
     /// Returns the next chunk of log entries after zxid `last`, in order.
     ///
-    /// The chunk ends when its size reaches `max_bytes` or the log ends. It is returned together
-    /// with the zxid of the transaction that precedes its first entry. The log must have no gaps
-    /// from `last` onward.
+    /// The chunk ends when its size reaches `max_bytes` or the log ends. The returned zxid
+    /// identifies the transaction just before the chunk. The log must have no gaps from `last`
+    /// onward.
     ///
     /// Returns `None` if no log file starts at or before `last`. In that case, earlier files may
     /// have been purged, and an entire epoch could be missing without any visible gap in the zxids.
@@ -128,7 +128,8 @@ impl LogChunkReader {
     }
 }
 
-/// Returns the total number of bytes written to the log files that start after `last`.
+/// Returns the total number of bytes written to all log files whose first zxid is greater than
+/// `last`.
 ///
 /// # Errors
 ///

@@ -1,18 +1,19 @@
 //! The transaction log writer, with group commit.
 //!
-//! A single owner (the log thread) appends a batch, fsyncs it, and only then allows its
-//! transactions to be acknowledged. Transactions are opaque to this module, which sees only a zxid
-//! and a payload.
+//! Only the log thread writes to the log. It appends a batch and fsyncs it before any of the
+//! batch's transactions are acknowledged. This module treats each transaction as a zxid and an
+//! opaque payload.
 //!
 //! Invariants:
 //!
-//! * A file is renamed to `log.<zxid>` only after its header and first batch are fsynced, so no
-//!   reader, including Apache ZooKeeper, ever sees a log that it would reject.
-//! * The log is fail-stop. After a failed write or fsync, the affected data may or may not be on
-//!   disk, and a later success would prove nothing, so all further writes are refused.
-//! * At most [`MAX_UNSYNCED_BYTES`] (or one larger entry) are unsynced at any time, which bounds
-//!   the damage from a torn batch.
-//! * Every startup creates a new file, as in Apache ZooKeeper, so a torn tail is never overwritten.
+//! * A file is renamed to `log.<zxid>` only after its header and first batch are fsynced. This
+//!   ensures that readers, including Apache ZooKeeper, never see a log file that they would reject.
+//! * After a write or fsync fails, all further writes are refused. The affected data may or may not
+//!   be on disk, even if a later fsync succeeds.
+//! * At most [`MAX_UNSYNCED_BYTES`] are unsynced at any time, unless a single entry is larger than
+//!   that. This limits the damage from a partially written batch.
+//! * The server starts a new file on every startup, as Apache ZooKeeper does. An incomplete entry
+//!   at the end of the previous file is therefore never overwritten.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use crate::summary::Summary;
 
 /// The maximum number of bytes written between fsyncs.
 pub(crate) const MAX_UNSYNCED_BYTES: u64 = 1 << 20;
-/// The capacity above which the batch buffer is freed instead of reused.
+/// The maximum capacity of a batch buffer that is kept for reuse. A larger buffer is freed.
 const MAX_RETAINED_BUFFER_BYTES: usize = 4 << 20;
 
 /// Options for writing the transaction log.
@@ -147,13 +148,13 @@ impl TxnLog {
 
     /// Appends a batch of transactions, which must be in zxid order.
     ///
-    /// A batch of up to 1 MiB is written with a single write call, and a larger batch is split into
-    /// several. The transactions are durable after the next [`fsync`](Self::fsync).
+    /// A batch of up to 1 MiB is written in a single call. Larger batches are split across several
+    /// writes. The transactions are durable after the next [`fsync`](Self::fsync).
     ///
     /// # Errors
     ///
-    /// Returns an error if the batch may not have been fully written. All later operations on the
-    /// log then fail.
+    /// Returns an error if a write fails, in which case the batch may be partially written. All
+    /// later operations on the log then fail.
     pub fn append<'a>(
         &mut self,
         batch: impl IntoIterator<Item = (Zxid, &'a [u8])>,
@@ -180,8 +181,8 @@ impl TxnLog {
     ///
     /// # Errors
     ///
-    /// Returns an error if the transactions may not be durable. All later operations on the log
-    /// then fail.
+    /// Returns an error if a write or fsync has failed, in which case the transactions may not be
+    /// durable. All later operations on the log then fail.
     pub fn fsync(&mut self) -> Result<(), StorageError> {
         self.check_not_failed()?;
         self.fail_on_error(|log| {
@@ -205,8 +206,8 @@ impl TxnLog {
     ///
     /// # Errors
     ///
-    /// Returns an error if the appended transactions may not be durable. All later operations on
-    /// the log then fail.
+    /// Returns an error if a write or fsync has failed, in which case the appended transactions may
+    /// not be durable. All later operations on the log then fail.
     pub fn roll(&mut self) -> Result<(), StorageError> {
         self.check_not_failed()?;
         let written = std::mem::take(&mut self.bytes_since_roll);
@@ -222,7 +223,8 @@ impl TxnLog {
     ///
     /// # Errors
     ///
-    /// Returns an error if the appended transactions may not be durable.
+    /// Returns an error if a write or fsync has failed, in which case the appended transactions may
+    /// not be durable.
     pub fn close(mut self) -> Result<(), StorageError> {
         self.check_not_failed()?;
         self.finish_segment()
@@ -236,7 +238,7 @@ impl TxnLog {
         self.bytes_since_roll
     }
 
-    /// Returns `true` if a write or fsync has failed, after which all operations fail.
+    /// Returns `true` if a write or fsync has failed. The log cannot be used after such a failure.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.failed
@@ -269,7 +271,8 @@ impl TxnLog {
         result
     }
 
-    /// Writes out `self.batch_buf`, whose first transaction is `first_zxid`.
+    /// Writes `self.batch_buf` to the log. `first_zxid` is the zxid of the first transaction in the
+    /// batch.
     fn write_batch(&mut self, first_zxid: Option<Zxid>) -> Result<(), StorageError> {
         let Some(first_zxid) = first_zxid else {
             return Ok(());

@@ -40,7 +40,7 @@ impl AclId {
 #[derive(Debug, Default)]
 pub struct AclTable {
     lists: BTreeMap<u32, (Arc<[Acl]>, u32)>,
-    /// The reverse index of `lists`. It is never iterated.
+    /// Maps each ACL in `lists` to its id. The map is never iterated, so its order does not matter.
     ids: HashMap<Arc<[Acl]>, u32>,
     last_id: u32,
 }
@@ -102,7 +102,7 @@ impl AclTable {
 
     /// Returns `list` as an `Arc`, sharing the table's allocation if the ACL is already interned.
     ///
-    /// This usually avoids a copy, because most nodes are created with one of a few ACLs.
+    /// This usually avoids a copy, because most nodes share a small number of ACLs.
     #[must_use]
     pub fn get_shared(&self, list: &[Acl]) -> Arc<[Acl]> {
         if is_open(list) {
@@ -209,7 +209,7 @@ fn parse_ip_pattern(pattern: &str) -> Option<(Ipv4Addr, u32)> {
         .then_some((Ipv4Addr::from(octets), bits))
 }
 
-/// The maximum number of bytes that an ACL may gain when its `auth` entries are expanded.
+/// The maximum number of bytes by which an ACL may grow when its `auth` entries are expanded.
 ///
 /// The limit ensures that the ACL still fits in a log record.
 const MAX_AUTH_EXPANSION_BYTES: usize = 256 << 10;
@@ -231,7 +231,7 @@ pub fn fix_up(list: Option<&[Acl]>, ids: &[Id], digest_enabled: bool) -> Option<
     let list = list.filter(|list| !list.is_empty())?;
     let mut fixed = Vec::with_capacity(list.len());
     // Use a set so that deduplication takes linear time, even for ACLs with thousands of entries.
-    // The set is never iterated.
+    // The set is never iterated, so its order does not matter.
     let mut seen = HashSet::with_capacity(if list.len() > 1 { list.len() } else { 0 });
     let mut remaining_bytes = MAX_AUTH_EXPANSION_BYTES;
     for acl in list {

@@ -1,4 +1,5 @@
-//! Applying transactions to the data tree, which is the only way a running server modifies it.
+//! Applies transactions to the data tree. This is the only way that a running server modifies the
+//! tree.
 //!
 //! A transaction records the result of an operation, so applying it is idempotent. Recovery relies
 //! on this, because a fuzzy snapshot may already reflect some logged transactions
@@ -6,7 +7,7 @@
 //!
 //! Applying a transaction never fails, because a transaction that crashed the server would crash it
 //! again on every restart. A transaction that is inconsistent with the tree is treated as a no-op.
-//! Numbers that clients can set, such as quota usage, wrap on overflow as in Apache ZooKeeper.
+//! Counters that clients can set, such as quota usage, wrap on overflow as in Apache ZooKeeper.
 
 use std::sync::Arc;
 
@@ -29,13 +30,13 @@ pub struct Change {
     /// The node's ACL, which controls who may receive the watch event. For a deleted node, this is
     /// the ACL it had before deletion.
     pub acl: Arc<[Acl]>,
-    /// The parent's ACL, which controls who may receive the child event.
+    /// The parent's ACL, which controls who may receive the `NodeChildrenChanged` event.
     ///
-    /// This is `None` if the parent's children did not change.
+    /// This is `None` if the parent's list of children did not change.
     pub parent_acl: Option<Arc<[Acl]>>,
 }
 
-/// A node to create, built from either a log record or a prepared request.
+/// The parameters for creating a node, taken from either a log record or a prepared request.
 #[derive(Debug)]
 pub(crate) struct NewNode<'a> {
     pub(crate) path: &'a str,
@@ -88,8 +89,8 @@ impl DataTree {
                 stats.push(stat);
             }
         }
-        // Advance the zxid last, so that a snapshot is never named after a partially applied
-        // transaction.
+        // Update the last zxid only at the end, so that a snapshot never starts at the zxid of a
+        // partially applied transaction.
         self.advance_last_zxid(header.zxid);
     }
 
@@ -188,10 +189,10 @@ impl DataTree {
         // The parent can be missing during replay if a later transaction deleted it. In that case,
         // skip creating the node.
         let parent = self.find_parent(parent_path)?;
-        // The node can already exist only during replay. A fuzzy snapshot may contain a newer
-        // version of this node, or a node that was later created at the same path, and replaying
-        // earlier log entries may have modified it. Replace the existing node, because the rest of
-        // the log contains every later change to this path.
+        // The node can already exist only during log replay. A fuzzy snapshot may contain a newer
+        // version of this node, or a different node that was later created at the same path.
+        // Earlier log entries may also have modified it. It is safe to replace the existing node,
+        // because the rest of the log contains every later change to this path.
         if let Some(id) = self.find_hashed(path, new.hash) {
             self.remove_subtree(id, path, None);
         }
@@ -222,7 +223,7 @@ impl DataTree {
         list.map_or(AclId::OPEN, |list| self.acls.intern(list))
     }
 
-    /// Updates a parent's cversion and pzxid after a child is created. Neither ever decreases.
+    /// Updates a parent's cversion and pzxid after a child is created. These values never decrease.
     fn record_child_created(
         &mut self,
         parent: NodeId,
@@ -256,8 +257,9 @@ impl DataTree {
 
     /// Removes a node and its descendants.
     ///
-    /// The node can have descendants only during replay, when a fuzzy snapshot contains a node that
-    /// was later created at the same path. Subsequent log entries recreate the descendants.
+    /// Normally the node is a leaf. During log replay, however, a fuzzy snapshot may contain a
+    /// newer node at the same path, and that node may have children. Later log entries recreate
+    /// them.
     fn remove_subtree(&mut self, id: NodeId, path: &str, mut changes: Option<&mut Vec<Change>>) {
         loop {
             let leaf = self.slab.first_leaf(id);
@@ -351,9 +353,10 @@ impl DataTree {
         }
     }
 
-    /// Adjusts the usage of the quota that covers `path`.
+    /// Adds `count` and `bytes` to the recorded usage of the quota that applies to `path`.
     ///
-    /// As in Apache ZooKeeper, this does not change the stats node's version.
+    /// As in Apache ZooKeeper, this does not change the version of the quota's `zookeeper_stats`
+    /// node.
     fn update_quota_usage(&mut self, path: &str, count: i64, bytes: i64) {
         let Some(subject) = self.quotas.covering(path) else {
             return;
@@ -369,10 +372,11 @@ impl DataTree {
         self.write_quota_usage(id, count, bytes);
     }
 
-    /// Sets a quota's stats node to the actual usage of its subtree.
+    /// Recomputes the usage of the subtree at `subject` and stores it in the quota's
+    /// `zookeeper_stats` node.
     ///
-    /// This uses cached totals instead of walking the subtree, because a client can trigger it
-    /// repeatedly by recreating the stats node.
+    /// This uses cached totals instead of walking the subtree. It needs to be cheap, because a
+    /// client can trigger it repeatedly by recreating the stats node.
     fn recompute_quota_usage(&mut self, subject: &str) {
         let Some(root) = self.find(subject) else {
             return;

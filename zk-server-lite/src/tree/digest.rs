@@ -7,10 +7,10 @@ use crc32fast::Hasher;
 
 use super::node::StatFields;
 
-/// The size of the stack buffer in which a small node's path, data and stat are concatenated before
-/// hashing.
+/// The size of the stack buffer used for hashing small nodes.
 ///
-/// CRC-32 is much faster on one contiguous input than on several short ones.
+/// The path, data and stat are copied into this buffer first, because CRC-32 is much faster on one
+/// contiguous input than on several short ones.
 const INLINE_BUFFER_BYTES: usize = 256;
 
 /// The size in bytes of a stat as encoded for the digest.

@@ -46,7 +46,7 @@ use sharded_map::ShardedMap;
 #[derive(Debug)]
 pub struct DataTree {
     slab: Slab,
-    /// An index from path hash to node. It is never iterated.
+    /// Maps path hashes to nodes. The map is never iterated, so its order does not matter.
     index: ShardedMap<IndexEntry>,
     hasher: PathHasher,
     acls: AclTable,
@@ -63,13 +63,14 @@ pub struct DataTree {
     ///
     /// The sum may include an outdated value for the node in `stale_digest`; see [`digest`].
     digest: u64,
-    /// The node whose stat has changed but whose digest has not been updated yet, along with the
-    /// CRC of its old stat.
+    /// The node whose digest is out of date because its stat has changed, and the CRC of its
+    /// previous stat.
     ///
-    /// Deferring the update means that a parent's digest is recomputed only once when many children
-    /// are created in a row.
+    /// The digest is updated lazily, so creating many children in a row recomputes the parent's
+    /// digest only once.
     stale_digest: Option<(NodeId, u32)>,
-    /// The most recently looked-up parent. Consecutive operations often share a parent.
+    /// The result of the last parent lookup, cached because consecutive operations often have the
+    /// same parent.
     cached_parent: NodeId,
     /// The total size of all paths and node data in bytes.
     data_size: u64,
@@ -81,7 +82,8 @@ pub struct DataTree {
     max_restored_zxid: Zxid,
 }
 
-/// An index entry. It stores the path hash so that the table can grow without rehashing paths.
+/// An entry in the path index. The hash is stored so that the table can grow without rehashing
+/// paths.
 #[derive(Debug, Clone, Copy)]
 struct IndexEntry {
     hash: u32,
@@ -105,7 +107,8 @@ impl DataTree {
         for path in ["/zookeeper", "/zookeeper/quota", "/zookeeper/config"] {
             tree.insert(path, Some(&[]), AclId::OPEN, StatFields::default());
         }
-        // The built-in nodes do not count as child creations, so a fresh root reports cversion -1.
+        // Adding the built-in nodes does not increment the root's creation count, so the root of a
+        // new tree reports a cversion of -1.
         tree.protect_config();
         tree
     }
@@ -338,7 +341,8 @@ impl DataTree {
             .map(|path| &**path)
     }
 
-    /// Returns a node's decoded ephemeral owner, which identifies the kind of node.
+    /// Decodes a node's `ephemeralOwner` field, which indicates whether the node is persistent,
+    /// ephemeral, a container or a TTL node.
     #[must_use]
     pub fn owner(&self, id: NodeId) -> EphemeralOwner {
         EphemeralOwner::from_stored(self.slab.get(id).stat.owner, self.extended_types)
@@ -380,7 +384,7 @@ impl DataTree {
         self.data_size
     }
 
-    /// Returns the largest data length that any node has ever had.
+    /// Returns the size in bytes of the largest data value ever stored in the tree.
     pub(crate) fn max_data_len(&self) -> usize {
         self.slab.max_data_len()
     }
@@ -409,7 +413,7 @@ impl DataTree {
         path
     }
 
-    /// Inserts a node. The parent must exist, and the node must not.
+    /// Inserts a node. The parent must exist, and `path` must not already be in use.
     fn insert(
         &mut self,
         path: &str,
@@ -546,10 +550,12 @@ pub(crate) fn split_path(path: &str) -> Option<(&str, &str)> {
     Some((&path[..slash], &path[slash + 1..]))
 }
 
-/// Splits a path into parent and name, returning `None` for the root or a malformed path.
+/// Splits a path into its parent path and node name. Returns `None` for the root or a malformed
+/// path.
 ///
-/// Only an empty name and a parent of `/` (as in `//a`) are rejected here. Any other malformed path
-/// fails when the caller looks up the parent.
+/// This is not a full validation. It rejects only paths that have an empty name or a doubled
+/// leading slash, such as `//a`. Other malformed paths are caught when the caller looks up the
+/// parent.
 pub(crate) fn parent_and_name(path: &str) -> Option<(&str, &str)> {
     split_path(path).filter(|(parent, name)| !name.is_empty() && *parent != "/")
 }

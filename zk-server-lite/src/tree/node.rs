@@ -33,7 +33,8 @@ pub struct StatFields {
     pub owner: i64,
     /// The data version.
     pub version: i32,
-    /// The number of child creations.
+    /// The number of children that have been created under this node, including those since
+    /// deleted.
     pub cversion: i32,
     /// The ACL version.
     pub aversion: i32,
@@ -60,8 +61,8 @@ impl StatFields {
     /// Records the creation of a child.
     ///
     /// Sets the stat's `cversion` to the given value, or increments it if the argument is `None`.
-    /// Does nothing unless the value increases, so replay never moves `cversion` or `pzxid`
-    /// backward.
+    /// If the new value is not greater than the current one, the stat is left unchanged. This keeps
+    /// log replay from moving `cversion` or `pzxid` backward.
     pub(crate) fn on_child_created(&mut self, cversion: Option<i32>, zxid: Zxid) {
         let cversion = cversion.unwrap_or_else(|| self.cversion.wrapping_add(1));
         if cversion > self.cversion {
@@ -148,7 +149,7 @@ impl Node {
 }
 
 impl Node {
-    /// Returns the placeholder for an unused slot, which also serves as the initial root.
+    /// Returns an empty node, used to fill unused slots and to initialize the root.
     fn vacant() -> Self {
         Self {
             parent: NodeId::ROOT,
@@ -169,10 +170,10 @@ impl Node {
     }
 }
 
-/// The number of nodes per slab block, which makes a block about 35 KB.
+/// The number of nodes in each slab block. A block takes up about 35 KB.
 const NODES_PER_BLOCK: usize = 256;
 
-/// The storage for all nodes. Slots of removed nodes are reused.
+/// A slab that stores all nodes of the tree and reuses the slots of removed nodes.
 ///
 /// Nodes are allocated in fixed-size blocks, because growing a single `Vec` would move millions of
 /// nodes.
@@ -182,7 +183,7 @@ pub(super) struct Slab {
     /// The high-water mark. Slots at or above this index have never been used.
     used_slots: usize,
     free: Vec<NodeId>,
-    /// The largest data length that any node has ever had.
+    /// The size in bytes of the largest data value ever stored in a node.
     max_data_len: usize,
 }
 
@@ -208,7 +209,7 @@ impl Slab {
         slab
     }
 
-    /// Returns the largest data length that any node has ever had.
+    /// Returns the size in bytes of the largest data value ever stored in a node.
     pub(super) fn max_data_len(&self) -> usize {
         self.max_data_len
     }
@@ -225,7 +226,8 @@ impl Slab {
         &mut self.blocks[id.0 as usize / NODES_PER_BLOCK][id.0 as usize % NODES_PER_BLOCK]
     }
 
-    /// Returns the node, or `None` if its slot has been freed since `generation` was read.
+    /// Returns the node with the given id, or `None` if its slot's generation no longer matches
+    /// `generation`.
     pub(super) fn get_if_current(&self, id: NodeId, generation: u32) -> Option<&Node> {
         Some(self.get(id)).filter(|node| node.generation == generation)
     }
@@ -370,7 +372,7 @@ impl Slab {
         size_delta
     }
 
-    /// Adjusts the descendant and byte totals of `from` and all of its ancestors.
+    /// Adjusts the descendant count and subtree size of the node `from` and of all its ancestors.
     fn update_subtree_totals(&mut self, from: NodeId, descendants: i32, bytes: i64) {
         let mut current = from;
         loop {

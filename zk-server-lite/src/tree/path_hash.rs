@@ -7,10 +7,10 @@ use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
 use siphasher::sip::SipHasher13;
 
-/// A hash function for paths, with a random key.
+/// A randomly keyed hasher for znode paths.
 ///
-/// [`ancestors`](Self::ancestors) needs a streaming hash, whose result does not depend on how the
-/// input is split into writes. The standard library's hasher does not promise that.
+/// [`ancestors`](Self::ancestors) hashes a path piece by piece, so the result must not depend on
+/// how the input is split. The standard library's hasher does not guarantee this.
 #[derive(Debug, Clone)]
 pub(crate) struct PathHasher(SipHasher13);
 
@@ -31,7 +31,8 @@ impl PathHasher {
 
     /// Returns the ancestors of `path` with their hashes, starting at the root.
     ///
-    /// This takes a single pass. Hashing each prefix separately would be quadratic in the length.
+    /// All hashes are computed in a single pass. Hashing each ancestor separately would take
+    /// quadratic time.
     pub(crate) fn ancestors<'p>(&self, path: &'p str) -> impl Iterator<Item = (&'p str, u64)> {
         let mut hasher = self.0;
         let mut hashed = 0;

@@ -1,4 +1,4 @@
-//! Tracking of the paths that have a quota.
+//! Tracks which paths have a quota.
 //!
 //! If several of a node's ancestors have a quota, only the deepest one applies. See
 //! [`zk_proto::quota`] for the format of the quota nodes.
@@ -23,7 +23,9 @@ impl Quotas {
         self.paths.is_empty()
     }
 
-    /// Returns `path` if it has a quota, or else its nearest ancestor that has one.
+    /// Returns the path whose quota applies to `path`, if any.
+    ///
+    /// This is either `path` itself or its nearest ancestor with a quota.
     #[must_use]
     pub fn covering<'a>(&self, path: &'a str) -> Option<&'a str> {
         if self.paths.is_empty() {

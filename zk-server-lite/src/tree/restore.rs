@@ -1,4 +1,4 @@
-//! Restoration of the data tree from a snapshot.
+//! Restores the data tree from a snapshot.
 
 use zk_proto::txn::NodeEntry;
 use zk_proto::{Acl, EphemeralOwner, Id, Perms, SessionId, Zxid};
@@ -45,7 +45,8 @@ impl DataTree {
         Self::root_only(extended_types)
     }
 
-    /// Restores an ACL that the snapshot's nodes refer to as `id`.
+    /// Restores an ACL from a snapshot. `id` is the id that the snapshot's nodes use to refer to
+    /// it.
     ///
     /// The ACL is interned under a new local id and retained until the restore finishes.
     pub fn restore_acl(&mut self, id: i64, list: &[Acl]) {
@@ -194,9 +195,8 @@ impl DataTree {
     /// zxid changed.
     ///
     /// This is needed when a fuzzy snapshot reflects transactions that are missing from the log.
-    /// See
-    /// [`Database::finish_standalone_recovery`](crate::pipeline::Database::finish_standalone_recovery)
-    /// for why only a standalone server may do this.
+    /// Only a standalone server may call it, as explained in
+    /// [`Database::finish_standalone_recovery`](crate::pipeline::Database::finish_standalone_recovery).
     pub(crate) fn advance_to_max_restored_zxid(&mut self) -> bool {
         let was_ahead = self.max_restored_zxid > self.last_zxid;
         self.advance_last_zxid(self.max_restored_zxid);

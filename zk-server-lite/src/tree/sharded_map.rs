@@ -25,8 +25,8 @@ impl<T> Default for ShardedMap<T> {
 impl<T> ShardedMap<T> {
     /// Returns the shard for `hash`.
     ///
-    /// The shard index avoids the low bits, which select a bucket, and the top bits, which
-    /// distinguish entries within a table.
+    /// The shard is chosen from the middle bits of the hash, because each table uses the low bits
+    /// to select a bucket and the top bits to distinguish entries.
     pub(crate) fn shard(&self, hash: u64) -> &HashTable<T> {
         &self.0[(hash >> 48) as usize % SHARD_COUNT]
     }

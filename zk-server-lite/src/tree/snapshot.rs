@@ -27,15 +27,15 @@ use crate::pipeline::Work;
 pub struct SnapshotCursor {
     /// The last applied zxid at the time the snapshot started. The snapshot file is named after it.
     pub zxid: Zxid,
-    /// The highest zxid that any node could have had when the snapshot started.
+    /// An upper bound on the zxids of all nodes that existed when the snapshot started.
     max_zxid: Zxid,
     /// The sorted ids of the ACLs written so far, excluding `deny_all_acl_id`.
     acl_ids: Vec<u32>,
-    /// The id of the deny-all ACL, or 0 until it has been written.
+    /// The id of the deny-all ACL, or 0 if that ACL has not been written yet.
     deny_all_acl_id: i64,
     queue: NodeQueue,
-    /// The node whose children are being enqueued, and the number of its children that are already
-    /// at the back of `queue`.
+    /// The node whose children are being added to `queue`, and the number of children added so far.
+    /// Those children are at the back of the queue.
     parent: Option<(NodeRef, usize)>,
 }
 
@@ -110,8 +110,8 @@ impl DataTree {
 
     /// Appends the next chunk of the ACL map to `out`, and returns `true` once the map is complete.
     ///
-    /// In a snapshot, the map follows its [entry count](SnapshotCursor::acl_count) and precedes the
-    /// nodes.
+    /// In the snapshot file, the entries must be written after the [entry
+    /// count](SnapshotCursor::acl_count) and before the nodes.
     pub fn snapshot_acls(
         &self,
         cursor: &mut SnapshotCursor,

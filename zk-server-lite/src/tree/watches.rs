@@ -3,9 +3,10 @@
 //! Watch semantics follow ZooKeeper 3.9: a connection's standard, persistent and recursive watches
 //! on the same path are independent of each other. ACLs are checked later, when an event is sent.
 //!
-//! A path can have many watchers, and a connection can watch a million paths, so long operations
-//! are incremental. [`WatchManager::on_delivered`] handles one receiver of an event, and
-//! [`WatchManager::remove_next_stale`] removes one watch of a closed connection.
+//! A path can have many watchers, and a connection can watch a million paths, so expensive
+//! operations are split into small steps. Each call to [`WatchManager::on_delivered`] handles a
+//! single receiver of an event. Each call to [`WatchManager::remove_next_stale`] removes a single
+//! watch left by a closed connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -16,7 +17,8 @@ use super::path_hash::PathHasher;
 use super::sharded_map::ShardedMap;
 use crate::pipeline::ConnId;
 
-/// The set of modes in which a connection watches a path.
+/// The set of watch modes (standard, persistent or recursive) that a connection has registered on a
+/// path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatchModes(u8);
 
@@ -33,7 +35,7 @@ impl WatchModes {
     }
 }
 
-/// A selector for the data watch table or the child watch table.
+/// Identifies one of the two watch tables: data watches or child watches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TableKind {
     /// The table of `exists`, `getData`, persistent and recursive watches.
@@ -47,14 +49,16 @@ pub enum TableKind {
 pub struct EventReceiver {
     /// The connection to notify.
     pub conn: ConnId,
-    /// Whether the event consumed the connection's last data watch on the path.
+    /// Whether the connection has no data watches left on the path because this event triggered its
+    /// one-shot watch.
     data_consumed: bool,
-    /// Whether the event consumed the connection's last child watch on the path.
+    /// Whether the connection has no child watches left on the path because this event triggered
+    /// its one-shot watch.
     child_consumed: bool,
 }
 
 impl EventReceiver {
-    /// Creates a receiver for an event that consumed none of the connection's watches.
+    /// Creates a receiver for an event that did not remove any of the connection's watches.
     #[must_use]
     pub const fn new(conn: ConnId) -> Self {
         Self {
@@ -68,7 +72,7 @@ impl EventReceiver {
 /// The connections that watch a path, sorted by id.
 type Watchers = Vec<(ConnId, WatchModes)>;
 
-/// A map from path to watchers. It is never iterated.
+/// Maps each path to its watchers. The map is never iterated, so its order does not matter.
 #[derive(Debug, Default)]
 struct WatchTable {
     hasher: PathHasher,
@@ -153,11 +157,11 @@ pub struct WatchManager {
     child: WatchTable,
     /// The paths that each connection watches, for cleanup when it closes.
     by_conn: BTreeMap<ConnId, ConnWatches>,
-    /// Closed connections whose watches have yet to be removed from the tables. They receive no
-    /// events.
+    /// Closed connections whose watches have not been removed from the tables yet. These
+    /// connections no longer receive events.
     stale: VecDeque<(ConnId, ConnWatches)>,
-    /// The number of recursive watches. If there are none, events skip the search for watches on
-    /// ancestor paths.
+    /// The number of recursive watches. If this is 0, there is no need to check ancestor paths when
+    /// triggering watches.
     recursive_count: usize,
     counts: WatchCounts,
 }
@@ -239,12 +243,12 @@ impl WatchManager {
         self.recursive_count > 0
     }
 
-    /// Triggers the watches for an event at `path`, and appends the connections to notify to
-    /// `into`.
+    /// Triggers the watches for an event at `path`, and appends each connection that must be
+    /// notified to the `into` vector.
     ///
-    /// Each connection is appended only once, and one-shot watches are consumed. Watchers of `path`
-    /// itself come first, followed (for the data table) by recursive watchers of its ancestors.
-    /// Each group is sorted by connection id.
+    /// Each connection is appended only once, and one-shot watches are removed. Watchers of `path`
+    /// itself come first. For the data table, they are followed by the recursive watchers of its
+    /// ancestors. Each group is sorted by connection id.
     ///
     /// The caller must pass each receiver to [`on_delivered`](Self::on_delivered) before that
     /// connection registers another watch.
@@ -312,8 +316,8 @@ impl WatchManager {
         *self.counts.count_mut(table) -= consumed;
     }
 
-    /// Completes the removal of the one-shot watches on `path` after an event has been delivered to
-    /// `receiver`.
+    /// Finishes removing the one-shot watches that `receiver` had on `path`. Call this after
+    /// delivering the event.
     pub fn on_delivered(&mut self, receiver: EventReceiver, path: &str) {
         if receiver.data_consumed {
             self.remove_conn_path(receiver.conn, TableKind::Data, path);
@@ -356,8 +360,10 @@ impl WatchManager {
         !self.stale.is_empty()
     }
 
-    /// Performs one cleanup step for a closed connection. Returns `false` if there was nothing to
-    /// do.
+    /// Removes one watch left by a closed connection, or discards the connection if it has none
+    /// left.
+    ///
+    /// Returns `false` if there was nothing to clean up.
     pub fn remove_next_stale(&mut self) -> bool {
         let Some((conn, watched)) = self.stale.front_mut() else {
             return false;
@@ -377,10 +383,10 @@ impl WatchManager {
         true
     }
 
-    /// Clears `modes` from a connection's registration on `path`.
+    /// Removes the given watch modes from a connection's registration on `path`.
     ///
-    /// Returns the modes that were cleared, and whether the registration was removed because it had
-    /// no modes left.
+    /// Returns the modes that were actually removed, and a flag that is `true` if no modes remain
+    /// and the registration was deleted.
     fn unregister(
         &mut self,
         conn: ConnId,
@@ -485,7 +491,8 @@ fn find_receiver(receivers: &[EventReceiver], conn: ConnId) -> Option<usize> {
         .ok()
 }
 
-/// Returns the tables and mode masks that a watcher type covers.
+/// Returns the watch tables that a watcher type applies to, each with a bit mask of the matching
+/// modes.
 fn modes_for_type(kind: WatcherType) -> &'static [(TableKind, u8)] {
     match kind {
         WatcherType::CHILDREN => &[(TableKind::Child, 1)],

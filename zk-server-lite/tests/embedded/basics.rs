@@ -141,9 +141,11 @@ fn duplex_connection_works_without_a_port_while_time_is_paused() {
     });
 }
 
-/// With tokio's clock paused, a write to the duplex stream must not return until all replies are
-/// ready. This test makes the requests span several fsync batches, so some replies are sent while
-/// later requests are still being persisted.
+/// When tokio's clock is paused, a write to the duplex stream must not return until all replies are
+/// ready.
+///
+/// The test sends enough requests to fill several fsync batches. The server therefore sends some
+/// replies while it is still persisting later requests.
 #[test]
 fn duplex_write_waits_for_all_replies_when_time_is_paused() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -362,8 +364,8 @@ fn start_with_short_ticks() -> ZkServer {
     runtime().block_on(builder.start()).unwrap()
 }
 
-/// Simulates a partition between the server and one client. The session expires on schedule, but
-/// the client is not notified until the partition heals.
+/// Simulates a network partition between the server and one client. The session expires after its
+/// timeout, but the client is not notified until the partition heals.
 #[test]
 fn pausing_or_refusing_a_session_does_not_affect_other_sessions() {
     let server = start_with_short_ticks();

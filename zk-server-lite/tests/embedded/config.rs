@@ -1,5 +1,7 @@
-//! End-to-end tests that each `zoo.cfg` key has an observable effect on clients, the data directory
-//! or the operating system.
+//! End-to-end tests for the settings in `zoo.cfg`.
+//!
+//! Each test checks that a setting has an observable effect on clients, the data directory or the
+//! operating system.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::path::Path;
@@ -18,8 +20,9 @@ use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid};
 use zk_server_lite::storage::Disk;
 use zk_server_lite::{StartError, ZkServer, ZkServerBuilder, zoo_cfg};
 
-/// A server started from `zoo.cfg` lines, with a temporary data directory and an optional
-/// fault-injecting disk.
+/// A test server that is configured with `zoo.cfg` settings.
+///
+/// It uses a temporary data directory and can run on a disk that injects faults.
 struct TestServer {
     inner: Option<ZkServer>,
     dir: tempfile::TempDir,
@@ -120,7 +123,7 @@ fn add_digest_auth(client: &mut RawConnection, credentials: &str) -> Option<Erro
     client.reply().map(|reply| reply.header.err)
 }
 
-/// Creates a node that only another user may read.
+/// Creates a node whose ACL grants read access only to a different user.
 fn create_protected_node(client: &mut RawConnection, path: &str) {
     let mut request = create(path, b"secret", 0);
     let id = Id {
@@ -275,8 +278,8 @@ fn jute_maxbuffer_limits_request_size() {
 
 #[test]
 fn jute_maxbuffer_extrasize_limits_transaction_size() {
-    // The server expands each create's `auth` ACL to the client's five identities, which makes the
-    // transaction much larger than the request.
+    // The server replaces each `auth` ACL entry with the client's five identities, so the
+    // transaction is much larger than the request.
     let run_multi = |lines: &str| {
         let server = TestServer::new(&format!("jute.maxbuffer=1000\n{lines}"));
         let mut client = server.client();
@@ -494,7 +497,8 @@ fn create_fails_when_hard_quota_is_exceeded_and_enforcement_is_enabled() {
 }
 
 impl TestServer {
-    /// Connects a client and returns it along with the server, which must be kept alive.
+    /// Connects a client and returns both the server and the client. The caller must keep the
+    /// server alive while it uses the client.
     fn into_client(self) -> (Self, RawConnection) {
         let client = self.client();
         (self, client)
@@ -648,7 +652,7 @@ fn container_settings_control_cleanup_of_empty_containers() {
     assert_eq!(remaining(&mut client), 1);
 }
 
-/// Checks that every key that the documentation lists as supported appears in a test in this file.
+/// Checks that this file has a test for every `zoo.cfg` key that is documented as supported.
 #[test]
 fn every_documented_key_has_a_test() {
     let read = |path: &str| {

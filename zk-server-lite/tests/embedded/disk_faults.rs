@@ -1,4 +1,4 @@
-//! Tests of a server on a failing, full or slow disk (fault scenarios D7 to D10).
+//! Tests for how the server handles a failing, full or slow disk (fault scenarios D7 to D10).
 //!
 //! Writes must not be acknowledged before they are fsynced, acknowledged writes must survive a
 //! restart, and transactions must be atomic.
@@ -44,7 +44,8 @@ impl TestDataDir {
     ) -> Result<ZkServer, StartError> {
         let builder = ZkServer::builder()
             .data_dir(self.dir.path())
-            // Disable preallocation, which would trigger the faults intended for the log.
+            // Disable preallocation. Otherwise it would use up the faults that are injected for log
+            // writes.
             .configure(|config| config.pre_alloc_kb = 0)
             .configure(configure)
             .on_disk(Arc::new(disk.clone()));
@@ -55,7 +56,8 @@ impl TestDataDir {
         self.try_start(disk, |_| ()).unwrap()
     }
 
-    /// Waits for the server to fail, asserts that its port is closed and returns the failure.
+    /// Waits for the server to fail and returns the cause. Also asserts that the server's port is
+    /// closed.
     fn wait_for_failure(&self, server: ZkServer) -> Failure {
         let address = server.addr().unwrap();
         let failure = self.runtime.block_on(async {
@@ -74,7 +76,8 @@ impl TestDataDir {
         file_names
     }
 
-    /// Starts a server on each of the given crashed disks and runs `check` against that server.
+    /// Restarts the server from each post-crash disk state in `crashes`, and calls `check` with a
+    /// connected client.
     fn check_after_crashes(
         &self,
         crashes: Vec<(CrashMode, FailingDisk)>,
@@ -88,10 +91,10 @@ impl TestDataDir {
     }
 }
 
-/// Returns the disk states that a crash at this point could leave.
+/// Simulates 14 different crashes and returns the resulting disks.
 ///
-/// Unsynced data is lost entirely in the first state, kept entirely in the second, and partially
-/// written in the other twelve.
+/// The first crash loses all unsynced data, and the second keeps all of it. The other twelve leave
+/// it partially written.
 fn crash_states(disk: &FailingDisk) -> Vec<(CrashMode, FailingDisk)> {
     let crashes = [CrashMode::LoseAll, CrashMode::KeepAll].into_iter();
     let crashes = crashes.chain((0..12).map(CrashMode::Tear));
@@ -115,9 +118,12 @@ fn create_pair() -> MultiRequest<'static> {
     }
 }
 
-/// Sends writes that cannot become durable and asserts that the connection closes without a reply.
+/// Sends write requests and asserts that the server closes the connection without replying.
+///
+/// The caller must first inject a disk fault that makes the writes fail.
 fn assert_writes_unacknowledged(client: &mut RawConnection) {
-    // Send everything in one write, because the server may shut down before a second one.
+    // Send all requests at once, because the server may shut down as soon as it handles the first
+    // one.
     let mut frames = raw::request(Xid(101), OpCode::CREATE, &create("/lost", b"x", 0));
     frames.unsplit(raw::request(Xid(102), OpCode::MULTI, &create_pair()));
     // This read must observe the preceding writes, so its reply has to wait for them.
@@ -136,8 +142,10 @@ fn mntr(address: SocketAddr, key: &str) -> u64 {
     value.expect(key).parse().unwrap()
 }
 
-/// Injects `error` into the log operation `op`. Checks that the server stops without acknowledging
-/// the write, and that it recovers correctly from a restart or crash.
+/// Checks that the server stops without acknowledging a write when `op` fails with `error` on the
+/// transaction log.
+///
+/// Also checks that the server recovers correctly after a restart or a crash.
 fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
     let data_dir = TestDataDir::new();
     let disk = FailingDisk::default();
@@ -204,7 +212,7 @@ fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
             .attach(10_000, session.session_id, session.passwd.as_bytes())
             .unwrap()
             .is_some(),
-        "the acknowledged session should survive the restart"
+        "the session should survive the restart"
     );
     assert_eq!(client.get("/kept").as_deref(), Some(&b"two"[..]));
     assert_eq!(
@@ -214,8 +222,8 @@ fn check_log_failure(op: FileOp, error: io::ErrorKind, force_sync: bool) {
     let was_recovered = client.get("/lost").is_some();
     assert_eq!(client.create("/after", b"", 0), ErrorCode::OK);
     drop(server);
-    // Everything that the restarted server has exposed or acknowledged must be durable, including
-    // any recovered data whose fsync failed earlier.
+    // All data that the restarted server has returned or acknowledged must be durable. This
+    // includes recovered data that failed to fsync before the restart.
     data_dir.check_after_crashes(crash_states(&disk), |crash, client| {
         assert_eq!(
             client.get("/kept").as_deref(),
@@ -527,10 +535,10 @@ fn fs_d9_session_throttled_by_slow_disk_does_not_expire() {
     assert!(reader.get("/e").is_some());
 }
 
-/// A server with two pending write batches.
+/// A test fixture in which the server has two batches of writes that are not yet durable.
 ///
-/// The first batch is stalled in fsync, and the second is waiting for the log thread. Each
-/// connection has pipelined a read after its write.
+/// The first batch is stalled in fsync, and the second is waiting for the log thread. Each batch
+/// holds one client's write. Both clients have also sent a read after their write.
 struct PendingBatches {
     server: ZkServer,
     first: RawConnection,
@@ -568,7 +576,8 @@ impl PendingBatches {
     }
 }
 
-/// Asserts that the pipelined write and read both succeed and that the read returns `data`.
+/// Reads the replies to a pipelined write and read. Asserts that both requests succeeded and that
+/// the read returned `data`.
 #[track_caller]
 fn expect_replies(client: &mut RawConnection, data: &[u8]) {
     for xid in [101, 102] {

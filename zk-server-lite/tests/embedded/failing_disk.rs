@@ -1,4 +1,4 @@
-//! Disk fault injection by file kind and operation.
+//! A test disk that can fail or stall specific operations on specific kinds of files.
 //!
 //! Storage and crash simulation are delegated to [`MemoryDisk`].
 
@@ -11,7 +11,8 @@ use zk_server_lite::storage::{Disk, DiskFile};
 
 use testkit::wait::WAIT_TIMEOUT;
 
-/// The kind of a file, determined from its name when it is opened.
+/// The kind of file that a fault applies to. It is derived from the file name when the file is
+/// opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileKind {
     Log,
@@ -39,10 +40,10 @@ impl FileKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileOp {
     Create,
-    /// A failed write stores only the first half of its bytes.
+    /// A write to a file. If the write fails, only the first half of the data is stored.
     Write,
-    /// As on Linux, a failed fsync permanently loses the pending writes, even if the next fsync
-    /// succeeds.
+    /// An fsync of a file. As on Linux, a failed fsync permanently discards the pending writes,
+    /// even if a later fsync succeeds.
     Fsync,
     Rename,
     Remove,
@@ -65,7 +66,7 @@ struct FaultState {
     skip: usize,
     /// The number of operations that are currently stalled.
     stalled: usize,
-    /// The number of stalled operations that may proceed even though the stall is still active.
+    /// The number of blocked operations that are allowed to resume. Later operations still stall.
     permits: usize,
     failure_count: usize,
 }
@@ -110,13 +111,15 @@ impl FailingDisk {
         state.skip = skip;
     }
 
-    /// Resumes the stalled operations and starts stalling those that match `kind` and `op` instead.
+    /// Resumes the currently stalled operations. From now on, only operations that match `kind` and
+    /// `op` are stalled.
     pub(crate) fn switch_stall(&self, kind: FileKind, op: FileOp) {
         self.stall(kind, op);
         self.shared.changed.notify_all();
     }
 
-    /// Resumes the stalled operation and stalls the next matching one.
+    /// Resumes the currently stalled operation, and stalls the next operation that matches `kind`
+    /// and `op`.
     pub(crate) fn stall_next(&self, kind: FileKind, op: FileOp) {
         let mut state = self.shared.state();
         state.permits = state.stalled;
@@ -148,7 +151,9 @@ impl FailingDisk {
         self.shared.state().failure_count
     }
 
-    /// Simulates a crash and returns a new disk with the surviving contents and no injected faults.
+    /// Simulates a crash and returns a new disk that contains the data that survived.
+    ///
+    /// The new disk has no injected faults.
     pub(crate) fn crash(&self, crash: CrashMode) -> Self {
         Self {
             memory: self.memory.crash(crash),
@@ -179,7 +184,7 @@ impl Shared {
         } else if state.stall_on == Some((kind, op)) {
             state.stalled += 1;
             self.changed.notify_all();
-            // Use a timeout so that a test that fails during the stall does not hang.
+            // Use a timeout so that the test does not hang if it fails before resuming the disk.
             state = self
                 .changed
                 .wait_timeout_while(state, WAIT_TIMEOUT, |state| {

@@ -1,4 +1,5 @@
-//! Tests for the output of four-letter words, which scripts parse.
+//! Tests for the output format of the four-letter word commands. External scripts depend on this
+//! format.
 
 use std::io::Read;
 

@@ -25,7 +25,7 @@ fn start(configure: impl FnOnce(&mut ServerConfig)) -> ZkServer {
         .unwrap()
 }
 
-/// A well-behaved session that must be unaffected by the hostile clients.
+/// A well-behaved client, used to check that malicious clients do not affect other sessions.
 struct Bystander {
     client: RawConnection,
     count: u32,
@@ -296,10 +296,10 @@ fn session_survives_if_client_reads_slowly_but_expires_if_it_never_reads() {
     non_reader.expect_closed();
 }
 
-/// Connects a client that sends requests but never reads the replies, and waits until its socket
-/// buffer is full.
+/// Connects a client that sends requests but never reads the replies.
 ///
-/// When this function returns, the server is still reading from the connection.
+/// Returns once the client's socket buffer is full. At that point, the server is still reading
+/// requests from the connection.
 fn connect_non_reader(address: SocketAddr) -> (RawConnection, ConnectResponse) {
     let (mut client, session) = RawConnection::session(address, 10_000).unwrap();
     let port = client.stream.local_addr().unwrap().port();
@@ -307,7 +307,8 @@ fn connect_non_reader(address: SocketAddr) -> (RawConnection, ConnectResponse) {
         path: "/big".into(),
         watch: false,
     };
-    // `cons` shows each connection's interest ops. 5 means waiting to write (4) and reading (1).
+    // `cons` shows the I/O events that each connection is waiting for as a bit mask. The value 5
+    // means write (4) and read (1).
     let full_marker = format!(":{port}[5]");
     wait_until("the client's socket is full", || {
         client.send(OpCode::GET_DATA, &big).unwrap();

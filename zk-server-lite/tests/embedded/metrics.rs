@@ -1,4 +1,4 @@
-//! Tests that every `mntr` metric changes in response to the activity that it measures.
+//! Tests that the server updates every metric reported by `mntr`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,7 +12,8 @@ use zk_server_lite::{ServerConfig, ZkEnsemble, ZkServer};
 
 const MAX_CONNECTIONS: usize = 12;
 
-/// The `mntr` keys that [`exercise`] does not change, grouped by the test that covers them.
+/// The `mntr` metrics that are not checked by [`exercise`], grouped by the test that checks them
+/// instead.
 const TESTED_ELSEWHERE: &[&str] = &[
     // A constant, not a metric.
     "version",
@@ -42,7 +43,7 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "non_mtls_remote_conn_count",
 ];
 
-/// Reads a server's `mntr` metrics and records which of them were seen to change.
+/// Reads a server's `mntr` metrics and tracks which ones have changed.
 struct Monitor {
     addr: SocketAddr,
     changed: BTreeSet<&'static str>,
@@ -56,7 +57,7 @@ impl Monitor {
         }
     }
 
-    /// Returns the metrics, keyed without the `zk_` prefix.
+    /// Returns the current metrics by name, with the `zk_` prefix removed.
     ///
     /// Retries while the server refuses connections or has no leader.
     fn read(&self) -> BTreeMap<String, String> {
@@ -191,8 +192,8 @@ fn exercise(server: &ZkServer, mode: &str) {
 
     let mut untested: Vec<_> = monitor.read().into_keys().collect();
     untested.retain(|key| {
-        // The `avg_`, `min_`, `max_` and `sum_` keys of a summary metric come from the same samples
-        // as its `cnt_` key, so it is enough that the count changed. See
+        // For a summary metric, it is enough to check that its `cnt_` key changed. The `avg_`,
+        // `min_`, `max_` and `sum_` keys are computed from the same samples. See
         // `summary_metrics_reflect_samples_and_reset`.
         let mut prefixes = ["avg_", "min_", "max_", "sum_"].iter();
         let summary = prefixes.find_map(|prefix| key.strip_prefix(prefix));
@@ -202,7 +203,10 @@ fn exercise(server: &ZkServer, mode: &str) {
             && !count.is_some_and(|key| changed(&key))
             && !TESTED_ELSEWHERE.contains(&&**key)
     });
-    assert_eq!(untested, [""; 0], "no test changes these keys");
+    assert_eq!(
+        untested, [""; 0],
+        "these metrics are not covered by any test"
+    );
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ fn runtime() -> tokio::runtime::Runtime {
         .unwrap()
 }
 
-/// Binds `address` without `SO_REUSEADDR`, which fails unless the OS considers the port free.
+/// Tries to bind `address` without `SO_REUSEADDR`. This succeeds only if the port is free.
 fn try_bind(address: SocketAddr) -> std::io::Result<()> {
     Socket::new(Domain::for_address(address), Type::STREAM, None)?.bind(&address.into())
 }

@@ -1,5 +1,7 @@
-//! Tests that `autopurge` keeps enough files for the server to recover after losing its newest
-//! snapshots, or after a power failure at any point.
+//! Tests for automatic purging of old snapshots and logs (`autopurge`).
+//!
+//! The server must still be able to recover if its newest snapshots are lost, or if the power fails
+//! at any point during a purge.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,7 +35,8 @@ fn start(dir: &Path, disk: &FailingDisk, interval_hours: u64, retain: usize) -> 
     runtime.block_on(builder.start()).unwrap()
 }
 
-/// Returns the sorted zxids of the files whose names start with `prefix`.
+/// Returns the zxids in the names of the snapshot or log files, in ascending order. `prefix`
+/// selects the kind of file.
 fn zxids(dir: &Path, disk: &FailingDisk, prefix: &str) -> Vec<i64> {
     let subdir = if prefix == "log." { "logs" } else { "data" };
     let names = disk.list(&dir.join(subdir).join("version-2")).unwrap();
@@ -130,10 +133,8 @@ fn fs_d11_power_failure_during_purge_loses_no_data() {
     let count = |disk: &FailingDisk, prefix| zxids(dir, disk, prefix).len();
     let purged = disk.crash(CrashMode::KeepAll);
     let server = start(dir, &purged, 1, 3);
-    wait_until("a complete purge finishes", || {
-        count(&purged, "snapshot.") == 3
-    });
-    // Shutdown waits for a purge in progress.
+    wait_until("the purge finishes", || count(&purged, "snapshot.") == 3);
+    // Dropping the server waits for a running purge to finish.
     drop(server);
     for (role, prefix) in [(FileKind::Snapshot, "snapshot."), (FileKind::Log, "log.")] {
         let removed = count(&disk, prefix) - count(&purged, prefix);

@@ -14,7 +14,7 @@ use zk_server_lite::pipeline::Database;
 use zk_server_lite::storage::{RealDisk, RecoverOptions, StorageError, recover};
 use zk_server_lite::{ServerConfig, StartError, ZkServer};
 
-/// A data directory shared by successive server runs.
+/// A temporary data directory that is reused across server restarts.
 struct DataDirectory(tempfile::TempDir);
 
 impl DataDirectory {
@@ -57,10 +57,10 @@ impl DataDirectory {
         files
     }
 
-    /// Deletes all logs and all snapshots except the newest, then renames that snapshot so that it
-    /// appears to start at the earlier `zxid`.
+    /// Simulates a fuzzy snapshot whose transaction log has been lost.
     ///
-    /// This simulates a fuzzy snapshot whose log has been lost.
+    /// Deletes every log and snapshot except the newest snapshot. That snapshot is then renamed so
+    /// that it appears to have started earlier, at `zxid`.
     fn keep_only_newest_snapshot_as(&self, zxid: i64) {
         let snapshots = self.files("snapshot.");
         let (newest, others) = snapshots.split_last().unwrap();
@@ -102,7 +102,7 @@ fn zxids_are_not_reused_after_recovering_from_fuzzy_snapshot_without_log() {
         assert_eq!(reply.header.err, ErrorCode::OK);
         assert!(
             reply.header.zxid.0 > newest,
-            "zxid of {:?} is not above {newest:#x}",
+            "the zxid in {:?} should be greater than {newest:#x}",
             reply.header
         );
         newest = reply.header.zxid.0;
@@ -166,7 +166,8 @@ fn trust_empty_is_needed_only_for_first_start_without_snapshot() {
     assert!(client.get("/a").is_some());
 }
 
-/// A standalone server has no epochs, so the zxid counter carries over into the upper 32 bits.
+/// A standalone server does not use epochs, so its zxid counter simply overflows into the upper 32
+/// bits.
 #[test]
 fn standalone_zxid_continues_past_32_bit_counter_overflow() {
     let dir = DataDirectory::new();
@@ -216,7 +217,8 @@ fn frequently_restarted_server_still_takes_snapshots() {
     let by_size = |config: &mut ServerConfig| config.snap_size_limit_kb = 60;
     for configure in [by_count, by_size] {
         let dir = DataDirectory::new();
-        // Together the runs exceed the snapshot threshold, but no single run reaches a tenth of it.
+        // The 40 runs together write enough to trigger a snapshot, but each run writes less than a
+        // tenth of that amount.
         for run in 0..40 {
             let (server, mut client) = dir.start_with(configure);
             let name = format!("/n{run}");
@@ -231,8 +233,8 @@ fn frequently_restarted_server_still_takes_snapshots() {
     }
 }
 
-/// Without this delay, a write-heavy server with a large tree would spend most of its I/O on
-/// snapshots.
+/// The server postpones a snapshot of a large tree until the log is as large as the previous
+/// snapshot. Otherwise, a write-heavy server would spend most of its I/O on snapshots.
 #[test]
 fn snapshot_of_large_tree_is_delayed_until_log_reaches_snapshot_size() {
     let dir = DataDirectory::new();
@@ -263,8 +265,8 @@ fn snapshot_of_large_tree_is_delayed_until_log_reaches_snapshot_size() {
     });
 }
 
-/// Each fuzzy snapshot records the tree digest at its completion. Replaying the log on top of the
-/// snapshot must reproduce that digest.
+/// A fuzzy snapshot records the digest that the tree had when the snapshot finished. Replaying the
+/// log on top of the snapshot must reproduce that digest.
 #[test]
 fn server_recovers_same_state_from_snapshots_taken_under_load() {
     let dir = DataDirectory::new();

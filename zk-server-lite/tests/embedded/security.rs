@@ -1,5 +1,7 @@
-//! Tests that `Debug` output hides secrets and that data files are private, plus regression tests
-//! for CVEs that need a running server.
+//! Security tests that need a running server.
+//!
+//! These tests check that `Debug` output hides secrets and that only the owner can access the data
+//! files. They also include regression tests for CVEs.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -165,8 +167,8 @@ async fn cve_2026_100300_malformed_quota_nodes_do_not_break_server_or_restart() 
         overflow.as_bytes(),
         negative.as_bytes(),
     ];
-    // These are appended to `/zookeeper/quota`, and parents come before their children. The last
-    // two produce paths outside the quota subtree.
+    // Each suffix is appended to `/zookeeper/quota`. Parents are listed before their children. The
+    // last two suffixes produce paths outside the quota subtree.
     let suffixes = [
         "",
         "/a",

@@ -1,13 +1,13 @@
-//! Property test that any sequence of decodable transactions applies without a panic and keeps the
-//! tree's bookkeeping consistent.
+//! Property test that applies arbitrary transaction logs to the data tree.
 //!
-//! A transaction is logged before it is applied, so one that panics would do so again on every
+//! As long as the transactions can be decoded, applying them must not panic or leave the tree
+//! inconsistent. A transaction is logged before it is applied, so a panic would recur on every
 //! restart.
 //!
-//! The generated logs contain transactions that no correct server writes: invalid paths, nodes
-//! without parents, deletes of non-empty nodes and of the `/zookeeper` nodes, extreme numbers, and
-//! out-of-order zxids. Each log is applied, snapshotted, restored and applied again. An engine then
-//! serves requests from the result, and the log it writes is replayed as well.
+//! The generated logs contain transactions that a correct server would never write: invalid paths,
+//! nodes without parents, deletes of non-empty nodes and of the `/zookeeper` nodes, extreme
+//! numbers, and out-of-order zxids. Each log is applied, snapshotted, restored and applied again.
+//! An engine then serves requests from the resulting tree, and its log is replayed as well.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +61,8 @@ const DATA: [&str; 9] = [
     "=;,=;count",
 ];
 const INTS: [i32; 7] = [0, 1, 2, -1, i32::MAX, i32::MAX - 1, i32::MIN];
-/// Ephemeral owner values: session ids, the container and TTL markers, and extremes.
+/// Test values for the `ephemeralOwner` field: session ids, the special values for container and
+/// TTL nodes, and boundary values.
 const OWNERS: [i64; 8] = [
     0,
     1,
@@ -72,8 +73,10 @@ const OWNERS: [i64; 8] = [
     0xff << 56,
     (0xff << 56) | 5,
 ];
-/// The zxids to generate. Values near `i64::MAX` are excluded, because a server stops long before
-/// it reaches them and recovery rejects them.
+/// The zxids to use in generated transactions.
+///
+/// Values near `i64::MAX` are excluded. A server stops long before its zxid gets that high, and
+/// recovery rejects such values.
 const ZXIDS: [i64; 7] = [0, 1, -1, i64::MIN, 0xffff_ffff, 0x1_0000_0000, 1 << 61];
 
 fn path() -> impl Strategy<Value = zk_proto::jute::Ustring<'static>> {
@@ -145,8 +148,10 @@ fn txn() -> impl Strategy<Value = Txn<'static>> {
     ]
 }
 
-/// Generates a log of encoded transactions. Transactions that fail to decode are omitted, because
-/// the server rejects them at startup.
+/// Generates a log of encoded transactions.
+///
+/// Transactions that cannot be decoded are left out, because the server would reject them at
+/// startup.
 fn log() -> impl Strategy<Value = Vec<Bytes>> {
     let zxid = prop_oneof![3 => 1..50_i64, 1 => select(&ZXIDS[..])];
     let entry =
@@ -168,7 +173,9 @@ fn log() -> impl Strategy<Value = Vec<Bytes>> {
     )
 }
 
-/// A client action: its kind, an index into [`PATHS`], an index into [`DATA`], and a numeric
+/// A randomly generated client action.
+///
+/// The fields are the action type, an index into [`PATHS`], an index into [`DATA`] and a numeric
 /// argument.
 type Action = (u8, usize, usize, i32);
 
@@ -198,10 +205,10 @@ fn take_snapshot(tree: &DataTree, sessions: &BTreeMap<SessionId, i32>) -> Snapsh
     snapshot
 }
 
-/// Returns the nodes that must be identical in the live tree and in the tree rebuilt from the log.
+/// Returns a dump of the tree's nodes, for comparing the live tree with a recovered one.
 ///
-/// Quota stats nodes are excluded, because startup recomputes them regardless of what clients
-/// wrote.
+/// Quota stats nodes are excluded, because the server recomputes them at startup and overwrites
+/// anything that clients wrote to them.
 fn comparable_nodes(tree: &DataTree) -> BTreeMap<String, String> {
     let mut nodes = dump_tree(tree);
     nodes.retain(|path, _| {
@@ -267,8 +274,10 @@ fn request((kind, path, data, number): Action) -> (OpCode, Request<'static>) {
     }
 }
 
-/// Runs `actions` on an engine started from `database`, sometimes delaying log persistence. Then
-/// checks that replaying the new log yields the same tree.
+/// Starts an engine from `database` and runs `actions` on it, then checks that replaying the
+/// engine's log produces the same tree.
+///
+/// Some writes are persisted only after later actions have been submitted.
 fn serve(database: Database, actions: &[Action], extended_types: bool, enforce_quota: bool) {
     let mut harness = Harness::with_database(
         zk_server_lite::pipeline::EngineConfig {

@@ -1,5 +1,6 @@
-//! End-to-end engine tests for sessions, nodes, watches and ordering. Each test controls when the
-//! log is persisted.
+//! End-to-end engine tests for sessions, nodes, watches and request ordering.
+//!
+//! Each test decides when transactions become durable.
 
 use std::collections::BTreeMap;
 
@@ -179,8 +180,8 @@ fn session_expiry_deletes_ephemeral_nodes() {
     );
 }
 
-/// The closeSession transaction must list the ephemeral nodes that the session owns after all
-/// earlier in-flight writes have been applied.
+/// Creates and deletes may still be in flight when a session closes. The `closeSession` transaction
+/// must take them into account when it lists the session's ephemeral nodes.
 #[test]
 fn close_session_accounts_for_in_flight_creates_and_deletes() {
     let mut harness = Harness::new(config());
@@ -254,8 +255,9 @@ fn reconnect_requires_correct_password_and_known_zxid() {
     assert_eq!(harness.close_reason(&ahead), Some(CloseReason::ClientAhead));
 }
 
-/// Session ids start from a random seed. Even if a restart picks the same seed, the server must not
-/// reuse an id. This includes the ids of closed sessions, whose clients may still try to reconnect.
+/// Session ids are generated from a random seed. The server must not reuse an id, even if it picks
+/// the same seed after a restart. This also applies to closed sessions, because their clients may
+/// still try to reconnect.
 #[test]
 fn session_ids_are_not_reused_after_restart_with_same_seed() {
     let mut log = Vec::new();
@@ -341,7 +343,7 @@ fn fs_i9_session_reads_its_own_writes_across_reconnects() {
     assert_eq!(
         harness.received(&mut reconnects[0]),
         [],
-        "a superseded connection must receive nothing"
+        "the old connection must not receive any replies"
     );
 }
 

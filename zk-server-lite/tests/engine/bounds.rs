@@ -1,5 +1,5 @@
-//! Tests that each engine call does a bounded batch of work, and that batching does not change the
-//! result.
+//! Tests that the engine splits large jobs into batches, so that each call does a limited amount of
+//! work. Batching must not change the result.
 //!
 //! The tests count units of work instead of measuring time.
 
@@ -49,7 +49,8 @@ fn create_all(harness: &mut Harness, client: &mut Client, paths: &[String], flag
 
 /// Runs `call` and asserts that the engine stays within its work budget.
 ///
-/// The last step of a batch may exceed the budget by up to `slack` items and `slack` KiB.
+/// The last step of a batch can overshoot the budget. `slack` is the allowed overshoot, both in
+/// items and in KiB.
 #[track_caller]
 fn within_budget<T>(harness: &mut Harness, slack: u64, call: impl FnOnce(&mut Harness) -> T) -> T {
     let before = harness.engine.work();
@@ -66,10 +67,10 @@ fn within_budget<T>(harness: &mut Harness, slack: u64, call: impl FnOnce(&mut Ha
     result
 }
 
-/// Persists the log and runs the engine until it is idle, checking the budget of each call. Returns
-/// the number of batches.
+/// Persists the log and runs the engine until it is idle, then returns the number of batches.
 ///
-/// Calls `between` between batches to simulate other threads that take the engine lock.
+/// Asserts that each batch stays within the work budget. The `between` callback runs between
+/// batches to simulate other threads that acquire the engine lock.
 #[track_caller]
 fn run_until_idle(
     harness: &mut Harness,
@@ -279,7 +280,8 @@ fn large_set_watches_request_is_batched_and_does_not_block_other_writers() {
     let set_watches_xid = within_budget(&mut harness, 2000, |harness| {
         harness.send(&mut reconnected, OpCode::SET_WATCHES2, &request)
     });
-    // Another client's write is not blocked, and is visible to the watches registered after it.
+    // Another client's write is not blocked. Watches that are restored after the write see its
+    // effect.
     let last = paths.last().unwrap();
     harness.send(&mut other, OpCode::CREATE, &create(last, 0));
     within_budget(&mut harness, 300, Harness::fsync);
@@ -409,8 +411,8 @@ fn flood(harness: &mut Harness, client: &Client, frame: &Bytes) {
     {}
 }
 
-/// Under continuous writes there are always durable transactions waiting to be applied. Watch
-/// events and session expiry must still make progress.
+/// Under a continuous write load, the engine always has durable transactions to apply. It must
+/// still deliver watch events and expire sessions.
 #[test]
 fn continuous_writes_do_not_starve_events_or_session_expiry() {
     const WATCHERS: usize = 40;
@@ -473,8 +475,8 @@ fn continuous_writes_do_not_starve_events_or_session_expiry() {
     );
 }
 
-/// A client that sends a write and then keeps pipelining reads always has a request queued. Other
-/// clients' writes must still complete.
+/// Writes from other clients must still complete while one client sends a write followed by an
+/// endless stream of pipelined reads.
 #[test]
 fn continuous_reads_do_not_starve_writes() {
     let mut harness = Harness::new(config());

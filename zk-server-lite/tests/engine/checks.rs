@@ -1,7 +1,7 @@
-//! Tests for the order of request validation (client-protocol, 6.2).
+//! Tests for the order in which the server validates a request (client-protocol, 6.2).
 //!
-//! Each table row holds a request that violates several rules. The expected error code belongs to
-//! the rule that is checked first.
+//! Each test case is a request that violates several rules. The server must return the error code
+//! of the rule that is checked first.
 
 use std::time::Duration;
 
@@ -67,7 +67,8 @@ fn set_acl(path: &str, acl: Option<Vec<Acl>>, version: i32) -> Request<'_> {
 
 /// Starts an engine and creates the nodes that most test cases need.
 ///
-/// These are `/p` and its child, the inaccessible `/locked` and its child, and the ephemeral `/e`.
+/// The nodes are `/p`, `/p/c`, `/locked`, `/locked/c` and the ephemeral node `/e`. The client has
+/// no permissions on `/locked` or its child.
 fn setup(config: EngineConfig) -> (Harness, Client) {
     let mut harness = Harness::new(config);
     let mut client = harness.connect();
@@ -94,8 +95,9 @@ fn setup(config: EngineConfig) -> (Harness, Client) {
     (harness, client)
 }
 
-/// Asserts that each request fails with its error code, consumes one zxid and leaves the tree
-/// unchanged.
+/// Asserts that each request in `rows` fails with the expected error code.
+///
+/// Each failed request must also consume one zxid and leave the tree unchanged.
 fn assert_rejected(rows: &[(OpCode, Request<'_>, ErrorCode)], config: EngineConfig) {
     let (mut harness, mut client) = setup(config);
     for (op, request, code) in rows {
@@ -292,7 +294,7 @@ fn validation_order_matches_apache_for_delete_set_data_and_set_acl() {
                 Request::Reconfig(ReconfigRequest::default()),
                 E::RECONFIG_DISABLED,
             ),
-            // Apache ZooKeeper 3.9 would perform this delete for any client.
+            // Apache ZooKeeper 3.9 allows any client to delete a node with this request.
             (
                 OpCode::DELETE_CONTAINER,
                 Request::Path(PathRequest {
@@ -606,8 +608,8 @@ fn emptied_containers_and_expired_ttl_nodes_are_deleted() {
     assert_eq!(present(&harness), [false, true, true, false, true]);
 }
 
-/// With a limit of two per minute, container deletions are 30 s apart. This holds even if the
-/// second container is created after the sweep that deleted the first.
+/// With a limit of two deletions per minute, containers are deleted 30 seconds apart. The limit
+/// applies even if the second container is created after the first one has been deleted.
 #[test]
 fn container_deletion_rate_limit_applies_across_sweeps() {
     let mut harness = Harness::new(EngineConfig {
@@ -639,8 +641,8 @@ fn container_deletion_rate_limit_applies_across_sweeps() {
     assert!(!exists(&harness, "/two"));
 }
 
-/// The stored sequence counter never decreases, so it stays at `i32::MAX` and the last suffix is
-/// reused. It wraps around only for pipelined creates (client-protocol, 7.2).
+/// The stored sequence counter saturates at `i32::MAX`, so later creates reuse the same suffix. The
+/// suffix wraps around to a negative number only if creates are pipelined (client-protocol, 7.2).
 #[test]
 fn sequence_number_overflow_matches_apache() {
     let harness_with_cversion = |cversion| {

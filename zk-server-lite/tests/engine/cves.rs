@@ -152,8 +152,10 @@ fn cve_2024_23944_watch_events_require_read_permission() {
     }
 }
 
-/// Restores every kind of watch on `path` as of zxid 0, and returns the types of the events that
-/// fire.
+/// Sends a `setWatches` or `setWatches2` request for every kind of watch on `path`, and returns the
+/// types of the triggered events.
+///
+/// The request uses a relative zxid of 0, so the server treats every change as missed.
 fn replay_watches(harness: &mut Harness, client: &mut Client, op: OpCode, path: &str) -> Vec<i32> {
     let list = || Some(vec![Ustring::from(path)]);
     let request = match op {

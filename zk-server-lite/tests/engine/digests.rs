@@ -1,7 +1,7 @@
-//! Property test for the digests in an ensemble's transactions.
+//! Property test for the tree digests that an ensemble leader attaches to transactions.
 //!
-//! Each digest must match the tree after its transaction is applied, no matter which other
-//! transactions were in flight when it was proposed.
+//! After a transaction is applied, the tree's digest must equal the digest in the transaction. This
+//! must hold even if other transactions were in flight when the leader proposed it.
 
 use proptest::prelude::*;
 use zk_proto::OpCode;
@@ -32,8 +32,8 @@ fn run(steps: &[(Step, FsyncProgress)]) -> Result<(), TestCaseError> {
             }
             (None, _) => {}
         }
-        // Sometimes report a write as persisted late, or skip its report. The report for a later
-        // write also covers all earlier writes.
+        // Sometimes delay or skip the `Persisted` event for a write. The event for a later write
+        // also covers all earlier writes.
         let last = harness.take_writes();
         let persisted = match pace {
             FsyncProgress::Stalled => None,

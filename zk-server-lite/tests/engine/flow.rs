@@ -14,8 +14,9 @@ use zk_proto::session::*;
 use zk_proto::{ErrorCode, OpCode, Xid};
 use zk_server_lite::pipeline::{CloseReason, EngineConfig};
 
-/// The limit on a connection's unsent output. Three replies of [`DATA_BYTES`] fit within it, but
-/// four do not.
+/// The maximum number of unsent bytes per connection.
+///
+/// The limit is large enough for three replies of [`DATA_BYTES`] each, but not for four.
 const WINDOW_BYTES: usize = 100_000;
 const DATA_BYTES: usize = 30_000;
 
@@ -51,8 +52,7 @@ fn set(xid: i32, path: &'static str, length: usize) -> Bytes {
     frame(xid, OpCode::SET_DATA, &request)
 }
 
-/// Submits frames as the server's I/O driver does, stopping at the first frame that the engine does
-/// not accept.
+/// Submits frames to the engine until it refuses one, as the server's I/O driver does.
 fn offer(harness: &mut Harness, client: &Client, frames: &mut VecDeque<Bytes>) {
     let (now, wall) = (harness.now(), harness.wall());
     while let Some(next) = frames.front()
@@ -117,8 +117,8 @@ fn replies_arrive_in_order_when_burst_exceeds_output_limit() {
 
 #[test]
 fn reads_after_pending_write_are_throttled_by_output_limit() {
-    // The node is small now, but it will be large when the reads are served, even though a later
-    // write shrinks it again.
+    // The node is empty now, but a pending write makes it large before the reads run. A later write
+    // shrinks it again, but the reads do not see that write.
     let mut harness = harness();
     let (mut client, mut other) = (harness.connect(), harness.connect());
     assert_eq!(
@@ -313,8 +313,9 @@ fn outstanding_limit_pauses_only_clients_with_requests_in_flight() {
     assert_eq!(harness.received(&mut busy).len(), 11);
 }
 
-/// Advances the clock 20 times by 300 ms, calling `step` each time, and returns whether the client
-/// is still connected.
+/// Returns whether the client is still connected after six seconds of simulated time.
+///
+/// The clock advances in increments of 300 ms, and `step` is called after each increment.
 fn survives(
     harness: &mut Harness,
     client: &Client,
@@ -413,10 +414,10 @@ fn session_expiry_is_deferred_only_while_client_is_throttled_by_slow_log() {
     );
 }
 
-/// A connection as the server's I/O driver sees it.
+/// The per-connection state of a simulated I/O driver.
 ///
-/// The driver polls a connection again only when the engine marks it dirty or its output is
-/// drained.
+/// Like the real driver, it polls a connection only when the engine marks the connection as dirty
+/// or when the connection's output has been drained.
 struct DriverConn {
     client: Client,
     frames: VecDeque<Bytes>,
@@ -430,7 +431,9 @@ struct DriverConn {
 }
 
 impl DriverConn {
-    /// Services the connection as the driver does after the engine marks the connection dirty.
+    /// Sends any pending output unless the socket is blocked, then updates `can_read`.
+    ///
+    /// The real driver does the same when the engine marks a connection as dirty.
     fn service(&mut self, harness: &mut Harness) {
         assert_eq!(harness.close_reason(&self.client), None);
         if !self.blocked {

@@ -12,8 +12,8 @@ use zk_proto::{Acl, ErrorCode, Id, OpCode, Perms, Xid, Zxid};
 use zk_server_lite::pipeline::{CloseReason, Database, EngineConfig};
 use zk_server_lite::tree::DataTree;
 
-/// Returns sample requests with different body layouts, including some that contain lists and
-/// strings.
+/// Returns a sample of request types with different wire formats, including some that contain lists
+/// and strings.
 fn sample_requests() -> Vec<Request<'static>> {
     let acl = || Some(vec![Acl::open_unsafe()]);
     let paths = || Some(vec!["/a".into(), "/b".into()]);
@@ -419,8 +419,8 @@ fn create_is_checked_against_pending_acl_change_on_root() {
     assert_eq!(errors, [ErrorCode::OK, ErrorCode::NO_AUTH]);
 }
 
-/// Clients can overwrite the quota stats node. Apache ZooKeeper then continues counting from the
-/// written value, and wraps on overflow.
+/// Clients can overwrite the quota stats node. As in Apache ZooKeeper, usage is then counted from
+/// the new value and wraps around on overflow.
 #[test]
 fn quota_usage_wraps_on_overflow_both_at_runtime_and_during_replay() {
     const STATS: &str = "/zookeeper/quota/a/zookeeper_stats";

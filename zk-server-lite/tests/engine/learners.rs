@@ -1,4 +1,5 @@
-//! Backpressure tests for the clients of a learner, whose writes are forwarded to the leader.
+//! Tests that a learner applies backpressure to its clients while it forwards their writes to the
+//! leader.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +16,20 @@ use crate::support::{Client, Harness, config, create};
 const LEADER: usize = 0;
 const OBSERVER: usize = 1;
 
-/// A leader and an observer whose messages are delivered by [`deliver_all`](Self::deliver_all).
+/// A simulated ensemble that consists of a leader and an observer.
+///
+/// Call [`deliver_all`](Self::deliver_all) to deliver the messages between them.
 struct Pair {
     members: [Harness; 2],
-    /// Maps a member's index and its id for a quorum connection to the id that the other member
-    /// uses for the same connection.
+    /// Maps each end of a quorum connection to the connection id at the other end.
+    ///
+    /// The key is the member's index and its local connection id.
     peer_conn_ids: BTreeMap<(usize, QuorumConnId), QuorumConnId>,
-    /// Whether the leader's disk is stalled, so that none of its writes become durable.
+    /// Whether the leader's disk is stalled. The leader's writes do not become durable during a
+    /// stall.
     leader_disk_stalled: bool,
-    /// The leader's latest write, to be reported as persisted when its disk resumes.
+    /// The leader's most recent disk write. It is reported as persisted once the disk is no longer
+    /// stalled.
     pending_write: Option<Ticket>,
 }
 
@@ -149,11 +155,11 @@ fn small_limit_config() -> EngineConfig {
     }
 }
 
-/// Returns whether the observer still reads from a connection that has a pending write while under
-/// load.
+/// Puts the observer under load and returns whether it keeps reading from a connection that has a
+/// pending write.
 ///
-/// The load comes from `clients` other clients. Each sends a create with `length` bytes of data,
-/// which the leader has not yet replied to.
+/// To generate the load, `clients` other clients each send a create request with `length` bytes of
+/// data. These requests are still waiting for the leader when the connection is checked.
 fn can_read_under_load(clients: usize, length: usize) -> bool {
     let mut pair = Pair::start(small_limit_config);
     let mut others: Vec<_> = (0..clients).map(|_| pair.connect(5000)).collect();

@@ -130,8 +130,8 @@ fn multi_returns_one_result_per_operation() {
     );
 }
 
-/// Inside a multi, Apache ZooKeeper takes the node type from the create flags. Outside a multi, it
-/// takes the type from the opcode. The differential test found this behavior.
+/// Inside a `multi`, Apache ZooKeeper determines the node type from the create flags. Outside a
+/// `multi`, it uses the opcode instead. This behavior was found by differential testing.
 #[test]
 fn container_flag_on_plain_create_takes_effect_only_inside_multi() {
     let mut harness = Harness::new(config());
@@ -225,8 +225,8 @@ fn failed_multi_identifies_failing_operation_and_has_no_effect() {
         assert_eq!(result_codes(&mut harness, ops), expected, "{text}");
         assert_eq!(harness.engine.tree().node_count(), before);
     }
-    // Failed multis must not advance the root's sequence counter. Only the one successful create of
-    // `/a` did.
+    // Failed `multi` requests must not advance the root's sequence counter. The counter is 1
+    // because `/a` was created successfully once.
     let mut client = harness.connect();
     let (_, _, body) = harness.call(
         &mut client,
@@ -285,8 +285,8 @@ fn multi_and_multi_read_reject_unsupported_operations() {
     assert_eq!((header.err, body.len()), (ErrorCode::MARSHALLING_ERROR, 0));
     let writes = multi(vec![MultiOp::Create(create("/a", 0)), delete("/a")]);
     let (_, header, body) = harness.call(&mut client, OpCode::MULTI_READ, &writes);
-    // As in Apache ZooKeeper, the body of this error reply is an empty result list, which consists
-    // of only the terminator.
+    // As in Apache ZooKeeper, the body of this error reply is an empty result list. It contains
+    // only the end-of-list marker.
     assert_eq!(header.err, ErrorCode::MARSHALLING_ERROR);
     assert_eq!(&body[..], [255, 255, 255, 255, 1, 255, 255, 255, 255]);
     // These opcodes are not allowed in either kind of multi.

@@ -1,7 +1,7 @@
-//! Tests that load data directories written by Apache ZooKeeper into the engine's database.
+//! Tests that the engine can load data directories written by Apache ZooKeeper.
 //!
-//! The digests in the snapshots and logs are used to verify that the tree matches Apache
-//! ZooKeeper's tree after every transaction.
+//! After every transaction, the tests use the digests stored in the snapshots and logs to verify
+//! that the tree matches Apache ZooKeeper's.
 
 use std::path::{Path, PathBuf};
 
@@ -58,8 +58,8 @@ fn java_data_directories_load_with_matching_digests() {
             load(&sample(name))
         };
         assert!(recovered.last_zxid > Zxid(0), "{name}");
-        // The only change that startup makes outside a transaction is to delete orphaned ephemeral
-        // nodes.
+        // At startup, the engine deletes orphaned ephemeral nodes. It makes no other change without
+        // a transaction.
         let nodes = database.tree.node_count();
         let orphans: usize = database
             .tree

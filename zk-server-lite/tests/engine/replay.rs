@@ -1,13 +1,14 @@
 //! Property tests for recovery from a fuzzy snapshot and the log.
 //!
 //! A snapshot is taken while transactions are being applied, so replay may repeat changes that the
-//! snapshot already contains. These tests start a snapshot at every step of a random history, and
-//! some of the snapshots take many steps to finish. Recovery from each snapshot must reproduce the
-//! live tree.
+//! snapshot already contains. These tests run a random sequence of operations and start a snapshot
+//! before each one. Some snapshots span many operations. Recovery from each snapshot must reproduce
+//! the live tree.
 //!
-//! A running server applies a transaction in its prepared form, whereas recovery applies the logged
-//! form. Every snapshot here, including the initial empty one, is brought up to date from the log
-//! alone, so the tests also compare these two code paths.
+//! The tests also compare two ways of applying a transaction. A running server applies the
+//! in-memory result of preparing the request, whereas recovery decodes the transaction from the
+//! log. Every snapshot here, including the initial empty one, is brought up to date using only the
+//! log.
 
 use std::collections::BTreeMap;
 
@@ -21,14 +22,17 @@ use zk_proto::{Acl, Id, OpCode, Perms, SessionId, Zxid};
 use zk_server_lite::pipeline::{Budget, Database, EngineConfig, Work};
 use zk_server_lite::tree::DataTree;
 
-/// A client operation. Paths come from a small set so that operations collide.
+/// A randomly generated client operation.
+///
+/// Paths are drawn from a small set so that operations often affect the same node.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
     Create(usize, u8, i32),
     Delete(u8),
     SetData(u8, u8),
     SetAcl(u8, u8),
-    /// The client index and a list of (operation kind, path id) pairs.
+    /// A `multi` request. Holds the index of the client, and an operation type and path id for each
+    /// operation.
     Multi(usize, Vec<(u8, u8)>),
     Close(usize),
 }
@@ -207,7 +211,9 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Checks that the database recovered from the snapshot at `from` matches the live one.
+/// Checks that the restored database matches the live database.
+///
+/// `from` is the zxid of the snapshot that was restored. It is used only in the failure message.
 fn assert_matches_live_tree(
     restored: &Database,
     harness: &Harness,
@@ -234,7 +240,7 @@ fn assert_matches_live_tree(
     Ok(())
 }
 
-/// How much of the unsynced log is fsynced after a step.
+/// The fraction of pending transactions that become durable after a test step.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum FsyncProgress {
     Stalled,
@@ -260,10 +266,11 @@ fn advance_fsync(harness: &mut Harness, progress: FsyncProgress) {
     harness.engine.on_persisted(Zxid(up_to), now);
 }
 
-/// Runs the steps with the given fsync progress, limiting the work of each engine call to `limit`.
+/// Runs `steps` without waiting for replies. After each step, its [`FsyncProgress`] determines how
+/// many transactions become durable. `limit` is the work budget for each engine call.
 ///
-/// Returns the harness, which holds the log, and the messages that each client received. For the
-/// watchers, only events are included.
+/// Returns the harness, which holds the log, and the messages that each client received. For
+/// clients that only set watches, replies are omitted.
 fn run_pipelined(steps: &[(Step, FsyncProgress)], limit: Work) -> (Harness, Vec<Vec<Received>>) {
     let mut harness = Harness::new(EngineConfig {
         work_limit: limit,
@@ -320,8 +327,9 @@ fn run_pipelined(steps: &[(Step, FsyncProgress)], limit: Work) -> (Harness, Vec<
     (harness, received)
 }
 
-/// Returns the watch events, asserting that each event arrived before any reply that reflects the
-/// same change.
+/// Returns only the watch events in `received`.
+///
+/// Asserts that the event for a change arrived before any reply that reflects that change.
 fn events(received: Vec<Received>) -> Vec<Received> {
     let mut last_reply_zxid = Zxid(0);
     received
@@ -385,8 +393,8 @@ proptest! {
     }
 }
 
-/// The node is deleted, recreated and given a child before the snapshot reaches it. Replaying the
-/// transactions of the original node must not affect the new one.
+/// A node is deleted and recreated with a child before the snapshot visits it. Replaying the
+/// transactions for the original node must not affect the new node.
 #[test]
 fn replayed_transaction_does_not_affect_recreated_node() {
     let steps = [

@@ -23,7 +23,8 @@ fn deliver(harness: &mut Harness, event: PeerEvent) -> Work {
     work
 }
 
-/// Performs a random write, and periodically replaces the client's session.
+/// Performs a random write. On every seventh call, also closes the client's session and opens a new
+/// one.
 fn random_write(
     harness: &mut Harness,
     client: &mut Client,

@@ -19,12 +19,12 @@ use zk_zab::{Member, QuorumConfig, Ticket, Timeouts, Write};
 /// The wall-clock time at the start of every test, in milliseconds since the Unix epoch.
 pub(crate) const START_WALL_MS: i64 = 1_700_000_000_000;
 
-/// An engine with an in-memory log and a manual clock.
+/// A test harness that runs an engine with an in-memory log and a manually advanced clock.
 pub(crate) struct Harness {
     pub(crate) engine: Engine,
     pub(crate) now_ms: u64,
     pub(crate) log: Vec<Append>,
-    /// The commands that the engine has issued as an ensemble member, excluding disk writes.
+    /// The commands that the engine has issued in ensemble mode, excluding disk writes.
     pub(crate) commands: Vec<Command>,
     last_conn_id: u64,
     /// Frames that the engine has not accepted yet.
@@ -147,10 +147,10 @@ impl Harness {
         }
     }
 
-    /// Takes an ensemble member's pending disk writes and returns the `Ticket` that identifies the
-    /// last write.
+    /// Drains the pending disk writes of an ensemble member and returns the ticket of the last one.
     ///
-    /// The engine treats the writes as in flight until the caller reports the ticket as persisted.
+    /// The engine considers the writes to be in flight until the caller sends a `Persisted` event
+    /// with that ticket.
     pub(crate) fn take_writes(&mut self) -> Option<Ticket> {
         let (mut commands, mut last) = (Vec::new(), None);
         self.engine.take_commands(&mut commands);
@@ -237,10 +237,10 @@ impl Harness {
         Some(response)
     }
 
-    /// Passes a frame to the engine as the driver would.
+    /// Passes a frame to the engine, as the server's I/O driver would.
     ///
-    /// If the engine does not accept the frame, it is queued along with all later frames of the
-    /// connection.
+    /// If the engine does not accept the frame, the frame is queued. Later frames on the same
+    /// connection are queued behind it.
     pub(crate) fn send_frame(&mut self, client: &Client, frame: Bytes) {
         self.pending_frames
             .entry(client.conn)
@@ -312,8 +312,10 @@ impl Harness {
         all
     }
 
-    /// Sends and commits a request. Returns the events received before the reply, the reply header
-    /// and the reply body.
+    /// Sends a request and runs the engine until it replies.
+    ///
+    /// Returns any watch events that arrived before the reply, along with the reply's header and
+    /// body.
     pub(crate) fn call(
         &mut self,
         client: &mut Client,
@@ -341,7 +343,7 @@ impl Harness {
         );
     }
 
-    /// Sends and commits a request, and returns the reply's error code.
+    /// Sends a request, runs the engine until it replies, and returns the reply's error code.
     pub(crate) fn code(
         &mut self,
         client: &mut Client,
@@ -361,7 +363,7 @@ pub(crate) fn response<T>(op: OpCode, body: &Bytes, read: impl FnOnce(Response<'
     read(Response::decode(op, &mut Reader::new(body, "test")).expect("the body decodes"))
 }
 
-/// A raw request body, for requests that the typed records cannot express.
+/// A pre-encoded request body, for requests that cannot be built from the protocol types.
 pub(crate) struct Raw(pub(crate) Vec<u8>);
 
 impl Encode for Raw {

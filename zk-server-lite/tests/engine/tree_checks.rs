@@ -78,10 +78,11 @@ impl SnapshotWalk {
     }
 }
 
-/// A snapshot in progress that walks the tree as Apache ZooKeeper does.
+/// An in-progress snapshot that traverses the tree in the same way as Apache ZooKeeper.
 ///
-/// Apache ZooKeeper records a node's child names when it visits the node, and looks the children up
-/// by path later. The snapshot may therefore contain nodes that are newer than its zxid.
+/// When Apache ZooKeeper visits a node, it records the names of the children and looks them up by
+/// path later. The snapshot may therefore contain nodes that were created after the snapshot
+/// started.
 pub(crate) struct JavaSnapshotWalk {
     pub(crate) zxid: Zxid,
     database: Database,
@@ -263,7 +264,8 @@ pub(crate) fn audit_usage(tree: &DataTree) {
     }
 }
 
-/// Computes a node's version 2 digest (disk-formats, 4).
+/// Computes the digest of a node, using version 2 of ZooKeeper's digest algorithm
+/// (disk-formats, 4).
 fn node_digest(path: &str, node: &zk_server_lite::tree::Node) -> u32 {
     let stat = &node.stat;
     let mut crc = crc32fast::Hasher::new();

@@ -1,5 +1,7 @@
-//! Tests for what triggers a watch, and for the recipients, order and zxids of watch events
-//! (client-protocol, 8).
+//! Tests for watches (client-protocol, 8).
+//!
+//! Covers which changes trigger a watch, which clients are notified, and the order and zxids of the
+//! events.
 
 use crate::support::{Client, Harness, Raw, Received, config, create};
 use bytes::Bytes;
@@ -71,8 +73,15 @@ fn events(harness: &mut Harness, client: &mut Client) -> Vec<(i32, String)> {
 /// A write request and its opcode.
 type Change = (OpCode, Request<'static>);
 
-/// A test case: the opcode and request that set the watch, whether `/p/t` exists beforehand, the
-/// change to make, and the expected events.
+/// A test case for a watch.
+///
+/// The fields are:
+///
+/// * The opcode of the request that sets the watch.
+/// * The request that sets the watch.
+/// * Whether `/p/t` exists at the start of the test.
+/// * The change to make.
+/// * The expected events.
 type Case = (
     OpCode,
     Request<'static>,
@@ -102,8 +111,8 @@ fn acl_changed() -> Change {
     (OpCode::SET_ACL, request)
 }
 
-/// Clients waiting for a lock should be notified of its release before the previous holder gets its
-/// reply and can try to acquire the lock again.
+/// When a lock is released, the waiting clients should be notified before the previous holder gets
+/// its reply. Otherwise, the previous holder would have a head start in reacquiring the lock.
 #[test]
 fn other_watchers_are_notified_before_writer_gets_reply() {
     let mut harness = Harness::new(config());
@@ -416,8 +425,8 @@ fn watch_modes_coexist_and_multi_fires_events_in_order() {
             event(CHILDREN, "/p"),
         ]
     );
-    // The one-shot data watch is still set alongside the persistent ones. A single event covers all
-    // of them.
+    // The one-shot data watch and the persistent watches are all still set. The client receives
+    // only one event per change.
     for _ in 0..2 {
         assert_ok(&mut harness, &mut writer, OpCode::SET_DATA, &set_data("/p"));
     }
@@ -745,7 +754,7 @@ fn add_watch_returns_error_code_in_body_and_rejects_unknown_modes() {
     );
 }
 
-/// Internally the root is both `""` and `"/"`, but clients must only ever see `"/"`.
+/// Internally, the root's path can be either `""` or `"/"`. Clients must always see `"/"`.
 #[test]
 fn event_path_for_root_node_is_slash() {
     let mut harness = Harness::new(config());
@@ -756,7 +765,7 @@ fn event_path_for_root_node_is_slash() {
         OpCode::GET_DATA,
         &watched_read("/"),
     );
-    // The outstanding create adds a change record for the root under its parent name, `""`.
+    // The pending create adds a change record for its parent, the root, under the path `""`.
     harness.send(&mut client, OpCode::CREATE, &create("/a", "", 0));
     harness.send(&mut client, OpCode::SET_DATA, &set_data("/"));
     harness.commit();

@@ -13,7 +13,8 @@ use zk_server_lite::storage::{
     Compression, Disk, LogOptions, LogReader, RecoveryWarning, StorageError, TxnLog,
 };
 
-/// Returns a disk with an initial snapshot and a log of `count` fsynced creates.
+/// Returns a disk that contains an initial snapshot and a log with `count` create transactions, all
+/// fsynced.
 fn disk_with_log(count: i64, options: LogOptions) -> MemoryDisk {
     let disk = MemoryDisk::new();
     for dir in ["/snap", "/log"] {
@@ -49,7 +50,7 @@ fn no_preallocation() -> LogOptions {
     }
 }
 
-/// Returns the state after `count` creates.
+/// Returns the expected model after `count` create transactions.
 fn nodes_after(count: i64) -> Model {
     recover_model(&disk_with_log(count, no_preallocation()))
         .unwrap()
@@ -89,7 +90,7 @@ fn fs_d2_earlier_entries_are_recovered_if_log_is_truncated_at_any_byte() {
                 .count();
             assert_eq!(recovered.last_zxid, Zxid(kept as i64), "truncated at {len}");
             assert_eq!(model.nodes, expected[kept].nodes, "truncated at {len}");
-            // After another append, no trace of the torn entry may remain.
+            // After another append, the log must not contain any part of the torn entry.
             let mut log =
                 TxnLog::open(Arc::new(disk.clone()), "/log".into(), no_preallocation()).unwrap();
             let next = kept as i64 + 1;
@@ -309,7 +310,8 @@ fn disk_with_torn_entry(data: &[u8], tear: impl FnOnce(&mut Vec<u8>)) -> MemoryD
     disk
 }
 
-/// Node data is arbitrary, so a client can write bytes that look like subsequent log entries.
+/// Node data can contain arbitrary bytes, including bytes that look like valid log entries.
+/// Recovery must not mistake them for real entries.
 #[test]
 fn fs_d2_torn_write_with_fake_entries_is_not_reported_as_corruption() {
     let template = disk_with_torn_entry(b"", |_| ());
@@ -354,9 +356,9 @@ fn fs_d2_torn_write_with_fake_entries_is_not_reported_as_corruption() {
     }
 }
 
-/// If the first sector of a torn entry is lost, the entry's length is unknown, so recovery scans
-/// the whole entry for valid entries that might follow it. Fully verifying every plausible header
-/// in that scan would take quadratic time.
+/// If the first sector of a torn entry is lost, the entry's length is unknown. Recovery must then
+/// scan the entire entry, looking for the start of a later valid entry. That scan would take
+/// quadratic time if it fully verified everything that looks like an entry header.
 #[test]
 fn torn_entry_full_of_fake_headers_does_not_slow_recovery() {
     let mut data = Vec::new();

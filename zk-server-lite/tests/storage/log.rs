@@ -57,7 +57,10 @@ fn rewriting_java_log_produces_identical_bytes() {
         .unwrap();
     log.fsync().unwrap();
     let (ours, java) = (disk.content(path).unwrap(), sample.content(path).unwrap());
-    assert!(ours == java[..ours.len()], "the log differs from Java's");
+    assert!(
+        ours == java[..ours.len()],
+        "the log differs from the one written by Apache ZooKeeper"
+    );
     assert!(java[ours.len()..].iter().all(|byte| *byte == 0));
 }
 
@@ -84,8 +87,8 @@ fn snapshot_round_trips_and_has_same_size_as_java_snapshot() {
             assert_eq!(again.digests_checked, usize::from(digest));
         }
     }
-    // The sessions, ACLs and nodes are in a different order than in Java's file, so compare only
-    // the length.
+    // Apache ZooKeeper writes the sessions, ACLs and nodes in a different order, so compare only
+    // the file sizes.
     let disk = empty_disk();
     let path = write_snapshot(
         &disk,
@@ -129,8 +132,7 @@ fn fs_d7_log_rejects_all_writes_after_failed_fsync() {
             ..
         }
     ));
-    // The disk works again, but the data that the failed fsync should have written may have been
-    // lost.
+    // The disk works again, but the failed fsync may have lost data.
     assert!(matches!(
         append(&mut log, 3).unwrap_err(),
         StorageError::LogFailed { .. }

@@ -1,4 +1,4 @@
-//! Tests for crash recovery and log reads in an ensemble member's store.
+//! Tests for crash recovery and log reads in `MemberStore`, the storage used by ensemble members.
 //!
 //! After a crash at any point, the disk must contain a prefix of the requested writes and nothing
 //! else.
@@ -52,8 +52,9 @@ fn open_with(disk: &MemoryDisk, preallocate: u64) -> Result<(MemberStore, State)
     ))
 }
 
-/// Returns the SNAP payload for an empty tree. The payload is a snapshot file without its header,
-/// checksums and digest.
+/// Returns an empty tree, serialized as the leader would send it in a SNAP sync.
+///
+/// The result is a snapshot file with the header, checksums and digest removed.
 fn empty_snapshot() -> Bytes {
     let disk = MemoryDisk::new();
     open(&disk).unwrap();
@@ -64,8 +65,9 @@ fn empty_snapshot() -> Bytes {
     snapshot
 }
 
-/// Returns the writes of a member that follows three successive leaders. Each write is paired with
-/// the state expected after it.
+/// Returns the disk writes that a member makes while following three leaders in turn.
+///
+/// Each write is paired with the expected state after that write.
 fn writes() -> Vec<(Write, State)> {
     let at = Zxid::new;
     let append = |epoch, counter| {
@@ -93,7 +95,8 @@ fn writes() -> Vec<(Write, State)> {
     ]
 }
 
-/// Applies the writes until the disk fails, and returns how many succeeded.
+/// Applies the writes from [`writes`] in order until one fails, and returns the number that
+/// succeeded.
 fn write_all(disk: &MemoryDisk, snapshot: &Bytes) -> usize {
     let Ok((mut store, _)) = open(disk) else {
         return 0;
@@ -171,8 +174,8 @@ fn store_accepts_writes_after_rebuild() {
     assert_eq!(last, Zxid::new(1, 2));
 }
 
-/// If the leader sent a long log instead of a smaller snapshot, an empty learner would have to
-/// buffer the entire log in memory and apply it one transaction at a time.
+/// The leader should send a snapshot if that is smaller than the log. Otherwise, a learner with no
+/// data would have to buffer the entire log in memory and apply it one transaction at a time.
 #[test]
 fn h6_long_log_is_not_read_when_snapshot_is_smaller() {
     let disk = MemoryDisk::new();
@@ -200,13 +203,13 @@ fn h6_long_log_is_not_read_when_snapshot_is_smaller() {
     // Once the learner has received part of the log, the leader can no longer switch to a snapshot.
     assert_eq!(first(at(1), false), Some((at(1), at(2))));
     assert_eq!(first(at(5), false), Some((at(5), at(6))));
-    // The log size counts only files that start after the learner's last zxid. There are no such
-    // files here.
+    // Only log files that start after the learner's last zxid count toward the log size. There are
+    // no such files here.
     assert_eq!(first(at(11), true), Some((at(11), at(12))));
 }
 
-/// Each learner must receive contiguous chunks of the log, even if reads for other learners happen
-/// in between.
+/// The leader reads the log in chunks. Each learner's chunk must start where its previous chunk
+/// ended, even if the leader reads the log for other learners in between.
 #[test]
 fn read_log_continues_where_previous_chunk_ended() {
     let disk = MemoryDisk::new();
@@ -246,7 +249,8 @@ fn read_log_continues_where_previous_chunk_ended() {
     assert_eq!(read, expected);
 }
 
-/// Returns a store with three epochs. Each epoch has two transactions and its own log file.
+/// Returns a store whose log spans three epochs. Each epoch has two transactions in a separate log
+/// file.
 fn three_epochs(disk: &MemoryDisk) -> MemberStore {
     let (mut store, _) = open(disk).unwrap();
     for epoch in 1..=3 {
@@ -275,8 +279,8 @@ fn zxids_of((base, txns): (Zxid, Vec<Txn>)) -> (Zxid, Vec<Zxid>) {
     (base, txns.into_iter().map(|txn| txn.zxid).collect())
 }
 
-/// An epoch's first transaction can follow any transaction of an earlier epoch, so the zxids alone
-/// do not reveal that a whole epoch is missing.
+/// The store must detect that log files were purged. It cannot rely on gaps between zxids, because
+/// the first transaction of an epoch can follow any transaction of an earlier epoch.
 #[test]
 fn h6_purged_log_is_not_treated_as_complete() {
     let disk = MemoryDisk::new();
@@ -295,8 +299,8 @@ fn h6_purged_log_is_not_treated_as_complete() {
     assert_eq!(read, Some((at(3, 1), vec![at(3, 2)])));
 }
 
-/// The member does not need an old log file for its own recovery, and it can send learners a
-/// snapshot instead.
+/// An unreadable old log file is not a fatal error. The member does not need the file for its own
+/// recovery, and it can sync learners with a snapshot instead.
 #[test]
 fn h6_unreadable_old_log_is_not_fatal() {
     let disk = MemoryDisk::new();
@@ -307,8 +311,8 @@ fn h6_unreadable_old_log_is_not_fatal() {
     store.write([append(3, 3, "")]).unwrap();
 }
 
-/// Apache ZooKeeper 3.9 logs an undecodable request under the previous transaction's zxid. The
-/// duplicate can even be the first entry of a file.
+/// When Apache ZooKeeper 3.9 cannot decode a request, it logs an entry with the same zxid as the
+/// previous transaction. Such a duplicate can even be the first entry in a log file.
 #[test]
 fn log_entries_with_duplicate_zxid_are_skipped() {
     let disk = MemoryDisk::new();
@@ -352,8 +356,8 @@ fn log_size_excludes_preallocated_zeros() {
     assert_eq!(length(Zxid::new(1, 1)), before);
 }
 
-/// The `initialize` file must also work for a member that has been started before. Its effect must
-/// survive restarts until a leader is elected.
+/// The `initialize` file must clear the `may_have_lost_log` flag even if the member has been
+/// started before. The flag must then stay cleared across restarts until a leader is elected.
 #[test]
 fn initialize_file_clears_lost_log_flag_across_restarts() {
     let disk = MemoryDisk::new();

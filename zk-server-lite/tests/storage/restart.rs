@@ -1,7 +1,8 @@
-//! Tests for the recovery of data that is readable but was never fsynced.
+//! Tests for recovering data that was written but never fsynced.
 //!
-//! If the process is killed or an fsync fails while the machine stays up, the restarted server
-//! reads such data from the page cache. Once recovered, the data must survive a later power loss.
+//! If the process is killed or an fsync fails, the data stays in the page cache as long as the
+//! machine keeps running. A restarted server can therefore read it. Once the server has recovered
+//! this data, the data must survive a later power loss.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
-//! Tests that recover sample data directories written by Apache ZooKeeper 3.8.0, some of which were
-//! corrupted by hand.
+//! Recovery tests that use sample data directories written by Apache ZooKeeper 3.8.0.
 //!
-//! Each sample must be recovered or rejected as documented in the list of samples. Every tree
-//! digest is recomputed.
+//! Some of the samples were corrupted by hand. Each sample must be recovered or rejected as
+//! described in `docs/reference/disk-formats.md`. The tests also recompute and verify every tree
+//! digest.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -213,7 +213,7 @@ fn fs_d6_log_without_snapshot_is_recovered_only_if_trust_empty_is_set() {
     assert_eq!(
         model.digest_mismatches,
         [],
-        "the initial nodes must match Java's"
+        "the initial nodes must match Apache ZooKeeper's"
     );
 }
 
@@ -279,7 +279,7 @@ fn log_truncation_produces_same_bytes_as_apache() {
     assert_eq!(ours.len(), 44950);
     assert!(
         ours == java.content(path).unwrap(),
-        "the truncated log differs from Java's"
+        "the truncated log differs from the one written by Apache ZooKeeper"
     );
     assert!(matches!(
         truncate(&disk, Path::new("/log"), Zxid(5)).unwrap_err(),
@@ -287,8 +287,8 @@ fn log_truncation_produces_same_bytes_as_apache() {
     ));
 }
 
-/// Apache ZooKeeper 3.9 logs an undecodable request as an error under the previous transaction's
-/// zxid.
+/// When Apache ZooKeeper 3.9 cannot decode a request, it logs an error transaction with the same
+/// zxid as the previous transaction.
 #[test]
 fn recovery_accepts_repeated_zxid_but_rejects_decreasing_zxid() {
     let error = |zxid| {

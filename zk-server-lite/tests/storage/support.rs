@@ -23,7 +23,7 @@ pub(crate) struct Node {
     pub(crate) stat: StatPersisted,
 }
 
-/// The state rebuilt by recovery.
+/// A simplified in-memory database that holds the recovered state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Model {
     pub(crate) nodes: BTreeMap<String, Node>,
@@ -275,7 +275,7 @@ pub(crate) fn initial_model() -> Model {
     model
 }
 
-/// Writes the model to a snapshot file, with a digest if `digest` is set.
+/// Writes the model to a snapshot file. If `digest` is true, the snapshot includes the tree digest.
 pub(crate) fn write_snapshot(
     disk: &MemoryDisk,
     dir: &Path,

@@ -21,7 +21,7 @@ use zk_proto::quorum::{Notification, PeerState, ServerId, Vote};
 use crate::quorum_config::QuorumConfig;
 use votes::Votes;
 
-/// How long to wait for a better vote after a quorum agrees.
+/// How long to wait for a better vote after a quorum has agreed on a candidate.
 const FINALIZE_WAIT: Duration = Duration::from_millis(200);
 /// The initial time to wait for a notification before rebroadcasting our vote. The interval doubles
 /// after each rebroadcast, up to `MAX_NOTIFICATION_INTERVAL`.
@@ -40,17 +40,18 @@ const NO_VOTE: Vote = Vote {
     peer_epoch: i64::MIN,
 };
 
-/// The persistent state with which a member enters an election.
+/// The persistent state of a member at the start of an election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Candidate {
     /// The member's `currentEpoch`.
     pub epoch: i64,
     /// The zxid of the last transaction in the member's log.
     pub last_zxid: Zxid,
-    /// Whether the member may have lost transactions: its log is missing or incomplete, and no
-    /// operator has authorized a fresh start.
+    /// Whether the member may have lost transactions.
     ///
-    /// Such a member abstains from voting unless all other voters have empty logs (E13).
+    /// This is `true` if the member's log is missing or incomplete and no operator has authorized a
+    /// fresh start. In that case, the member abstains from voting unless all other voters have
+    /// empty logs (E13).
     pub may_have_lost_log: bool,
 }
 
@@ -80,13 +81,14 @@ pub struct Election {
     connected: BTreeSet<ServerId>,
     /// The voters that have sent a notification on their current connection.
     received_from: BTreeSet<ServerId>,
-    /// The voters whose latest notification showed dynamic reconfiguration to be enabled.
+    /// The voters that have dynamic reconfiguration enabled, according to their latest
+    /// notification.
     reconfig_peers: BTreeSet<ServerId>,
     looking: LookingState,
     actions: VecDeque<Action>,
 }
 
-/// The election state that is valid only while LOOKING.
+/// Election state that is used only while the member is LOOKING.
 #[derive(Debug, Default)]
 struct LookingState {
     candidate: Candidate,
@@ -135,8 +137,8 @@ impl Election {
             resend_at: now.saturating_add(MIN_NOTIFICATION_INTERVAL),
             ..LookingState::default()
         };
-        // E13: the only voter in an ensemble never needs to abstain, because no other voter can
-        // have the transactions that it lost.
+        // E13: if this member is the only voter, it does not abstain, because no other voter can
+        // have the lost transactions.
         self.looking.candidate.may_have_lost_log &= !self.are_other_voters_empty();
         self.update_proposal(self.initial_vote());
         // If this member is the only voter, its own vote is already a quorum.
@@ -220,7 +222,8 @@ impl Election {
         }
     }
 
-    /// Returns when [`tick`](Self::tick) must next be called, or `None` if no election is running.
+    /// Returns the time at which [`tick`](Self::tick) must next be called, or `None` if no election
+    /// is running.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         let is_looking = self.state == PeerState::Looking && self.round > 0;
@@ -243,7 +246,8 @@ impl Election {
         self.state
     }
 
-    /// Returns the current round, or the round in which the leader was elected.
+    /// Returns the current election round. If the election has ended, returns the round in which
+    /// the leader was elected.
     #[must_use]
     pub fn round(&self) -> i64 {
         self.round
@@ -251,8 +255,8 @@ impl Election {
 
     /// Records whether `voter` has dynamic reconfiguration enabled (E16).
     ///
-    /// This setting determines whether we abstain, so if it changes while we are LOOKING, the votes
-    /// of the current round are discarded.
+    /// This member abstains while any peer has reconfiguration enabled. If the setting changes
+    /// during an election, the votes of the current round are discarded.
     fn set_peer_reconfig_enabled(&mut self, voter: ServerId, is_enabled: bool) {
         let changed = match is_enabled {
             true => self.reconfig_peers.insert(voter),
@@ -276,7 +280,8 @@ impl Election {
     }
 
     fn is_abstaining(&self) -> bool {
-        // Abstain if the log may be lost (E13) or a peer has reconfiguration enabled (E16).
+        // Abstain if we may have lost transactions (E13) or if a peer has reconfiguration enabled
+        // (E16).
         self.looking.candidate.may_have_lost_log || !self.reconfig_peers.is_empty()
     }
 
@@ -304,9 +309,10 @@ impl Election {
         self.broadcast();
     }
 
-    /// Returns whether `candidate` beats `other`, comparing epoch, then zxid, then server id.
+    /// Returns whether `candidate` is a better vote than `other`.
     ///
-    /// E2: a candidate with weight 0 never wins.
+    /// Votes are compared by epoch, then by zxid, then by server id. A candidate with weight 0
+    /// never wins (E2).
     fn is_better(&self, candidate: Vote, other: Vote) -> bool {
         let order = |vote: Vote| (vote.peer_epoch, vote.zxid, vote.leader);
         self.quorum.can_lead(candidate.leader) && order(candidate) > order(other)
@@ -346,7 +352,9 @@ impl Election {
         self.looking.votes.insert(from, notification);
     }
 
-    /// Tracks which voters have empty logs, and stops abstaining once every other voter has
+    /// Records whether the sender of a notification has an empty log.
+    ///
+    /// If this member may have lost its log, it stops abstaining once every other voter has
     /// reported an empty log (E13).
     ///
     /// A member never votes for a candidate whose log is behind its own. A vote for a candidate
@@ -357,8 +365,9 @@ impl Election {
         } else if !is_first {
             self.looking.empty_voters.insert(from);
         } else if self.looking.candidate.may_have_lost_log {
-            // C5: the first notification on a connection may be a stale resend. Probe with round 0,
-            // which makes the peer reply with its current vote.
+            // C5: the first notification on a connection may be an old one that the peer has
+            // resent. Send a notification with round 0 to make the peer reply with its current
+            // vote.
             let probe = Notification {
                 round: 0,
                 ..self.notification()
@@ -380,8 +389,8 @@ impl Election {
 
     /// Handles a vote from a FOLLOWING or LEADING peer.
     ///
-    /// E7: we accept the leader named in the vote once a quorum agrees and that leader itself
-    /// reports LEADING.
+    /// This member accepts the leader in the vote once a quorum has voted for it and the leader
+    /// itself is in the LEADING state (E7).
     fn on_established_vote(&mut self, from: ServerId, notification: &Notification) {
         if notification.round == self.round {
             self.looking.votes.insert(from, notification);
@@ -412,8 +421,8 @@ impl Election {
 
     /// Ends the election if a quorum agrees with our vote and no better vote is expected.
     ///
-    /// E6: we wait `FINALIZE_WAIT` for a better vote, unless all connected voters have already
-    /// voted.
+    /// The member waits up to `FINALIZE_WAIT` for a better vote. It skips the wait if all connected
+    /// voters have already voted (E6).
     fn try_finalize(&mut self, now: Duration) {
         if self.state != PeerState::Looking || self.round == 0 {
             return;
@@ -493,7 +502,8 @@ impl Election {
 pub(crate) const RECONFIG_UNSUPPORTED: &str = "a peer has reconfigEnabled=true, but this server \
     does not support dynamic reconfiguration; disable it on all peers";
 
-/// Returns whether `config` has a nonzero version, which implies dynamic reconfiguration.
+/// Returns whether `config` has a nonzero version. A nonzero version means that dynamic
+/// reconfiguration is enabled.
 pub(crate) fn has_config_version(config: &[u8]) -> bool {
     let mut lines = config.split(|byte| *byte == b'\n');
     let version = lines.find_map(|line| line.strip_prefix(b"version="));

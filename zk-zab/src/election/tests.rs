@@ -1,4 +1,5 @@
-//! Unit tests for each election rule, and a property test over an unreliable network.
+//! Unit tests for each election rule, and a property test that runs elections on an unreliable
+//! network.
 
 use proptest::prelude::*;
 use zk_proto::quorum::Notification;
@@ -42,8 +43,8 @@ fn looking(vote: Vote, round: i64) -> Notification {
     notification(PeerState::Looking, vote, round)
 }
 
-/// Returns the election state of server 2 in an ensemble of `voters` voters. The server enters
-/// LOOKING at time 0.
+/// Creates an [`Election`] for server 2 in an ensemble with the given number of voters. The server
+/// enters LOOKING at time 0.
 fn member(voters: i64, own: Candidate) -> Election {
     let quorum = QuorumConfig::majority((1..=voters).map(ServerId));
     let mut election = Election::new(id(2), quorum, Bytes::new());
@@ -153,8 +154,8 @@ fn e5_e6_better_vote_is_adopted_and_wins_after_finalize_wait() {
     );
 }
 
-/// The peer may have missed our broadcast because it was not LOOKING yet. Without a reply, it could
-/// help elect a worse leader.
+/// A peer may miss the member's broadcast if the peer is not LOOKING yet. Unless the member
+/// replies, that peer could help elect a worse candidate.
 #[test]
 fn e5_member_replies_to_a_worse_vote_with_its_own() {
     let own = candidate(1, 5);
@@ -476,11 +477,12 @@ fn e13_log_without_txns_is_treated_as_empty_regardless_of_epoch() {
 struct Network {
     members: Vec<Election>,
     candidates: Vec<Candidate>,
-    /// The undelivered notification on each connection, indexed as `[sender][receiver]` from zero.
+    /// The notification in flight on each connection, indexed as `[sender][receiver]`. Indices are
+    /// zero-based.
     in_flight: Vec<Vec<Option<Notification>>>,
     partitioned: Vec<Vec<bool>>,
     now: Duration,
-    /// When each member elected its current leader.
+    /// The time at which each member last finished an election.
     elected_at: Vec<Duration>,
 }
 
@@ -550,8 +552,8 @@ impl Network {
         for index in 0..self.members.len() {
             self.members[index].tick(self.now);
             self.flush_actions(index);
-            // Model the next phase: a leader without a quorum, or a follower without a leader,
-            // times out and returns to LOOKING.
+            // Simulate the phase that follows the election. A leader without a quorum times out and
+            // returns to LOOKING, and so does a follower without a leader.
             let vote = self.members[index].vote;
             let is_stable = match self.members[index].state() {
                 PeerState::Looking => true,
@@ -577,8 +579,8 @@ impl Network {
 }
 
 proptest! {
-    /// Once the network heals, a single leader is elected, and its log is at least as recent as the
-    /// logs of a quorum.
+    /// Checks that a single leader is elected once the network heals. The leader must be at least
+    /// as up to date as a quorum of the members.
     #[test]
     fn election_converges_on_one_leader_after_network_heals(
         histories in prop::collection::vec((0_u32..3, 0_u32..3, any::<bool>()), 3..6),
@@ -622,8 +624,8 @@ proptest! {
                 let has_any_txn = candidates.iter().any(|it| it.last_zxid != Zxid(0));
                 let voters = (0..count).filter(|index| !has_any_txn || !candidates[*index].may_have_lost_log);
                 let not_ahead = voters.filter(|index| log_position(*index) <= log_position(leader)).count();
-                prop_assert!(not_ahead > count / 2, "leader {leader} is not at least as up to date \
-                    as a quorum; candidates: {candidates:?}");
+                prop_assert!(not_ahead > count / 2, "leader {leader} must be at least as up to \
+                    date as a quorum of the members; candidates: {candidates:?}");
                 prop_assert!(!has_any_txn || !candidates[leader].may_have_lost_log);
                 break;
             }

@@ -36,8 +36,8 @@ impl Votes {
 
     /// Returns the members whose vote matches the vote in `other`.
     ///
-    /// If either vote came from a LOOKING member, the whole vote and the round must match.
-    /// Otherwise only the leader and its epoch are compared.
+    /// If either of two votes came from a LOOKING member, they match only if they are identical and
+    /// belong to the same round. Otherwise, they match if they have the same leader and epoch.
     pub(super) fn supporters_of(&self, other: &Notification) -> BTreeSet<ServerId> {
         let agrees = |received: &ReceivedVote| {
             if received.state == PeerState::Looking || other.state == PeerState::Looking {

@@ -1,4 +1,4 @@
-//! State shared by all phases of a member.
+//! Member state that is shared by the election, leader and learner phases.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,8 +13,8 @@ use crate::disk::{DiskTracker, Ticket, Write};
 use crate::history::{History, Txn, is_successor};
 use crate::quorum_config::QuorumConfig;
 
-/// The maximum peer timeout between two `zk-zab` members. It is short enough for failover to finish
-/// within two seconds.
+/// The maximum time that a `zk-zab` member waits for a packet from a `zk-zab` peer. This is short
+/// enough for failover to finish within two seconds.
 const MAX_EXTENDED_PEER_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// The minimum interval between leader step-downs caused by a digest mismatch.
@@ -28,8 +28,8 @@ pub(super) struct Core {
     pub(super) config: Bytes,
     pub(super) disk: DiskTracker,
     pub(super) history: History,
-    /// The earliest zxid from which the on-disk log is complete. A snapshot covers everything up to
-    /// this zxid.
+    /// The zxid at which the on-disk log starts. The log contains every later transaction, and a
+    /// snapshot covers everything up to this zxid.
     pub(super) log_start: Zxid,
     /// The zxid of the last transaction delivered to the replica.
     pub(super) last_applied: Zxid,
@@ -38,7 +38,7 @@ pub(super) struct Core {
     pub(super) may_have_lost_log: bool,
     /// The highest zxid counter to use within an epoch.
     pub(super) max_zxid_counter: u32,
-    /// The local log or data tree is unusable, so the next sync must be a SNAP.
+    /// Whether the next sync must be a SNAP because the local log or data tree is unusable.
     pub(super) needs_snapshot: bool,
     /// When this member last stepped down as leader because of a digest mismatch.
     pub(super) last_digest_step_down: Option<Duration>,
@@ -80,15 +80,15 @@ impl Core {
 
     /// Clears the on-disk `MayHaveLostLog` marker (W6).
     ///
-    /// The marker is cleared only after all earlier writes, which contain the leader's complete
-    /// history.
+    /// Writes are executed in order, so the marker is cleared only after the leader's complete
+    /// history has been written to disk.
     pub(super) fn mark_log_complete(&mut self) {
         if std::mem::take(&mut self.may_have_lost_log) {
             self.write(Write::MayHaveLostLog(false));
         }
     }
 
-    /// Appends a transaction to the history and issues its log write.
+    /// Appends a transaction to the in-memory history and starts writing it to the log.
     pub(super) fn append(&mut self, txn: Txn) -> Result<(), EndReason> {
         if !is_successor(self.history.last_zxid(), txn.zxid) {
             return Err(
@@ -124,13 +124,14 @@ impl Core {
         self.history.trim(self.last_applied);
     }
 
-    /// Steps down because the leader's data tree does not match the digest it proposed (H15).
+    /// Handles a digest mismatch on the leader by stepping down (H15).
     ///
-    /// Otherwise, further transactions would be prepared against the corrupt tree. The log is
-    /// intact, so the tree is later rebuilt from the log or replaced by the next leader's snapshot.
+    /// The leader's data tree does not match the digest in its own proposal, so the leader must not
+    /// prepare more transactions from that tree. The log is intact. The tree is later rebuilt from
+    /// the log or replaced by the next leader's snapshot.
     ///
-    /// The leader steps down at most once per minute. If the digests were wrong rather than the
-    /// tree, every transaction would otherwise trigger an election.
+    /// The leader steps down at most once per minute. Without this limit, incorrectly computed
+    /// digests would trigger an election on every transaction.
     pub(super) fn on_leader_digest_mismatch(&mut self, now: Duration) -> Result<(), EndReason> {
         let cooldown_end = self
             .last_digest_step_down
@@ -146,7 +147,7 @@ impl Core {
         id.is_some_and(|id| self.quorum.is_voter(id))
     }
 
-    /// Returns how long a leader and a learner may go without a message from each other.
+    /// Returns how long a leader or learner waits for a packet from its peer before timing out.
     pub(super) fn peer_timeout(&self, has_extensions: bool) -> Duration {
         let sync_timeout = self.ticks(self.timeouts.sync_limit);
         // B7: two `zk-zab` members use a shorter timeout for faster failover.

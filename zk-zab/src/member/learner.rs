@@ -1,6 +1,7 @@
-//! The follower and observer roles: syncing with the leader, then applying its broadcasts.
+//! The follower and observer roles.
 //!
-//! Rule tags such as H9 refer to `docs/reference/quorum-protocol.md`.
+//! A learner first syncs with the leader and then applies the transactions that the leader
+//! broadcasts. Rule tags such as H9 refer to `docs/reference/quorum-protocol.md`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,35 +32,36 @@ pub(super) struct Learner {
     epoch: u32,
     /// The highest zxid known to be committed.
     last_committed: Zxid,
-    /// ACK and ACKEPOCH packets, each waiting for a write to become durable.
+    /// ACK and ACKEPOCH packets that cannot be sent until the corresponding disk write is durable.
     pending_acks: VecDeque<(Ticket, QuorumMessage)>,
     /// The tokens of outstanding sync requests from local clients, oldest first.
     pending_syncs: VecDeque<u64>,
     connect_attempts: u32,
     /// Whether the leader supports the `zk-zab` protocol extensions.
     pub(super) leader_has_extensions: bool,
-    /// Whether ACKEPOCH reported zxid 0 in order to force a SNAP.
+    /// Whether this learner sent zxid 0 in its ACKEPOCH to force a SNAP.
     reported_empty_log: bool,
     /// The zxid of the snapshot received on this connection, or 0 if there was none.
     snapshot_zxid: Zxid,
-    /// When to stop waiting for the leader and end this role.
+    /// The time at which the learner gives up waiting for the leader.
     deadline: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// Waiting until this time to reconnect.
+    /// The learner is waiting to reconnect at the given time.
     Backoff(Duration),
     Connecting,
     /// FOLLOWERINFO or OBSERVERINFO has been sent.
     AwaitLeaderInfo,
-    /// The epoch is accepted; waiting for DIFF, TRUNC or SNAP.
+    /// The learner has accepted the epoch and is waiting for DIFF, TRUNC or SNAP.
     AwaitSyncMode,
     /// Receiving a snapshot that ends at this zxid.
     AwaitSnapshot(Zxid),
     /// Receiving the leader's history, up to NEWLEADER.
     AwaitNewLeader,
-    /// Synced; waiting for a quorum to acknowledge NEWLEADER.
+    /// The learner has received the leader's history and is waiting for UPTODATE. The leader sends
+    /// UPTODATE once a quorum has acknowledged NEWLEADER.
     AwaitUpToDate,
     Following,
 }
@@ -162,7 +164,7 @@ impl Learner {
         Ok(())
     }
 
-    /// Sends the queued acknowledgments whose writes are now durable.
+    /// Sends each queued acknowledgment whose disk write has become durable.
     pub(super) fn flush_acks(&mut self, core: &mut Core) {
         while let Some((ticket, _)) = self.pending_acks.front()
             && core.disk.is_durable(*ticket)
@@ -281,7 +283,8 @@ impl Learner {
             (QuorumMessage::Ping(zxid), stage) => {
                 // B6: reply to PING only while serving.
                 if stage == Stage::Following {
-                    // Q5: the reply reports active sessions, because only the leader expires them.
+                    // Q5: include the active sessions in the reply, because only the leader expires
+                    // sessions.
                     let touched = core.take_touched_sessions();
                     core.send(self.conn_id, QuorumMessage::Pong(zxid, touched));
                 }
@@ -322,8 +325,9 @@ impl Learner {
 
     /// Handles the epoch that the leader proposes in LEADERINFO (P7).
     ///
-    /// An epoch later than `acceptedEpoch` is accepted, and an earlier one is rejected. If the two
-    /// are equal, the learner sends ACKEPOCH with -1 as its current epoch.
+    /// The learner accepts an epoch that is later than its `acceptedEpoch`, and rejects an earlier
+    /// one. If the epoch equals `acceptedEpoch`, the learner sends ACKEPOCH with the current epoch
+    /// set to -1.
     fn on_leader_info(&mut self, core: &mut Core, epoch: u32) -> Result<(), EndReason> {
         let durable = core.disk.durable();
         if epoch < durable.accepted_epoch || epoch > MAX_EPOCH {
@@ -349,7 +353,8 @@ impl Learner {
         Ok(())
     }
 
-    /// Handles the DIFF, TRUNC or SNAP that must precede any transactions (H9).
+    /// Handles the DIFF, TRUNC or SNAP packet that starts a sync. The leader must send this packet
+    /// before any transactions (H9).
     fn start_sync(&mut self, core: &mut Core, message: QuorumMessage) -> Result<(), EndReason> {
         let packet = match message {
             QuorumMessage::Snap(_) => "SNAP",
@@ -385,9 +390,10 @@ impl Learner {
         Ok(())
     }
 
-    /// Starts accepting transactions after `last_zxid`.
+    /// Starts accepting the transactions that follow `last_zxid` from the leader.
     ///
-    /// Everything up to `last_zxid` counts as committed once a quorum has synced.
+    /// All transactions up to `last_zxid` are considered committed once a quorum has synced with
+    /// the leader.
     fn continue_sync_after(&mut self, last_zxid: Zxid) {
         self.stage = Stage::AwaitNewLeader;
         self.last_committed = last_zxid;
@@ -452,8 +458,8 @@ impl Learner {
     /// Schedules a reconnect to the same leader to request a SNAP (H10). Returns `reason`
     /// unchanged.
     ///
-    /// At most one snapshot is requested per epoch, because a second one would not help if the
-    /// first did not.
+    /// Does not schedule anything if the learner has already received a snapshot in this epoch,
+    /// because another snapshot would not help.
     fn schedule_snap_sync(&self, core: &mut Core, reason: EndReason) -> EndReason {
         if core.last_snap_epoch != self.epoch {
             core.needs_snapshot = true;
@@ -475,8 +481,8 @@ impl Learner {
 
     /// Handles NEWLEADER.
     ///
-    /// H12: the learner persists the history first and the new epoch second. It sends the ACK once
-    /// both are durable.
+    /// The learner persists the leader's history and then the new epoch. It sends the ACK once both
+    /// writes are durable (H12).
     fn on_new_leader(&mut self, core: &mut Core, epoch: Zxid) -> Result<(), EndReason> {
         if epoch != Zxid::new(self.epoch, 0) {
             return Err("NEWLEADER does not match the epoch proposed in LEADERINFO");
@@ -520,7 +526,8 @@ impl Learner {
     }
 }
 
-/// Returns whether `message` acknowledges a proposal rather than the start of an epoch.
+/// Returns whether `message` is an ACK for a proposal, as opposed to an ACK for NEWLEADER or
+/// UPTODATE.
 fn is_proposal_ack(message: &QuorumMessage) -> bool {
     matches!(message, QuorumMessage::Ack(zxid) if zxid.counter() > 0)
 }

@@ -1,8 +1,8 @@
 //! The ZAB state machine of one ensemble member, from leader election to broadcast.
 //!
-//! A member starts in LOOKING. After the election it acts as a [`leader`] or a [`learner`] until a
-//! lost connection, a timeout or another failure ends that role, and then returns to LOOKING. This
-//! module holds the shared state and the transitions between these phases.
+//! A member starts in LOOKING. After the election, it acts as a [`leader`] or a [`learner`]. If a
+//! lost connection, a timeout or another failure ends that role, the member returns to LOOKING.
+//! This module holds the shared state and implements the transitions between these phases.
 //!
 //! # Driving a member
 //!
@@ -53,16 +53,21 @@
 //!
 //! **End of a role.** [`Role(Looking)`](Output::Role) cancels all outstanding requests. No `Synced`
 //! or `Revalidated` will arrive for them, and any `Prepare` that has not been proposed must be
-//! dropped. Resubmit them in the next role. Outputs that precede `Role` belong to the old role;
-//! responding to them is harmless, because the responses are ignored.
+//! dropped. Resubmit the requests when the member is serving again. Outputs that precede `Role`
+//! belong to the old role. Responding to them is harmless, because the responses are ignored.
 //!
-//! **Keeping clients across a leader change.** When the next role starts, each write forwarded
-//! earlier is in one of three states (Q7): it has been delivered, it is
-//! [uncommitted](Member::uncommitted) and will be delivered, or it was lost and can be forwarded
-//! again. The outcome is unknown only if an [`InstallSnapshot`](Output::InstallSnapshot) or
-//! [`Rebuild`](Output::Rebuild) occurred after the write was forwarded. The caller must
-//! `revalidate` each session that it kept before forwarding more requests for it, because session
-//! ownership does not carry over to a new leader or a new connection.
+//! **Keeping clients connected across a leader change.** When the member starts serving again, each
+//! previously forwarded write is in one of three states (Q7):
+//!
+//! * It has been delivered.
+//! * It is [uncommitted](Member::uncommitted) and will be delivered.
+//! * It was lost and can be forwarded again.
+//!
+//! The outcome is unknown only if an [`InstallSnapshot`](Output::InstallSnapshot) or
+//! [`Rebuild`](Output::Rebuild) occurred after the write was forwarded.
+//!
+//! Session ownership does not carry over to a new leader or a new connection. The caller must
+//! therefore `revalidate` each remaining session before forwarding more of its requests.
 //!
 //! # Invariants
 //!
@@ -136,14 +141,15 @@ pub struct Member {
 
 #[derive(Debug)]
 enum Phase {
-    /// The previous role has ended, and the member is waiting for its writes to become durable.
+    /// The previous role has ended, and the member is waiting for its pending disk writes to become
+    /// durable.
     Draining,
     Looking,
     Leading(Leader),
     Learning(Learner),
 }
 
-/// A client operation that the leader must handle, submitted on any member.
+/// A client operation that the leader must handle. The client may be connected to any member.
 #[derive(Debug)]
 enum ClientOp {
     Request(ForwardedRequest),
@@ -151,7 +157,8 @@ enum ClientOp {
     Revalidate(TouchedSession),
 }
 
-/// The reason a role ended, reported through [`Output::RoleEnded`].
+/// The reason why a member stopped being a leader or learner. It is reported in
+/// [`Output::RoleEnded`].
 type EndReason = &'static str;
 
 impl Member {
@@ -202,7 +209,8 @@ impl Member {
         member
     }
 
-    /// Sets the highest zxid counter that this member uses as leader.
+    /// Sets the maximum value of the zxid counter. The limit applies when this member is the
+    /// leader.
     ///
     /// Tests use this to force a zxid rollover.
     pub fn set_max_zxid_counter(&mut self, max_zxid_counter: u32) {
@@ -235,7 +243,8 @@ impl Member {
         }
     }
 
-    /// Returns the counters since startup or the last [reset](Self::reset_counters).
+    /// Returns the election and sync counts accumulated since startup or the last
+    /// [reset](Self::reset_counters).
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.core.counters
@@ -258,7 +267,8 @@ impl Member {
         self.core.is_voter(Some(self.core.my_id))
     }
 
-    /// Handles the election port connection to `peer` going up or down.
+    /// Handles a change in the state of the election port connection to `peer`. `is_up` is `true`
+    /// if the peer is now connected.
     pub fn on_peer_connectivity(&mut self, now: Duration, peer: ServerId, is_up: bool) {
         self.election.on_peer_connectivity(now, peer, is_up);
         self.advance(now);
@@ -380,13 +390,14 @@ impl Member {
         self.advance(now);
     }
 
-    /// Forwards a client request to the leader: a write, or a request to create or close a session.
+    /// Forwards a client request to the leader.
     ///
-    /// The resulting transaction arrives as a [`Deliver`](Output::Deliver) with the same session id
-    /// and cxid. The server must assign the cxid itself, because clients restart their xids on each
-    /// connection.
+    /// The request must be a write, or a request to create or close a session. The resulting
+    /// transaction arrives in a [`Deliver`](Output::Deliver) output with the same session id and
+    /// cxid. The server must assign the cxid itself, because clients reset their xid counter on
+    /// each new connection.
     ///
-    /// Returns `false`, without sending anything, if there is no leader.
+    /// If there is no leader, this method sends nothing and returns `false`.
     ///
     /// # Panics
     ///
@@ -400,21 +411,24 @@ impl Member {
         self.submit(ClientOp::Request(request))
     }
 
-    /// Starts a sync with the leader.
+    /// Submits a client's sync request to the leader.
     ///
-    /// The member emits [`Synced`](Output::Synced) with `token` once the replica has every write
-    /// that had been acknowledged to any client before this call. Returns `false` if there is no
-    /// leader.
+    /// The member emits [`Synced`](Output::Synced) with `token` when the sync completes. At that
+    /// point, the replica contains every write that was acknowledged to any client before this
+    /// call.
+    ///
+    /// Returns `false` if there is no leader.
     pub fn sync(&mut self, now: Duration, token: u64) -> bool {
         let is_submitted = self.submit(ClientOp::Sync(token));
         self.advance(now);
         is_submitted
     }
 
-    /// Checks with the leader that a session is still valid, so that a client can resume it here.
+    /// Asks the leader whether a session is still valid, so that a client can resume the session on
+    /// this member.
     ///
-    /// `timeout` is the session timeout in milliseconds. The result arrives as
-    /// [`Revalidated`](Output::Revalidated). Returns `false` if there is no leader.
+    /// `timeout` is the session timeout in milliseconds. The result arrives in a
+    /// [`Revalidated`](Output::Revalidated) output. Returns `false` if there is no leader.
     pub fn revalidate(&mut self, session: SessionId, timeout: i32) -> bool {
         self.submit(ClientOp::Revalidate(TouchedSession {
             id: session,
@@ -472,7 +486,8 @@ impl Member {
         }
     }
 
-    /// Returns whether this member is serving in `epoch` under a leader that runs `zk-zab`.
+    /// Returns whether this member is serving clients in `epoch` and the leader of that epoch runs
+    /// `zk-zab`.
     #[must_use]
     pub fn leader_has_extensions(&self, epoch: u32) -> bool {
         match (&self.phase, self.role()) {
@@ -483,7 +498,8 @@ impl Member {
         }
     }
 
-    /// Returns the transactions that are logged, or being logged, but not yet committed.
+    /// Returns the uncommitted transactions in the log, including those that are still being
+    /// written.
     ///
     /// When the member starts serving, these may include requests that it forwarded earlier. The
     /// caller must not forward those requests again.
@@ -496,8 +512,8 @@ impl Member {
 
     /// Returns the zxid for the next proposal.
     ///
-    /// Returns `None` if this member is not the leader, or if the epoch's zxid counter is
-    /// exhausted, in which case the leader steps down shortly.
+    /// Returns `None` if this member is not the leader or if the zxid counter for this epoch is
+    /// exhausted. A leader steps down shortly after it exhausts the counter.
     #[must_use]
     pub fn next_zxid(&self) -> Option<Zxid> {
         match &self.phase {
@@ -519,10 +535,11 @@ impl Member {
         true
     }
 
-    /// Completes a [`ReadLog`](Output::ReadLog) with a chunk of the log.
+    /// Completes a [`ReadLog`](Output::ReadLog) request with a chunk of the log.
     ///
-    /// `txns` must be contiguous and extend past the requested zxid. `base_zxid` is the zxid
-    /// preceding `txns`, and must not be later than the requested zxid.
+    /// The transactions in `txns` must be consecutive, and the last one must be later than the
+    /// requested zxid. `base_zxid` is the zxid that precedes the first transaction. It must not be
+    /// later than the requested zxid.
     pub fn on_log_read(
         &mut self,
         now: Duration,
@@ -547,14 +564,17 @@ impl Member {
         self.advance(now);
     }
 
-    /// Reports that the replica does not match the digest of the last delivered transaction.
+    /// Reports that the replica's digest does not match the digest in the last delivered
+    /// transaction.
     ///
     /// A learner disconnects and requests a snapshot from its leader. A leader steps down and
-    /// starts a new election.
+    /// starts a new election. There are two exceptions:
     ///
-    /// Returns whether the member's role ended. A learner keeps serving if it has already received
-    /// a snapshot in this epoch, since a second snapshot would not help. A leader keeps serving if
-    /// it stepped down for the same reason within the last minute.
+    /// * A learner keeps serving if it has already received a snapshot in this epoch, since a
+    ///   second snapshot would not help.
+    /// * A leader keeps serving if it stepped down for the same reason within the last minute.
+    ///
+    /// Returns `true` if the member stopped serving as a result of this call.
     pub fn on_digest_mismatch(&mut self, now: Duration) -> bool {
         // Replace the replica at the next opportunity, even if the current role continues.
         self.core.needs_snapshot = true;
@@ -582,7 +602,8 @@ impl Member {
         }
     }
 
-    /// Returns when [`tick`](Self::tick) must next be called, if any timeout is pending.
+    /// Returns the time at which [`tick`](Self::tick) must next be called, or `None` if no timeout
+    /// is pending.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         let deadline = match &self.phase {
@@ -617,8 +638,8 @@ impl Member {
         self.advance(now);
     }
 
-    /// Ends the current role and drops its outstanding requests (Q6). Disk writes that were already
-    /// issued still complete.
+    /// Stops acting as a leader or learner and drops all outstanding requests (Q6). Pending disk
+    /// writes are not canceled.
     fn end_role(&mut self) {
         let was_serving = self.role() != Role::Looking;
         match std::mem::replace(&mut self.phase, Phase::Draining) {
@@ -632,7 +653,7 @@ impl Member {
         }
     }
 
-    /// Performs all state transitions that are now possible.
+    /// Advances the state machine as far as possible.
     fn advance(&mut self, now: Duration) {
         let is_drained = matches!(self.phase, Phase::Draining) && self.core.disk.is_idle();
         if is_drained && let Some(leader) = self.core.resync_leader.take() {

@@ -1,4 +1,4 @@
-//! The outputs of a member, and the other types it exchanges with its caller.
+//! The [`Output`] enum and other types in the public API of a member.
 
 use zk_proto::quorum::{ForwardedRequest, Notification, QuorumMessage, ServerId, TouchedSession};
 use zk_proto::{SessionId, Zxid};
@@ -11,19 +11,21 @@ use crate::history::Txn;
 pub struct QuorumConnId(pub u64);
 
 impl QuorumConnId {
-    /// The pseudo-connection for requests from the leader's local clients.
+    /// A placeholder connection id for requests from clients that are connected directly to the
+    /// leader.
     pub const LOCAL: Self = Self(0);
 }
 
 /// A member's role, as seen by its clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Electing or syncing with a leader, and not serving clients.
+    /// The member is electing a leader or syncing with one. It is not serving clients.
     Looking,
-    /// Serving as the leader of this epoch. [`Member::propose`](super::Member::propose) may be
-    /// called.
+    /// The member is the leader of the given epoch. [`Member::propose`](super::Member::propose) may
+    /// be called in this role.
     Leading(u32),
-    /// Serving as a follower or an observer, in the given epoch and under the given leader.
+    /// The member is serving clients as a follower or observer. The fields are the epoch and the
+    /// leader's id.
     Following(u32, ServerId),
 }
 
@@ -39,23 +41,25 @@ pub enum Output {
     Connect(QuorumConnId, ServerId),
     /// Send a packet on this connection.
     Send(QuorumConnId, QuorumMessage),
-    /// Stream a snapshot of the replica after the SNAP packet that was just sent.
+    /// Stream a snapshot of the replica on this connection. This output directly follows a SNAP
+    /// packet.
     ///
-    /// Start taking the snapshot now. It may be fuzzy, that is, include the effects of transactions
-    /// applied while it is being taken. The learner replays those transactions afterward. Nothing
-    /// else is sent on this connection until the caller reports completion with
+    /// The caller must start taking the snapshot immediately. The snapshot may be fuzzy: it may
+    /// include the effects of transactions that are applied while it is being taken. The learner
+    /// replays those transactions afterward. Nothing else is sent on this connection until the
+    /// caller reports completion with
     /// [`Member::on_snapshot_sent`](super::Member::on_snapshot_sent).
     SendSnapshot(QuorumConnId),
-    /// Read a chunk of the log after this zxid, for a learner that is too far behind to be synced
-    /// from memory.
+    /// Read a chunk of the on-disk log, starting after this zxid.
     ///
-    /// The caller chooses the chunk size, and may delay the read until the connection has drained.
-    /// Respond with [`Member::on_log_read`](super::Member::on_log_read) or
+    /// The leader emits this when a learner is too far behind to be synced from memory. The caller
+    /// chooses the chunk size, and may delay the read until the connection's queued data has been
+    /// sent. Respond with [`Member::on_log_read`](super::Member::on_log_read) or
     /// [`Member::on_log_unavailable`](super::Member::on_log_unavailable).
     ///
-    /// The flag is `true` if the learner's sync has not started yet. In that case, calling
-    /// `on_log_unavailable` makes the leader send a snapshot instead, which may be smaller than the
-    /// log.
+    /// The `bool` field is `true` if the learner's sync has not started yet. In that case, calling
+    /// `on_log_unavailable` makes the leader send a snapshot instead. This is useful if the
+    /// snapshot is smaller than the log.
     ReadLog(QuorumConnId, Zxid, bool),
     /// Close this connection after flushing it.
     Close(QuorumConnId),
@@ -64,15 +68,18 @@ pub enum Output {
     Write(Ticket, Write),
     /// Apply this committed transaction to the replica.
     Deliver(Txn),
-    /// Rebuild the replica from disk, because it differs from the log or lags behind it.
+    /// Rebuild the replica from disk, because the replica no longer matches the log or is behind
+    /// it.
     ///
-    /// Wait for all earlier writes to complete first. Later outputs must wait for the rebuild.
+    /// The caller must complete all earlier writes before the rebuild, and must finish the rebuild
+    /// before processing later outputs.
     Rebuild,
     /// Replace the replica with the most recently received snapshot.
     InstallSnapshot,
-    /// The reason the member abandoned its role, for logging.
+    /// The member has stopped acting as a leader or learner. The string gives the reason and is
+    /// intended for logging.
     ///
-    /// If the member stops serving as a result, a [`Role`](Output::Role) output follows.
+    /// If the member was serving clients, a [`Role`](Output::Role) output follows.
     RoleEnded(&'static str),
     /// The member's role has changed.
     Role(Role),
@@ -88,29 +95,28 @@ pub enum Output {
     },
     /// The [`Member::sync`](super::Member::sync) call with this token has completed.
     ///
-    /// The replica has every write that any member had acknowledged to a client before that call.
+    /// The replica now contains every write that was acknowledged to any client before that call.
     Synced(u64),
-    /// Check whether a session is still valid, so that the member on this connection can resume it
-    /// (leader only).
+    /// Check whether a session is still valid (leader only).
     ///
+    /// A client is trying to resume the session on the member at the other end of this connection.
     /// Respond with [`Member::reply_to_revalidation`](super::Member::reply_to_revalidation).
     Revalidate(QuorumConnId, TouchedSession),
-    /// The result of [`Member::revalidate`](super::Member::revalidate): whether the session is
-    /// valid.
+    /// The result of a [`Member::revalidate`](super::Member::revalidate) call. The `bool` field is
+    /// `true` if the session is valid.
     Revalidated(SessionId, bool),
-    /// These sessions have had client activity (leader only).
+    /// The clients of these sessions were recently active. Only the leader emits this output.
     Touched(Vec<TouchedSession>),
 }
 
-/// Counters for the elections that a member has entered and the learner syncs that it has started
-/// as leader.
+/// Counters for a member's elections and learner syncs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Transitions to LOOKING, including the one at startup.
+    /// The number of times that the member has entered LOOKING, including at startup.
     pub elections: u64,
-    /// Learner syncs started with DIFF or TRUNC.
+    /// The number of DIFF and TRUNC syncs that the member has started as leader.
     pub diff_syncs: u64,
-    /// Learner syncs started with SNAP.
+    /// The number of SNAP syncs that the member has started as leader.
     pub snap_syncs: u64,
 }
 
@@ -146,13 +152,13 @@ pub struct RecoveredState {
     ///
     /// They must be contiguous and already applied to the replica.
     pub txns: Vec<Txn>,
-    /// The earliest zxid from which learners can be synced using the log. The log can also be
-    /// truncated back to this zxid.
+    /// The zxid at which the on-disk log starts. The member can sync learners from this zxid
+    /// onward, and can truncate its log back to this zxid.
     ///
-    /// The disk must hold a snapshot that ends at or before this zxid, and a log without gaps from
-    /// there on.
+    /// The disk must contain a snapshot that ends at or before this zxid. The log must have no gaps
+    /// after that snapshot.
     pub log_start: Zxid,
-    /// Whether replaying the log produced a digest that differs from the logged one.
+    /// Whether a digest mismatch was detected while replaying the log.
     pub has_digest_mismatch: bool,
     /// Whether the member may have lost transactions that it acknowledged.
     ///

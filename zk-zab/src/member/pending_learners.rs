@@ -1,8 +1,8 @@
-//! Learners that connect before this member knows it has won the election.
+//! Handling of learners that connect before this member knows that it has won the election.
 //!
-//! Members learn the election result at slightly different times. An Apache ZooKeeper learner whose
-//! connection is rejected returns to LOOKING, which can cost the new leader its quorum. The member
-//! therefore keeps early connections open briefly and buffers their first packet.
+//! Members learn the election result at slightly different times. If a connection is rejected, an
+//! Apache ZooKeeper learner returns to LOOKING, and the new leader may fail to form a quorum. The
+//! member therefore keeps early connections open briefly and buffers the first packet from each.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +50,7 @@ impl PendingLearners {
 
     /// Buffers a learner's first packet.
     ///
-    /// If the learner sends a second packet, this removes the learner and returns `false`.
+    /// If a packet is already buffered for this learner, removes the learner and returns `false`.
     pub(super) fn on_message(&mut self, conn_id: QuorumConnId, message: QuorumMessage) -> bool {
         match self.0.get_mut(&conn_id) {
             Some(PendingLearner { first_message, .. }) if first_message.is_none() => {

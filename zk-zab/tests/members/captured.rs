@@ -24,7 +24,8 @@ enum Frame {
     Snapshot,
 }
 
-/// Returns the captured conversations by name, except those that use SASL.
+/// Returns the captured leader-learner conversations, keyed by name. Conversations that use SASL
+/// are excluded.
 fn conversations() -> BTreeMap<String, Vec<Frame>> {
     let mut conversations = BTreeMap::<_, Vec<_>>::new();
     for line in FRAMES.lines() {
@@ -79,8 +80,8 @@ fn learner_state(frames: &[Frame]) -> (u32, u32, Zxid) {
     (accepted, current, last)
 }
 
-/// The member must accept the captured leader's packets. It must also send the same ACKEPOCH, and
-/// the same ACKs of the new epoch, as the captured learner.
+/// Replays the packets of each captured leader to a member. The member must accept them, and must
+/// acknowledge the new epoch with the same ACKEPOCH and ACK packets as the captured learner.
 #[test]
 fn learner_accepts_traffic_captured_from_apache_leaders() {
     for (name, conversation) in conversations() {

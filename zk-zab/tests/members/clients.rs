@@ -1,7 +1,7 @@
-//! Simulated clients, which check that their requests get the right replies in the right order.
+//! Simulated clients that check the content and order of replies.
 //!
-//! Like an Apache ZooKeeper learner, a simulated server expects each transaction to match the
-//! request at the head of a single queue.
+//! Like an Apache ZooKeeper learner, each simulated server keeps its pending requests in a single
+//! queue. It expects each reply to match the request at the front of the queue.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -14,19 +14,20 @@ use zk_zab::{Member, QuorumConnId, Role, Txn};
 
 use crate::world::World;
 
-/// The outstanding client requests of one server in its current role.
+/// Tracks the outstanding client requests of one simulated server.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
     /// Pending writes and syncs, in submission order.
     pending: VecDeque<PendingRequest>,
     /// Sessions that are moving to this server and await revalidation.
     revalidating: VecDeque<SessionId>,
-    /// Requests that this server, as leader, has yet to turn into proposals.
+    /// Requests that are waiting to be proposed. Only used while this server is the leader.
     pub(crate) to_prepare: VecDeque<(QuorumConnId, ForwardedRequest)>,
-    /// Whether the final liveness check has submitted its requests since the server's last role
-    /// change.
+    /// Whether the final liveness check has submitted its test requests to this server. Reset when
+    /// the server's role changes.
     pub(crate) is_probed: bool,
-    /// Writes submitted before a role change whose outcome is unknown. They may still be delivered.
+    /// Writes that were still pending when the server's role changed. They may or may not be
+    /// delivered later.
     unresolved_writes: BTreeSet<Xid>,
     /// Writes that must never be delivered, because the server considers them lost.
     pub(crate) lost: BTreeSet<Xid>,
@@ -35,8 +36,8 @@ pub(crate) struct Clients {
 #[derive(Debug, PartialEq, Eq)]
 enum PendingRequest {
     Write(Xid),
-    /// A sync request, with its token and the minimum number of transactions that the replica must
-    /// have when the sync completes.
+    /// A sync request. The fields are its token and the minimum number of transactions that the
+    /// replica must have applied when the sync completes.
     Sync(u64, usize),
 }
 
@@ -87,11 +88,10 @@ impl World {
         SessionId(index as i64 + 1)
     }
 
-    /// Marks writes with an unknown outcome as lost, unless they are among the member's uncommitted
-    /// proposals.
+    /// Marks each unresolved write as lost unless it is among the member's uncommitted proposals.
     ///
-    /// Q7: when a member starts serving, each write that it forwarded earlier has been delivered,
-    /// is in its log, or will never commit.
+    /// When a member starts serving, any previously forwarded write that is neither delivered nor
+    /// in its log will never commit (Q7).
     pub(crate) fn mark_lost_writes(&mut self, index: usize) {
         let server = &mut self.servers[index];
         let uncommitted = server.member.as_ref().unwrap().uncommitted();
@@ -216,7 +216,8 @@ impl World {
         clients.lost.append(&mut clients.unresolved_writes);
         assert!(
             applied >= required,
-            "server {}: only {applied} of {required} transactions applied after a sync",
+            "server {}: sync completed after only {applied} of {required} transactions were \
+             applied",
             index + 1
         );
     }

@@ -1,8 +1,9 @@
-//! Seeded fault injection with random interleavings.
+//! Randomized tests that inject faults and vary the order of events. Each run is reproducible from
+//! its seed.
 //!
-//! Safety is checked on every delivery and every client reply: all replicas apply the same
-//! sequence, and a delivered transaction is never rolled back. Once the faults stop, every member
-//! must serve clients again soon.
+//! The tests check safety on every delivered transaction and every client reply. All replicas must
+//! apply the same transactions in the same order, and a delivered transaction must never be rolled
+//! back. After the faults stop, every member must serve clients again within a time limit.
 
 use std::time::Duration;
 
@@ -61,7 +62,8 @@ impl World {
         }
     }
 
-    /// Stops all faults, and asserts that every server catches up and serves requests in time.
+    /// Stops all faults, and asserts that every server catches up and serves requests before a
+    /// deadline.
     fn heal(&mut self) {
         self.record("faults stop".to_owned());
         for a in 0..self.servers.len() {
@@ -139,8 +141,8 @@ fn env_u64(variable: &str) -> Option<u64> {
     )
 }
 
-/// The seeds are fixed by default. `ZAB_SEED` sets the first seed, and `ZAB_RUNS` the number of
-/// runs.
+/// Runs the simulation with a fixed range of seeds. Set `ZAB_SEED` to change the first seed, and
+/// `ZAB_RUNS` to change the number of runs.
 #[test]
 fn replicas_stay_consistent_under_random_faults() {
     let first_seed = env_u64("ZAB_SEED");

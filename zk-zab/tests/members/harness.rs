@@ -29,8 +29,8 @@ pub(crate) fn proposal(epoch: u32, counter: u32) -> QuorumMessage {
     QuorumMessage::Proposal(txn.zxid, txn.bytes)
 }
 
-/// Returns the recovered state of a member in epoch 1, with one logged transaction for each zxid
-/// counter in `counters`.
+/// Returns a [`RecoveredState`] in epoch 1. Its log contains a transaction with zxid `1:n` for each
+/// `n` in `counters`.
 pub(crate) fn recovered(counters: impl IntoIterator<Item = u32>) -> RecoveredState {
     RecoveredState {
         accepted_epoch: 1,
@@ -46,9 +46,9 @@ pub(crate) fn recovered(counters: impl IntoIterator<Item = u32>) -> RecoveredSta
 pub(crate) struct Harness {
     pub(crate) member: Member,
     pub(crate) now: Duration,
-    /// The connection that `recv` uses.
+    /// The default connection on which `recv` delivers messages to the member.
     pub(crate) conn_id: QuorumConnId,
-    /// Writes that a slow disk has not completed yet.
+    /// Disk writes that have not completed yet. Only used if `disk_is_slow` is set.
     pending_writes: Vec<Ticket>,
     pub(crate) disk_is_slow: bool,
     pub(crate) snapshots_are_slow: bool,
@@ -79,8 +79,9 @@ impl Harness {
         }
     }
 
-    /// Elects `leader` with the votes of both peers. If the member becomes a follower, it also
-    /// connects to the leader.
+    /// Makes both peers vote for `leader`, and returns the resulting outputs.
+    ///
+    /// If the member under test becomes a follower, it also connects to the leader.
     pub(crate) fn elect(&mut self, leader: i64) -> Vec<String> {
         let vote = Vote {
             leader: ServerId(leader),
@@ -131,7 +132,8 @@ impl Harness {
         self.drain_outputs()
     }
 
-    /// Connects a learner that sends FOLLOWERINFO, and returns the connection and the outputs.
+    /// Simulates a learner that connects and sends FOLLOWERINFO. Returns the connection id and the
+    /// member's outputs.
     pub(crate) fn connect_learner(
         &mut self,
         sid: i64,

@@ -77,7 +77,8 @@ fn message() -> impl Strategy<Value = QuorumMessage> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Covers the leader and learner roles, as well as election notifications.
+    /// Sends arbitrary election notifications and quorum packets to a member that acts as either
+    /// the leader or a learner.
     #[test]
     fn member_does_not_panic_on_arbitrary_peer_messages(
         leads: bool,

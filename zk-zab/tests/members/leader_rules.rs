@@ -9,7 +9,8 @@ use zk_zab::{QuorumConnId, RecoveredState, Role};
 
 use crate::harness::{Harness, TIMEOUTS, recovered, txn, zxid};
 
-/// Returns a leader of epoch 2 with transactions 1:1 to 1:3, and member 1 as its only learner.
+/// Returns a harness whose member is the leader of epoch 2. Its log contains transactions 1:1 to
+/// 1:3, and member 1 is its only learner.
 fn leader() -> Harness {
     leader_with(recovered(1..4))
 }
@@ -68,8 +69,9 @@ fn p2_repeated_ackepoch_does_not_count_toward_quorum() {
     assert_eq!(outputs[0], "writes currentEpoch 2");
 }
 
-/// A learner that has already accepted this epoch does not count toward its quorum. If the leader
-/// did not step down, the ensemble would stall until `initLimit` expired.
+/// An ACKEPOCH does not count toward the quorum if the learner had already accepted the epoch. The
+/// leader must step down when too few ACKEPOCHs count, or the ensemble would stall until
+/// `initLimit` expires.
 #[test]
 fn p2_leader_steps_down_when_ackepoch_quorum_is_impossible() {
     let run = |other_replies: bool| {
@@ -197,7 +199,7 @@ fn h1_h14_leader_commits_its_entire_log_when_an_epoch_starts() {
     let outputs = harness.recv(QuorumMessage::AckEpoch(zxid(1, 2), Some(1)));
     let history = ["DIFF 1:3", "PROPOSAL 1:3", "COMMIT 1:3", "NEWLEADER 2:0"];
     assert_eq!(outputs[1..], history);
-    // Some learners acknowledge transactions before NEWLEADER.
+    // Some learners acknowledge transactions before they acknowledge NEWLEADER.
     assert!(harness.recv(QuorumMessage::Ack(zxid(1, 3))).is_empty());
     let outputs = harness.recv(QuorumMessage::Ack(zxid(2, 0)));
     assert_eq!(outputs, ["leads epoch 2", "UPTODATE"]);
@@ -231,8 +233,9 @@ fn h2_h3_new_learner_receives_every_proposal_and_commit() {
     assert_eq!(outputs, ["UPTODATE", "COMMIT 2:3"]);
 }
 
-/// Observers do not receive proposals, and an outstanding proposal may be for a request that the
-/// observer forwarded on its previous connection.
+/// An outstanding proposal may belong to a request that the observer forwarded on its previous
+/// connection. Observers do not receive proposals, so the leader must commit it before syncing the
+/// observer.
 #[test]
 fn h2_observer_sync_waits_for_earlier_proposals_to_commit() {
     let mut harness = leader();
@@ -369,7 +372,7 @@ fn h8_diverged_apache_learner_gets_trunc_then_snap() {
     assert_eq!(
         join_apache(&mut harness, zxid(1, 3)).1[0],
         "DIFF 1:3",
-        "the resync is complete"
+        "the learner must get a normal DIFF after the resync"
     );
     // A zk-zab learner needs only the TRUNC.
     let (conn_id, _) = harness.connect_learner(3, 1, b"zk-zab 1");
@@ -402,8 +405,9 @@ fn h8_resync_is_deferred_while_learner_is_needed_for_quorum() {
     assert_eq!(outputs, ["TRUNC 1:3", "closes connection"]);
 }
 
-/// The leader cannot determine where the histories diverge, so the learner first gets a SNAP. That
-/// leaves the diverged transactions in the learner's log, so it still needs the two-step resync.
+/// The leader cannot determine where the histories diverge, so it first sends a SNAP. An Apache
+/// learner keeps the discarded transactions in its log after a SNAP, so the two-step resync is
+/// still required.
 #[test]
 fn h8_diverged_apache_learner_is_resynced_even_after_snap() {
     let mut state = recovered(1..4);
@@ -478,7 +482,8 @@ fn b2_b3_proposal_is_committed_once_any_quorum_acknowledges_it() {
     let outputs = harness.recv_on(conn_id, QuorumMessage::Ack(zxid(2, 1)));
     assert_eq!(
         outputs[0], "applies 2:1",
-        "ACKs from two followers must commit a proposal before the leader has logged it"
+        "two follower ACKs must be enough to commit a proposal, even if the leader has not logged \
+         it yet"
     );
     assert_eq!(harness.complete_writes()[0], "applies 2:2");
     assert!(!propose(&mut harness, 3).contains(&"applies 2:3".to_owned()));
@@ -541,8 +546,8 @@ fn b8_follower_that_never_acks_is_disconnected() {
     assert_eq!(harness.member.role(), Role::Leading(2));
 }
 
-/// The leader drops the request, because the learner forwards it again on its next connection and
-/// it must not be applied twice.
+/// The leader must drop a pending request when its connection closes. The learner forwards the
+/// request again after reconnecting, so it would otherwise be applied twice.
 #[test]
 fn q6_request_from_closed_connection_does_not_block_sync() {
     let mut harness = leader();
@@ -576,9 +581,9 @@ fn q6_request_from_closed_connection_does_not_block_sync() {
     assert_eq!(outputs, ["PING 1:3", "completes sync 7"]);
 }
 
-/// The leader must not prepare further transactions from a corrupt data tree. Step-downs are rate
-/// limited: if the digests were wrong rather than the tree, every transaction would cause an
-/// election.
+/// A leader with a corrupt data tree must step down so that it does not prepare more transactions.
+/// Step-downs are rate limited, because incorrectly computed digests would otherwise trigger an
+/// election on every transaction.
 #[test]
 fn h15_leader_steps_down_on_digest_mismatch_at_most_once_per_minute() {
     let mut harness = leader_with(recovered(1..4));

@@ -1,4 +1,5 @@
-//! Tests of the learner's protocol rules. The test acts as the leader, member 3.
+//! Tests of the learner's protocol rules. The learner is member 2, and the test acts as the leader
+//! (member 3).
 
 use bytes::Bytes;
 use zk_proto::Zxid;
@@ -13,7 +14,8 @@ fn leader_info(epoch: u32) -> QuorumMessage {
     QuorumMessage::LeaderInfo(zxid(epoch, 0), LearnerInfo::PROTOCOL, Bytes::new())
 }
 
-/// Returns a follower in epoch 2 with transactions 1:1 to 1:3.
+/// Returns a harness whose member is a follower in epoch 2. Its log contains transactions 1:1 to
+/// 1:3.
 fn follower(leader_extension: Bytes) -> Harness {
     let mut harness = Harness::follower(recovered(1..4));
     harness.recv(QuorumMessage::LeaderInfo(

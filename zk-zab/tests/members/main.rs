@@ -1,8 +1,8 @@
-//! Deterministic simulation tests of ZAB members with faulty networks and disks.
+//! Deterministic simulation tests that run ZAB members on faulty networks and disks.
 //!
-//! Safety is checked on every delivery: all replicas apply the same sequence, and a delivered
-//! transaction is never rolled back. Liveness is checked once the faults stop: every member must
-//! catch up soon.
+//! The tests check safety whenever a transaction is delivered. All replicas must apply the same
+//! transactions in the same order, and a delivered transaction must never be rolled back. The tests
+//! check liveness after the faults stop, when every member must catch up within a time limit.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 

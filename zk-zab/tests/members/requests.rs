@@ -1,4 +1,4 @@
-//! Client requests during normal operation and across leader changes.
+//! Tests of client request handling during normal operation and across leader changes.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn q3_deposed_leader_does_not_complete_sync() {
     world.submit_sync(old);
     assert!(matches!(world.role(old), Role::Leading(1)));
     assert!(!world.servers[old].clients.is_idle());
-    // Once the old leader has become a follower, a sync makes the new leader's write visible on it.
+    // After the old leader rejoins as a follower, a sync must make the new leader's write visible.
     world.run_until(|world| matches!(world.role(old), Role::Following(2, _)).then_some(()));
     world.submit_sync(old);
     world.run_until(|world| world.servers[old].clients.is_idle().then_some(()));
@@ -93,8 +93,8 @@ fn q6_requests_are_dropped_when_there_is_no_leader() {
     );
 }
 
-/// Uses the usual `zoo.cfg` timeouts. With these, relying on `syncLimit` would take ten seconds to
-/// detect the failure.
+/// This test uses typical `zoo.cfg` timeouts. If the members relied on `syncLimit` alone, they
+/// would take ten seconds to detect the failure.
 #[test]
 fn b7_failover_takes_under_two_seconds_when_leader_is_unresponsive() {
     let timeouts = Timeouts {

@@ -86,11 +86,11 @@ pub(crate) fn message(message: &QuorumMessage) -> String {
     }
 }
 
-/// Formats an output as a trace line, or returns `None` for election notifications and
+/// Formats an output as a trace line. Returns `None` for election notifications and
 /// `Output::Touched`.
 ///
-/// A line for a packet starts with the packet's uppercase name. All other lines start with a
-/// lowercase letter.
+/// If the output is a packet, the line starts with the packet name in uppercase. All other lines
+/// start with a lowercase letter.
 pub(crate) fn output(output: &Output) -> Option<String> {
     Some(match output {
         Output::SendNotification(..) | Output::Touched(_) => return None,

@@ -1,7 +1,7 @@
-//! Golden-file tests of the exact messages and actions of members in a few scenarios.
+//! Golden-file tests that compare the members' messages and actions against recorded transcripts.
 //!
-//! The files in `tests/transcripts` double as documentation. To regenerate them, run the tests with
-//! `ZAB_TRANSCRIPTS=write` and review the diff.
+//! The files in `tests/transcripts` also serve as documentation. To regenerate them, run the tests
+//! with `ZAB_TRANSCRIPTS=write` and review the diff.
 
 use std::path::Path;
 
@@ -21,7 +21,7 @@ impl World {
         self.record(format!("\n# {title}"));
     }
 
-    /// Runs until the transcript stops growing.
+    /// Runs the simulation until no new lines are added to the transcript.
     fn settle(&mut self) {
         let (mut last_len, mut idle_steps) = (self.transcript.len(), 0);
         while idle_steps < 30 {
@@ -79,7 +79,8 @@ fn new_ensemble_elects_a_leader_and_serves_requests() {
     world.assert_transcript("cold_start");
 }
 
-/// Returns an ensemble whose leader, member 3, crashed with two proposals that only it has logged.
+/// Starts an ensemble and crashes its leader, member 3. At the time of the crash, the leader has
+/// logged two proposals that no other member has received.
 fn crash_leader_with_uncommitted_proposals() -> World {
     let mut world = World::started(3);
     world.settle();

@@ -1,4 +1,5 @@
-//! A deterministic simulation of servers, network and disks, which the test drives step by step.
+//! A deterministic simulation of the servers, the network and the disks. Tests advance the
+//! simulation one step at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -27,7 +28,7 @@ pub(crate) enum Payload {
     Eof,
 }
 
-/// The state that survives a crash.
+/// A simulated disk. Its contents survive a crash.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk {
     pub(crate) accepted_epoch: u32,
@@ -75,7 +76,7 @@ impl Disk {
         self.log.last().map_or(self.snapshot.0, |txn| txn.zxid)
     }
 
-    /// Returns the replica that recovery would produce.
+    /// Returns the transactions that the replica would contain after recovering from this disk.
     fn replica(&self) -> Vec<Txn> {
         [&self.snapshot.1[..], &self.log].concat()
     }
@@ -89,8 +90,10 @@ impl Disk {
         self.snapshot.1.extend(compacted);
     }
 
-    /// Reads up to `max_count` transactions that follow `after`, and returns them with the zxid
-    /// that precedes them in the log.
+    /// Reads up to `max_count` transactions with a zxid greater than `after`.
+    ///
+    /// Returns the zxid that precedes the first transaction, along with the transactions. Returns
+    /// `None` if that part of the log has been compacted.
     fn read(&self, after: Zxid, max_count: usize) -> Option<(Zxid, Vec<Txn>)> {
         if after < self.snapshot.0 {
             return None;
@@ -109,14 +112,15 @@ impl Disk {
 pub(crate) struct Server {
     pub(crate) id: ServerId,
     pub(crate) member: Option<Member>,
-    /// Whether this server poses as Apache ZooKeeper. If so, the extension marker is stripped from
-    /// its handshake.
+    /// Whether this server simulates an Apache ZooKeeper server. If so, the extension marker is
+    /// removed from its handshake.
     pub(crate) is_apache: bool,
-    /// Whether the process is paused, so that it receives no messages and its timers do not fire.
+    /// Whether the process is paused. A paused process receives no messages, and its timers do not
+    /// fire.
     pub(crate) is_paused: bool,
     /// The number of crashes so far.
     incarnation: u32,
-    /// The outgoing pipe of each open connection.
+    /// Maps each open connection to the id of its outgoing [`Pipe`].
     conns: BTreeMap<QuorumConnId, u64>,
     pub(crate) disk: Disk,
     pub(crate) writes: VecDeque<(Ticket, Write, Vec<Txn>)>,
@@ -163,7 +167,8 @@ pub(crate) struct Pipe {
 #[derive(Debug)]
 pub(crate) struct World {
     pub(crate) rng: fastrand::Rng,
-    /// Whether connection attempts and log reads may fail, and restarts may compact the log.
+    /// Whether random faults are enabled. If so, connection attempts and log reads may fail, and a
+    /// server may compact its log when it restarts.
     random_faults: bool,
     pub(crate) now: Duration,
     pub(crate) voters: usize,
@@ -172,11 +177,12 @@ pub(crate) struct World {
     last_pipe_id: u64,
     pub(crate) votes: BTreeMap<(usize, usize), Notification>,
     pub(crate) partitions: BTreeMap<(usize, usize), bool>,
-    /// Every transaction that any replica has applied. All replicas must eventually apply these.
+    /// The transactions that at least one replica has applied. Every replica must eventually apply
+    /// all of them.
     pub(crate) committed: Vec<Txn>,
     /// The number of client requests submitted so far.
     pub(crate) requests: i32,
-    /// The number of session touches that leaders have received.
+    /// The number of session activity reports that leaders have received.
     pub(crate) touched: usize,
     pub(crate) timeouts: Timeouts,
     /// The highest zxid counter that a leader may use in an epoch.
@@ -186,7 +192,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Starts an ensemble with a random size and configuration, and with random faults enabled.
+    /// Starts an ensemble with a random size and configuration. Random faults are enabled.
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         let voters = if rng.bool() { 3 } else { 5 };
@@ -194,7 +200,8 @@ impl World {
         let mut world = Self::with_rng(rng, voters, observers);
         world.random_faults = true;
         if world.rng.bool() {
-            // With a long `syncLimit`, the shorter timeout between zk-zab members takes effect.
+            // Use a long `syncLimit`, so that the shorter timeout between zk-zab members expires
+            // first.
             world.timeouts.sync_limit = 50;
         }
         if world.rng.u8(..3) == 0 {
@@ -207,7 +214,8 @@ impl World {
         world
     }
 
-    /// Starts an ensemble of voters without random faults.
+    /// Starts an ensemble with the given number of voters and no observers. Random faults are
+    /// disabled.
     pub(crate) fn started(voters: usize) -> Self {
         Self::started_with(voters, TIMEOUTS)
     }
@@ -219,7 +227,7 @@ impl World {
         world
     }
 
-    /// Creates an ensemble without random faults, and does not start its servers.
+    /// Creates an ensemble without starting its servers. Random faults are disabled.
     pub(crate) fn unstarted(voters: usize, observers: usize) -> Self {
         Self::with_rng(fastrand::Rng::with_seed(0), voters, observers)
     }
@@ -270,7 +278,7 @@ impl World {
         lines.collect()
     }
 
-    /// Adds an output to the transcript, with its recipient if it has one. Pings are skipped.
+    /// Records an output and its recipient, if any, in the transcript. Pings are not recorded.
     fn record_output(&mut self, index: usize, output: &Output) {
         if let Output::Send(_, QuorumMessage::Ping(_) | QuorumMessage::Pong(..)) = output {
             return;
@@ -520,7 +528,8 @@ impl World {
         self.with_member(index, |member, now| member.on_connect(now, conn_id));
     }
 
-    /// Applies `event` to a member and executes its outputs. Does nothing if the server is down.
+    /// Calls `event` on the member at `index`, then executes the member's outputs. Does nothing if
+    /// the server is down.
     pub(crate) fn with_member(&mut self, index: usize, event: impl FnOnce(&mut Member, Duration)) {
         if let Some(member) = &mut self.servers[index].member {
             event(member, self.now);
@@ -537,7 +546,7 @@ impl World {
                 Some(committed) => assert_eq!(
                     committed,
                     txn,
-                    "server {} diverges at position {position}",
+                    "server {}: replica differs from the committed history at position {position}",
                     index + 1
                 ),
                 None => self.committed.push(txn.clone()),
@@ -545,8 +554,8 @@ impl World {
         }
     }
 
-    /// Delivers the next payload on a pipe. Returns `false` if the pipe is empty or gone, or if its
-    /// receiver is paused.
+    /// Delivers the next payload on a pipe. Returns `false` if the pipe is empty, the pipe no
+    /// longer exists, or the receiver is paused.
     pub(crate) fn deliver_next(&mut self, pipe_id: u64) -> bool {
         let Some(pipe) = self.pipes.get_mut(&pipe_id) else {
             return false;

@@ -45,14 +45,16 @@ impl Ledger {
         })
     }
 
-    /// Removes a worker that is about to be killed from all of its partitions. Any later output
-    /// from that worker is ignored.
+    /// Marks a worker as killed and releases its partitions. Any later output from the worker is
+    /// ignored.
+    ///
+    /// Call this before killing the worker.
     pub(crate) fn killed(&mut self, name: &str) {
         self.active.retain(|_, worker| worker != name);
         self.killed.insert(name.to_owned());
     }
 
-    /// Returns the worker that is currently processing each partition.
+    /// Returns a map from each active partition to the worker that is processing it.
     pub(crate) fn active(&self) -> &BTreeMap<usize, String> {
         &self.active
     }

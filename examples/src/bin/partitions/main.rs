@@ -86,14 +86,14 @@ async fn run_demo(connect: Option<String>) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// The worker processes and their output.
+/// Manages the worker processes and collects their output.
 struct Fleet {
-    /// The harness's client, which uses the same session timeout as the workers.
+    /// The client used by the harness. It has the same session timeout as the workers.
     client: Client,
     hosts: String,
     workers: BTreeMap<&'static str, Process>,
-    /// The pipe that all workers use as standard output, so that their lines arrive in the order
-    /// they were written.
+    /// A pipe shared by all workers as their standard output. Using a single pipe preserves the
+    /// order of lines across workers.
     pipe: PipeWriter,
     lines: Lines<BufReader<Receiver>>,
     ledger: Ledger,
@@ -127,9 +127,11 @@ impl Fleet {
         Ok(())
     }
 
-    /// Starts a worker while another worker is paused and cannot see the membership change.
+    /// Starts a new worker while an existing worker is paused.
     ///
-    /// Only the partition locks then prevent the two workers from processing the same partition.
+    /// The paused worker cannot see the membership change, so both workers claim the same
+    /// partition. This checks that the partition's lock prevents them from processing it at the
+    /// same time.
     async fn start_while_paused(
         &mut self,
         name: &'static str,

@@ -1,11 +1,11 @@
 //! A worker that processes its share of a fixed set of partitions.
 //!
 //! * The **group** lists the live workers. Workers see membership changes at different times.
-//! * [`owner`] maps partitions to workers, so workers that see the same members agree on the
-//!   assignment without communicating. While their views differ, a partition may be claimed by two
-//!   workers or by none.
-//! * A **lock** per partition makes the new owner wait until the previous owner releases the lock
-//!   or loses its session.
+//! * [`owner`] maps partitions to workers. Workers that see the same member list compute the same
+//!   assignment, so they do not need to communicate. While their member lists differ, a partition
+//!   may be claimed by two workers or by none.
+//! * Each partition has a **lock**, which makes the new owner wait until the previous owner
+//!   releases it or loses its session.
 //! * The [`FencingToken`] lets the storage system reject writes from a worker that was paused for
 //!   longer than its session timeout.
 
@@ -23,8 +23,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The number of partitions, which must be the same for all workers.
 pub(crate) const PARTITIONS: usize = 6;
-/// The workers' session timeout. After a worker crashes, its partitions are idle for up to this
-/// long, plus one server tick.
+/// The session timeout of each worker. If a worker crashes, its partitions are not processed until
+/// its session expires, which takes up to this timeout plus one server tick.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 const WORKERS: &str = "/examples/partitions/workers";
 
@@ -34,14 +34,14 @@ pub(crate) fn lock_path(partition: usize) -> String {
 
 /// Returns the owner of a partition, or `None` if there are no workers.
 ///
-/// Round-robin assignment is balanced, but moves many partitions on each membership change. If
-/// moves are expensive, use rendezvous hashing instead.
+/// Partitions are assigned round-robin. This spreads them evenly, but each membership change
+/// reassigns many of them. If reassignment is expensive, use rendezvous hashing instead.
 pub(crate) fn owner(partition: usize, workers: &BTreeSet<String>) -> Option<&str> {
     let index = partition.checked_rem(workers.len())?;
     workers.iter().nth(index).map(String::as_str)
 }
 
-/// Processes this worker's partitions until SIGTERM.
+/// Processes this worker's partitions until the process receives SIGTERM.
 pub(crate) async fn run(name: &str, hosts: &str) -> Result<(), BoxError> {
     let mut terminate = signal(SignalKind::terminate())?;
     let client = Client::builder(hosts)?
@@ -115,7 +115,7 @@ async fn work(partition: usize, name: &str, token: FencingToken) {
     std::future::pending().await
 }
 
-/// A guard that prints the worker's `stops` line when the work is dropped.
+/// A guard that prints `<name> stops <partition>` when dropped.
 struct ReportStop<'w> {
     partition: usize,
     name: &'w str,

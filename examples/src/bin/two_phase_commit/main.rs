@@ -28,17 +28,17 @@ mod store;
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const PATH: &str = "/examples/shop";
-/// The environment variable that names the step at which a service crashes.
+/// The environment variable that tells a service at which step to crash.
 const CRASH_AT: &str = "CRASH_AT";
 /// The timeout for each step of the scenario.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default voting timeout, which leaves enough time to restart a service.
 const VOTE_TIMEOUT_MS: u64 = 120_000;
 
-/// The steps at which the harness crashes each service.
+/// The protocol steps at which the harness crashes each service.
 ///
-/// The flag is `true` if the service is guaranteed to reach the step even when the order is
-/// rejected.
+/// Each entry holds the service, the step name and a flag. The flag is `true` if the service always
+/// reaches that step, even for a rejected order.
 const CRASH_POINTS: [(Service, &str, bool); 17] = [
     (Service::Orders, "ordered", true),
     (Service::Orders, "started", true),
@@ -84,7 +84,7 @@ struct Args {
     /// Run as a single service until standard input is closed
     #[arg(long, value_name = "NAME", requires = "connect", requires = "store")]
     service: Option<Service>,
-    /// Data file of the service
+    /// Path to the service's data file
     #[arg(long, value_name = "FILE")]
     store: Option<PathBuf>,
     /// Order id
@@ -130,7 +130,7 @@ async fn serve(service: Service, hosts: &str, store: PathBuf, args: &Args) -> Re
     }
 }
 
-/// Simulates a crash if `CRASH_AT` names this step.
+/// Simulates a crash if the `CRASH_AT` environment variable is set to `step`.
 fn crash_point(step: &str) {
     if std::env::var(CRASH_AT).is_ok_and(|last| last == step) {
         // SIGKILL cannot be handled, so this does not return.
@@ -262,8 +262,8 @@ impl Shop {
                     return Ok(None);
                 }
             }
-            // The lists are also empty before the transaction starts, so check that the order is no
-            // longer pending.
+            // These nodes also have no children before the transaction starts, so check that the
+            // order is no longer pending.
             let orders = Store::open(&self.store(Service::Orders))?.entries();
             let order = orders.get(&order.id);
             Ok(order
@@ -295,7 +295,7 @@ impl Shop {
     }
 
     async fn children(&self, list: &str) -> Result<Vec<String>, BoxError> {
-        // This client's server may lag behind the servers that the services use.
+        // Sync first, because this client may be connected to a lagging server.
         self.client.sync("/").await?;
         match self.client.get_children(format!("{PATH}/{list}")).await {
             Ok(children) => Ok(children.names),

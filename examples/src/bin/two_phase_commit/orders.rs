@@ -42,8 +42,8 @@ async fn coordinate(
         let Some(apples) = apples(&order) else {
             continue;
         };
-        // A decision is always stored before `finish` deletes its transaction. If an undecided
-        // order has no transaction, the transaction was therefore never started.
+        // The decision is always stored before `finish` deletes the transaction. So if an undecided
+        // order has no transaction, none was ever started.
         if coordinator.resume(&id).await?.is_none() {
             let transaction = coordinator.begin(&id).timeout(vote_timeout);
             let transaction = transaction.participant("orders", "");

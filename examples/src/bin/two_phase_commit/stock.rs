@@ -1,4 +1,5 @@
-//! The stock service, a participant that reserves apples before voting and sells them on commit.
+//! The stock service. As a transaction participant, it reserves apples before voting and marks them
+//! as sold on commit.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use super::{BoxError, PATH, crash_point};
 /// The number of apples initially in stock.
 pub(crate) const APPLES: u32 = 100;
 
-/// Votes on transactions and applies their decisions until an error occurs.
+/// Votes on each transaction and applies the commit or abort decision. Runs until an error occurs.
 pub(crate) async fn run(client: &Client, store: Store) -> Result<(), BoxError> {
     let mut tasks = TransactionParticipant::start(client, PATH, "stock")?;
     while let Some(task) = tasks.next().await.transpose()? {

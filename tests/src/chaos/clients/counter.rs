@@ -14,7 +14,7 @@ use super::{Scenario, outcome};
 const CLIENTS: usize = 2;
 const PATH: &str = "/counter";
 
-/// The increment results that clients observed.
+/// The results of all increments, as seen by the clients.
 #[derive(Debug, Default)]
 struct Sums {
     acked: Vec<i64>,

@@ -12,7 +12,7 @@ use super::{Scenario, outcome};
 const WRITERS: usize = 2;
 /// The parent of all nodes that this workload creates.
 pub const PATH: &str = "/creates";
-/// The error message suffix that reports a lost node.
+/// The suffix of the error message for a lost node.
 pub const LOST_MESSAGE: &str = "was acknowledged but does not exist";
 
 /// Creates nodes until the scenario stops, checks which ones exist, and returns a summary.
@@ -37,8 +37,8 @@ pub async fn run(scenario: Scenario) -> Result<String, String> {
     check(&requested, &existing.into_iter().collect())
 }
 
-/// Formats an error. `NoNode` is reported as data loss, because the server had acknowledged
-/// creating the parent node.
+/// Formats an error. `NoNode` is reported as data loss, because the parent node is known to have
+/// been created.
 fn describe_error(error: &zk_client::Error) -> String {
     match error.is_no_node() {
         true => format!("{PATH} {LOST_MESSAGE}"),

@@ -15,7 +15,7 @@ const PATH: &str = "/lock";
 /// The maximum time spent in the critical section.
 const MAX_HOLD_MS: u64 = 200;
 
-/// The current and most recent lock holders, and any violation detected.
+/// A record of who holds the lock and who held it last, used to detect violations.
 #[derive(Debug, Default)]
 struct LockLedger {
     holder: Option<FencingToken>,
@@ -88,7 +88,7 @@ async fn work(
             && !error.is_lost()
             && !error.is_in_doubt()
         {
-            // Tolerate only errors that an injected fault can explain.
+            // Ignore only those errors that an injected fault could have caused.
             outcome(error.client_error().ok_or_else(|| error.to_string())?)?;
         }
         let ledger = ledger.lock();

@@ -59,10 +59,11 @@ impl Scenario {
     }
 }
 
-/// Returns whether a failed request may have taken effect, as an [`Outcome`].
+/// Returns the [`Outcome`] of a failed request, which indicates whether the request may have taken
+/// effect.
 ///
 /// # Errors
-/// If no injected fault can explain the failure.
+/// If the failure cannot have been caused by an injected fault.
 fn outcome(error: &Error) -> Result<Outcome, String> {
     match error.outcome() {
         Outcome::NotDone if !error.is_transient() => Err(error.to_string()),

@@ -137,8 +137,8 @@ fn check_linearizable<T: Ord + Copy + std::fmt::Debug>(
             None => return Err(format!("{read:?} returned a value that was never written")),
         }
     }
-    // Keep a write with an unknown outcome only if a read saw its value, and take its zxid from
-    // that read.
+    // A write with an unknown outcome is kept only if a read saw its value. That read supplies the
+    // write's zxid.
     for op in &mut ops {
         op.zxid = written.get(&op.value).copied();
     }

@@ -1,6 +1,6 @@
-//! A workload that checks that a session's requests stay ordered across connections.
+//! A workload that verifies the ordering of a session's requests across connections.
 //!
-//! The session keeps moving between members and leaves its old connections open.
+//! The session repeatedly moves to another member and leaves its old connections open.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -16,17 +16,17 @@ use zk_proto::{ErrorCode, OpCode, Stat};
 use super::Scenario;
 
 const PATH: &str = "/roaming";
-/// How long to wait for a member before moving to another one.
+/// How long to wait for a reply before switching to another member.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
-/// The number of abandoned connections to keep open. Before the oldest is closed, one more write is
-/// sent on it to simulate a delayed packet.
+/// The number of abandoned connections to keep open. Just before closing the oldest one, the client
+/// sends a final write on it to simulate a delayed packet.
 const OLD_CONNECTIONS: usize = 32;
 
 /// Moves the session between members until the scenario stops, and returns a summary.
 ///
 /// # Errors
-/// If a write sent on an old connection takes effect after a request on a newer connection was
-/// served.
+/// If a write from an old connection takes effect after the server has replied to a request on a
+/// newer connection.
 pub async fn run(scenario: Scenario, addrs: Vec<SocketAddr>) -> Result<String, String> {
     let client = scenario.client().await?;
     let created = client.create(PATH, "").await;

@@ -12,7 +12,7 @@ use super::{Scenario, outcome};
 const WRITERS: usize = 2;
 const PATH: &str = "/sequence";
 
-/// The zxid, path and unique data of each acknowledged create.
+/// The zxid, path and data of each acknowledged create request. The data is unique to the request.
 type AckedCreates = Vec<(Zxid, String, String)>;
 
 /// Creates sequential nodes until the scenario stops, checks them, and returns a summary.

@@ -1,6 +1,7 @@
-//! A workload that checks that a watch-driven cache converges to the server's state.
+//! A workload that checks that a `CuratorCache` converges to the server's state.
 //!
-//! One client creates, updates and deletes nodes, while another replays its cache's change stream.
+//! One client creates, updates and deletes nodes. A second client caches those nodes and replays
+//! the changes that the cache reports.
 
 use std::time::Duration;
 

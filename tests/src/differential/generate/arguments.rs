@@ -1,4 +1,6 @@
-//! Random paths, data, versions and ACLs, drawn from small pools so that operations interact.
+//! Generators for random paths, data, versions and ACLs.
+//!
+//! The values come from small sets, so that operations often affect each other.
 
 use bytes::Bytes;
 use zk_proto::{Acl, Id, Perms};
@@ -14,7 +16,7 @@ pub(super) enum WatchKind {
     Recursive,
 }
 
-/// Paths that every server rejects in a write.
+/// Invalid paths that every server rejects in write requests.
 const INVALID_PATHS: [&str; 14] = [
     "",
     "zzz",

@@ -94,11 +94,12 @@ fn plain_create(path: &str) -> Op {
 struct Generator {
     rng: Rng,
     rules: Rules,
-    /// Whether the history includes restarts, which rules out quotas.
+    /// Whether the history includes server restarts. If it does, quotas are not used.
     restarts: bool,
     /// Whether the operation being generated is part of a pipeline.
     pipelined: bool,
-    /// Recently used paths, which are reused to observe the effects of earlier operations.
+    /// Recently used paths. They are picked again so that later operations see the effects of
+    /// earlier ones.
     recent_paths: Vec<String>,
 }
 

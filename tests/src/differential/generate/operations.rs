@@ -84,7 +84,8 @@ impl Generator {
         }
     }
 
-    /// Turns `path` into a prefix for a sequential node, occasionally one that ends in `/` or `/.`.
+    /// Turns `path` into a prefix for a sequential node. The prefix occasionally ends in `/` or
+    /// `/.`.
     pub(super) fn make_sequential_prefix(&mut self, path: &mut String) {
         match self.rng.u32(..10) {
             0 => path.push('/'),
@@ -128,7 +129,8 @@ impl Generator {
     pub(super) fn set_acl(&mut self) -> Op {
         let path = loop {
             let path = self.path();
-            // Leave the base nodes world-accessible, since all other requests operate under them.
+            // Never change the ACLs of the base nodes, because all other requests need access to
+            // them.
             if !matches!(
                 path.as_str(),
                 "/" | ""

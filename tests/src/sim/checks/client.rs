@@ -82,7 +82,8 @@ pub enum Request {
     /// A request for a persistent watch on the given path. The flag is `true` if the watch is
     /// recursive.
     AddWatch(String, bool),
-    /// A request to restore watches after a reconnect, with the last zxid that the client saw.
+    /// A request to restore watches after a reconnect. It includes the last zxid that the client
+    /// saw.
     SetWatches(Zxid, Watches),
     /// A request to close the session.
     CloseSession,
@@ -99,7 +100,7 @@ pub enum ReplyBody {
     Path(String),
     /// A node's stat, and its data if requested.
     Node(Stat, Option<Bytes>),
-    /// The number of children and the sum of their name hashes.
+    /// The number of children and the sum of the hashes of their names.
     Children(usize, u64),
     /// The result of each operation in a multi.
     Multi(Vec<ErrorCode>),
@@ -147,14 +148,16 @@ pub struct ClientChecker {
     events_checked_up_to: Zxid,
     /// Events received since the last reply.
     events: VecDeque<(Zxid, Event)>,
-    /// The payloads of writes in flight at each disconnect, grouped by connection and in send
-    /// order.
+    /// The payloads of the writes that were in flight when a connection closed. There is one list
+    /// per connection, in the order the writes were sent.
     lost_writes: Vec<Vec<Bytes>>,
-    /// The payloads of this session's writes with an unknown outcome: their connection closed, and
-    /// the session has received no reply since.
+    /// The payloads of writes whose outcome is unknown. Their connection has closed, and the
+    /// session has not received any reply since then.
     in_doubt: Vec<Bytes>,
-    /// Payloads moved out of `in_doubt` when the session received a reply on a newer connection,
-    /// each with the zxid of that reply. These writes must not commit after that zxid (I12).
+    /// The payloads of writes that must not commit after a given zxid (I12).
+    ///
+    /// When the session receives a reply on a newer connection, the payloads in `in_doubt` move
+    /// here and are paired with the zxid of that reply.
     superseded: Vec<(Bytes, Zxid)>,
     /// Sessions that a server reported as expired.
     expired: Vec<SessionId>,
@@ -166,7 +169,8 @@ impl ClientChecker {
         self.unchecked.push_back(observation);
     }
 
-    /// Checks the queued observations that `history` already covers.
+    /// Checks the queued observations, stopping at the first one whose zxid is not yet in
+    /// `history`.
     ///
     /// # Errors
     ///
@@ -237,7 +241,7 @@ impl ClientChecker {
     }
 
     /// Checks that the client received exactly the expected watch events for the changes up to
-    /// `zxid`. A client that has disconnected only needs to have received a prefix of those events.
+    /// `zxid`. If the client has disconnected, events at the end may be missing.
     fn check_events(
         &mut self,
         history: &History,
@@ -539,8 +543,8 @@ fn payloads(request: &Request) -> impl Iterator<Item = Bytes> {
     })
 }
 
-/// Returns the payload of `request` if it is a sequential create, which cannot fail while its
-/// session is live.
+/// Returns the payload of `request` if it is a sequential create. Such a request cannot fail while
+/// its session is live.
 fn infallible_payload(request: Request) -> Option<Bytes> {
     match request {
         Request::Write(Write::Create {

@@ -12,7 +12,8 @@ use zk_proto::txn::{Txn, TxnHeader, decode_txn};
 use zk_proto::{OpCode, SessionId, Xid};
 use zk_server_lite::time::Time;
 
-/// The checker for session expiry, which tracks the session activity known to each leader.
+/// Checks that sessions do not expire early, by tracking the session activity that each leader has
+/// seen.
 #[derive(Debug, Default)]
 pub struct ExpiryChecker {
     timeouts: BTreeMap<SessionId, Duration>,
@@ -27,7 +28,8 @@ impl ExpiryChecker {
         self.leading_since.insert(member, now);
     }
 
-    /// Records that `member` saw activity on `session` at or after `since`.
+    /// Records that `member` saw activity on `session`. The activity happened no earlier than
+    /// `since`.
     pub fn on_touch(&mut self, member: usize, session: SessionId, since: Time) {
         let last_touch = self.last_touch.entry((member, session)).or_default();
         *last_touch = since.max(*last_touch);

@@ -1,7 +1,6 @@
 //! A reference model of the committed transactions and the state after each one.
 //!
-//! The model shares no code with the server's data tree, so it provides an independent check of any
-//! reply at any zxid.
+//! The model shares no code with the server's data tree, so it can verify any reply independently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -34,8 +33,8 @@ pub struct Children {
     pub count: usize,
     /// The wrapping sum of [`hash_name`] over the children's names.
     pub name_hash_sum: u64,
-    /// The zxid that last created or deleted a child, or the node's `czxid` if it never had
-    /// children.
+    /// The zxid of the last transaction that created or deleted a child. Equal to the node's
+    /// `czxid` if the node has never had children.
     pub pzxid: Zxid,
 }
 
@@ -67,7 +66,7 @@ struct Session {
     ephemerals: BTreeSet<Box<str>>,
 }
 
-/// The values that an item has had over time, each with the zxid at which that value took effect.
+/// The successive versions of a value, each paired with the zxid at which it took effect.
 type Versions<T> = Vec<(Zxid, T)>;
 
 /// The committed history, which can be queried for the state at any zxid.
@@ -81,7 +80,8 @@ pub struct History {
     /// The session and opcode of each transaction.
     origins: BTreeMap<Zxid, (SessionId, OpCode)>,
     requests: BTreeSet<(SessionId, Xid)>,
-    /// The zxid that wrote each payload. Clients never write the same payload twice.
+    /// Maps each payload to the zxid of the transaction that wrote it. Clients never write the same
+    /// payload twice.
     zxid_by_data: BTreeMap<Bytes, Zxid>,
     /// The highest sequence number under each parent.
     sequences: BTreeMap<Box<str>, u32>,
@@ -103,7 +103,7 @@ pub(super) fn parent(path: &str) -> &str {
     }
 }
 
-/// Returns the value in effect after `zxid`.
+/// Returns the version that was current as of `zxid`.
 fn version_at<T>(versions: Option<&Versions<T>>, zxid: Zxid) -> Option<&T> {
     let versions = versions?;
     let next = versions.partition_point(|(since, _)| *since <= zxid);
@@ -126,7 +126,7 @@ impl History {
         self.last_zxid
     }
 
-    /// Returns the state of the node at `path` after `zxid`.
+    /// Returns the state of the node at `path` as of `zxid`.
     #[must_use]
     pub fn node(&self, path: &str, zxid: Zxid) -> Option<&Node> {
         version_at(self.nodes.get(path), zxid)?.as_ref()
@@ -138,7 +138,7 @@ impl History {
         self.node(path, prev_zxid(zxid))
     }
 
-    /// Returns a summary of the children of `path` after `zxid`.
+    /// Returns a summary of the children of `path` as of `zxid`.
     #[must_use]
     pub fn children(&self, path: &str, zxid: Zxid) -> Children {
         version_at(self.children.get(path), zxid)
@@ -289,8 +289,8 @@ impl History {
         self.changes.push(Change { zxid, kind, path });
     }
 
-    /// Records the zxid that wrote `data`. Payloads are unique, so a repeat means that a write was
-    /// applied twice.
+    /// Records that `data` was written at `zxid`. Payloads are unique, so a duplicate means that a
+    /// write was applied twice.
     fn record_data(&mut self, zxid: Zxid, data: Option<&Bytes>) -> Result<(), String> {
         let data = data.filter(|data| !data.is_empty());
         match data.and_then(|data| self.zxid_by_data.insert(data.clone(), zxid)) {
@@ -388,8 +388,8 @@ impl History {
         Ok(())
     }
 
-    /// Applies `change` to the [`Children`] summary of the parent of `path`. The second argument to
-    /// `change` is the hash of the child's name.
+    /// Updates the [`Children`] summary of the parent node of `path`. Calls `change` with the
+    /// summary and the hash of the child's name.
     fn update_children(&mut self, zxid: Zxid, path: &str, change: impl FnOnce(&mut Children, u64)) {
         let parent_path = parent(path);
         let mut children = self.children(parent_path, zxid);

@@ -45,7 +45,7 @@ struct Member {
     is_voter: bool,
     /// The state that the disk has acknowledged as durable.
     durable: DiskState,
-    /// The state that results from each unacknowledged write.
+    /// The writes that the disk has not yet acknowledged, each with the resulting state.
     pending: VecDeque<(Ticket, DiskState)>,
     /// The highest zxid that was durable on this member before its disk was wiped.
     ///
@@ -115,8 +115,8 @@ impl LogChecker {
     ///
     /// Fails if the member recovered any other state.
     pub fn on_start(&mut self, index: usize, recovered: DiskState) -> Result<(), String> {
-        // If a log was truncated to the start of an epoch, compare it by the last transaction
-        // before that epoch.
+        // If a log was truncated to the start of an epoch, use the zxid of the last transaction
+        // before that epoch for the comparison.
         let normalize = |state: DiskState| {
             let last = self.last_txn_zxid(state.last_zxid);
             DiskState {
@@ -167,9 +167,11 @@ impl LogChecker {
     ///
     /// # Errors
     ///
-    /// Fails if an epoch decreases or was never accepted. Also fails if the transaction skips a
-    /// zxid, was not proposed by a leader, or has different content or a different position in
-    /// another member's log.
+    /// Fails if:
+    ///
+    /// * An epoch decreases, or `currentEpoch` exceeds `acceptedEpoch`.
+    /// * The transaction skips a zxid or was not proposed by a leader.
+    /// * Another member logged the same zxid with different content or at a different position.
     pub fn on_write(
         &mut self,
         index: usize,
@@ -253,12 +255,12 @@ impl LogChecker {
 
     /// Records that a member has made all transactions up to `last` visible to its clients.
     ///
-    /// Returns the transactions that are visible for the first time on any member, in order.
+    /// Returns the transactions that no member had made visible before, in zxid order.
     ///
     /// # Errors
     ///
-    /// Fails if the member's history omits or conflicts with a committed transaction, or is not
-    /// durable on a majority.
+    /// Fails if the member's history is missing a committed transaction, conflicts with one, or is
+    /// not durable on a majority.
     pub fn on_visible(&mut self, index: usize, last: Zxid) -> Result<Vec<(Zxid, Bytes)>, String> {
         let newest = self.committed.last().copied().unwrap_or_default();
         let last = self.last_txn_zxid(last);
@@ -307,10 +309,11 @@ impl LogChecker {
         Ok(newly_committed)
     }
 
-    /// Returns the zxid of the last real transaction in a history that ends at `end`.
+    /// Returns the zxid of the last transaction in a history that ends at `end`.
     ///
-    /// A snapshot's zxid may have a counter of 0, which no transaction has. Such a snapshot covers
-    /// all earlier epochs.
+    /// The result differs from `end` if `end` marks the start of an epoch (counter 0). No
+    /// transaction has such a zxid, but a snapshot can. That snapshot contains all transactions
+    /// from earlier epochs.
     fn last_txn_zxid(&self, end: Zxid) -> Zxid {
         if end == Zxid(0) || end.counter() > 0 {
             return end;

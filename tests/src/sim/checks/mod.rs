@@ -6,8 +6,8 @@
 //! * I2: every member's history is a prefix of a single history ([`LogChecker`]).
 //! * I3: only transactions proposed by the epoch's leader commit, and each request commits at most
 //!   once ([`LogChecker`], and [`History`] for their contents).
-//! * I4: each epoch has one leader, epochs never decrease, and a member's current epoch has been
-//!   accepted ([`LogChecker`]).
+//! * I4: each epoch has one leader, epochs never decrease, and a member's `currentEpoch` never
+//!   exceeds its `acceptedEpoch` ([`LogChecker`]).
 //! * I5: transactions are ordered as proposed, without gaps ([`LogChecker`]).
 //! * I6: anything visible to a client is durable on a majority and present in every later history
 //!   ([`LogChecker`], [`ClientChecker`]).
@@ -22,8 +22,8 @@
 //! * I14: staleness is bounded ([`TimelinessChecker`]).
 //! * I15: abandoned sessions expire ([`Checks`]).
 //!
-//! Each checker depends only on the events fed to it, so a short scripted sequence is enough to
-//! test that it detects a violation.
+//! Each checker depends only on the events that it receives, so it can be tested with a short,
+//! scripted sequence of events.
 
 mod client;
 mod expiry;
@@ -49,12 +49,13 @@ pub use watches::{Event, Watches};
 
 use super::World;
 
-/// The checker for invariants that compare the members' data trees.
+/// Checks the members' data trees against each other and against the committed history.
 #[derive(Debug, Default)]
 pub struct Checks {
     /// The transactions that have become visible to clients.
     history: History,
-    /// The digest of the state at each zxid, taken from the first member observed at that zxid.
+    /// The expected state digest for each zxid. It is taken from the first member seen at that
+    /// zxid.
     digests: BTreeMap<Zxid, u64>,
     /// Each member's last zxid at the previous check.
     last_checked: Vec<Zxid>,
@@ -143,7 +144,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Checks that no session is still live long after all clients have disconnected.
+    /// Checks that all sessions have expired. Call this long after all clients have disconnected.
     ///
     /// # Errors
     ///

@@ -40,7 +40,7 @@ fn assert_violation<T: std::fmt::Debug>(result: Result<T, String>, expected: &st
     assert!(error.contains(expected), "{error}");
 }
 
-/// Three members whose writes become durable immediately.
+/// A test ensemble of three members whose writes become durable immediately.
 struct Ensemble {
     logs: LogChecker,
     tickets: Vec<Ticket>,
@@ -212,8 +212,9 @@ fn i6_detects_new_leader_missing_committed_txn() {
     assert_violation(ensemble.logs.on_visible(2, zx(2, 1)), "I6");
 }
 
-/// A snapshot sent at the start of an epoch has a zxid with counter 0, which no transaction has. It
-/// covers all earlier transactions, including any that no client has seen yet.
+/// A snapshot sent at the start of an epoch has a zxid with counter 0, so its zxid does not match
+/// any transaction. The snapshot contains all earlier transactions, including any that no client
+/// has seen yet.
 #[test]
 fn snapshot_at_epoch_start_covers_earlier_epochs() {
     for seen in [2, 1] {
@@ -311,7 +312,7 @@ fn delete(path: &str) -> Txn<'_> {
     Txn::Delete(DeleteTxn { path: path.into() })
 }
 
-/// Builds a history that creates a session and then commits `txns` as its consecutive requests.
+/// Builds a history in which one session is created and then commits `txns` in order.
 fn history(txns: &[Txn<'_>]) -> Result<History, String> {
     let mut history = History::default();
     let create_session = Txn::CreateSession { timeout: 1000 };
@@ -400,8 +401,8 @@ fn sample_history() -> History {
     history(&txns).unwrap()
 }
 
-/// Returns the reply body for a read of `/a` when the node was last modified by transaction `mzxid`
-/// (2 or 3).
+/// Returns the expected reply body for a read of `/a`. `mzxid` is the transaction that last
+/// modified the node, and must be 2 or 3.
 fn node_a(mzxid: u32, data: &'static str) -> ReplyBody {
     let stat = Stat {
         czxid: zx(1, 2),

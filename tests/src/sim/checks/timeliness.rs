@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use zk_proto::Zxid;
 
-/// The longest time that a client's view may lag behind.
+/// The maximum time that a client may keep seeing stale data.
 ///
 /// An isolated leader steps down within `syncLimit`, and its learners can take another `syncLimit`
 /// to notice.
 const MAX_STALENESS: Duration = Duration::from_secs(5);
 
-/// The checker for stale replies, which tracks the transactions that every reply must reflect.
+/// Detects stale replies by tracking when clients first saw each transaction.
 #[derive(Debug, Default)]
 pub struct TimelinessChecker {
     /// When a client first saw each recent transaction.
@@ -30,12 +30,11 @@ impl TimelinessChecker {
         }
     }
 
-    /// Checks a reply that carries `zxid` and arrives at `now`.
+    /// Checks that a reply with `zxid`, received at `now`, is not too stale.
     ///
     /// # Errors
     ///
-    /// Fails if the reply does not reflect a transaction that some client saw more than
-    /// `MAX_STALENESS` ago.
+    /// Fails if any client saw a newer transaction more than `MAX_STALENESS` ago.
     pub fn check(&mut self, now: Duration, zxid: Zxid) -> Result<(), String> {
         while let Some(&(since, seen)) = self.recent.front()
             && since + MAX_STALENESS < now

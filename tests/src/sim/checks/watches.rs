@@ -13,7 +13,7 @@ use super::history::{Change, ChangeKind, History, parent};
 /// A watch event's type and path.
 pub type Event = (EventType, String);
 
-/// The paths watched by one client, by kind of watch.
+/// The paths that a client is watching, grouped by watch type.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Watches {
     /// One-shot watches on existing nodes.
@@ -37,7 +37,7 @@ impl Watches {
         no_one_shot && self.persistent.is_empty() && self.recursive.is_empty()
     }
 
-    /// Removes the one-shot watches that an event of type `kind` on `path` consumes.
+    /// Removes the one-shot watches that are triggered by an event of type `kind` on `path`.
     pub fn remove_triggered(&mut self, kind: EventType, path: &str) {
         if kind != EventType::NODE_CHILDREN_CHANGED {
             self.data.remove(path);
@@ -48,8 +48,8 @@ impl Watches {
         }
     }
 
-    /// Fires the watches that `change` triggers and appends their events to `events` in delivery
-    /// order.
+    /// Fires the watches triggered by `change`, and appends the resulting events to `events` in
+    /// delivery order.
     pub fn trigger(&mut self, change: &Change, events: &mut Vec<Event>) {
         if self.is_empty() {
             return;
@@ -82,11 +82,11 @@ impl Watches {
         }
     }
 
-    /// Models `setWatches` for a client that last saw zxid `since` and reconnects to a member that
-    /// is at zxid `now`.
+    /// Models a `setWatches` request. `since` is the last zxid that the client saw, and `now` is
+    /// the current zxid of the member that it reconnects to.
     ///
-    /// Returns the missed events and removes the one-shot watches that they consume. Events missed
-    /// by persistent watches are not replayed.
+    /// Returns the events that the client missed, and removes the one-shot watches that fired.
+    /// Missed events are not replayed for persistent watches.
     pub fn restore(&mut self, history: &History, since: Zxid, now: Zxid) -> Vec<Event> {
         let mut missed = Vec::new();
         for path in &self.data {

@@ -48,7 +48,7 @@ pub struct SharedState {
     timeliness: TimelinessChecker,
     /// The number of `SETUP_PATHS` created so far.
     setup_nodes_created: usize,
-    /// The counter from which unique payloads are generated.
+    /// The counter used to generate unique payloads.
     payload_counter: u64,
 }
 
@@ -69,8 +69,8 @@ pub struct Client {
     workload: Workload,
     checker: ClientChecker,
     conn: Option<ClientConnId>,
-    /// Connections that this client has abandoned, each with the time at which the member will see
-    /// it close.
+    /// The connections that this client has abandoned, each paired with the time when the member
+    /// will notice that it is closed.
     abandoned: Vec<(ClientConnId, Time)>,
     /// The member at the other end of `conn`.
     member: usize,
@@ -81,10 +81,11 @@ pub struct Client {
     session: SessionId,
     passwd: Bytes,
     timeout: Duration,
-    /// The zxid of the last reply. A counter of 0 denotes the start of an epoch and covers all
-    /// earlier transactions.
+    /// The zxid of the last reply. If its counter is 0, it marks the start of an epoch and implies
+    /// that all earlier transactions have been applied.
     last_zxid_seen: Zxid,
-    /// The last zxid seen that identifies a transaction rather than the start of an epoch.
+    /// The last transaction zxid that the client has seen. Unlike `last_zxid_seen`, it never marks
+    /// the start of an epoch.
     last_txn_zxid: Zxid,
     xid: i32,
     watches: Watches,
@@ -95,7 +96,7 @@ pub struct Client {
     /// When the client last received data or opened a connection.
     last_recv: Time,
     last_send: Time,
-    /// When the most recently acknowledged write was sent.
+    /// The send time of the last write that was acknowledged.
     last_acked_write_sent_at: Time,
     /// Whether the client issues new requests.
     pub is_busy: bool,
@@ -139,8 +140,8 @@ impl Client {
         self.is_connected || self.is_offline
     }
 
-    /// Returns whether the client is connected and has received a reply to a write that it sent
-    /// after `since`.
+    /// Returns whether the client is connected and a write that it sent after `since` has been
+    /// acknowledged.
     #[must_use]
     pub fn has_acked_write_since(&self, since: Time) -> bool {
         self.is_connected && self.last_acked_write_sent_at > since
@@ -226,8 +227,7 @@ impl Client {
         Ok(())
     }
 
-    /// Returns whether the client intends to keep its session, that is, no closeSession request is
-    /// in flight.
+    /// Returns `true` unless a closeSession request is in flight.
     fn keeps_session(&self) -> bool {
         let mut in_flight = self.in_flight.iter();
         !in_flight.any(|entry| entry.request == Request::CloseSession)
@@ -588,7 +588,8 @@ impl Client {
         }
     }
 
-    /// Checks the observations of this client that `history` already covers.
+    /// Checks this client's observations against `history`. Observations with a zxid that is not
+    /// yet in `history` are checked later.
     ///
     /// # Errors
     ///
@@ -598,12 +599,12 @@ impl Client {
         result.map_err(|reason| format!("client {}: {reason}", self.id))
     }
 
-    /// Like [`check`](Self::check), but for the end of the run, when all replies and events must
-    /// have arrived.
+    /// Like [`check`](Self::check), but also requires that all replies and events have arrived.
+    /// Call this at the end of the run.
     ///
     /// # Errors
     ///
-    /// Returns the first invariant violation, including a missing watch event.
+    /// Returns the first invariant violation, such as a missing watch event.
     pub fn check_final(&mut self, history: &History) -> Result<(), String> {
         let result = self.checker.check_final(history);
         result.map_err(|reason| format!("client {}: {reason}", self.id))

@@ -9,7 +9,7 @@ use fastrand::Rng;
 
 use crate::sim::checks::{Read, Request, Write};
 
-/// The path of a node shared by all clients. They write to it, and read it after a `sync`.
+/// The path of a node that all clients share. Clients write to the node and read it after a `sync`.
 pub const REGISTER: &str = "/register";
 /// The root of a subtree in which all clients create, modify, delete and watch nodes.
 const SHARED: &str = "/shared";
@@ -19,7 +19,7 @@ const QUEUE: &str = "/line";
 /// The nodes that must exist before the workload starts.
 pub(super) const SETUP_PATHS: [&str; 3] = [REGISTER, SHARED, QUEUE];
 
-/// The number of children per node in the first and second level below [`SHARED`].
+/// The fan-out of the tree under [`SHARED`], for the first and second level.
 const FANOUT: [usize; 2] = [5, 3];
 
 /// A random request generator for one client.

@@ -76,7 +76,8 @@ impl World {
         self.send_frame_delayed(conn, frame, Duration::from_micros(100));
     }
 
-    /// Sends a frame that the network delays. Later frames must not have a shorter delay.
+    /// Sends a frame that arrives after `delay`. To preserve ordering, later frames must be delayed
+    /// at least as long.
     pub fn send_frame_delayed(&mut self, conn: ClientConnId, frame: Bytes, delay: Duration) {
         self.schedule(delay, Event::Frame(conn, frame));
     }

@@ -26,7 +26,8 @@ impl World {
         });
     }
 
-    /// Schedules an fsync failure, which crashes `member`. The next `after` fsyncs still succeed.
+    /// Lets the next `after` fsyncs succeed and makes the following one fail. The failure crashes
+    /// `member`.
     pub fn fail_disk(&mut self, member: usize, after: u64) {
         self.hosts[member].disk.fail_sync_after(after);
         self.recorder.trace(self.now, || {
@@ -34,8 +35,8 @@ impl World {
         });
     }
 
-    /// Crashes `member` once it has performed `after` more disk operations, possibly in the middle
-    /// of a write.
+    /// Schedules `member` to crash after a number of disk operations, given by `after`. The crash
+    /// may happen in the middle of a write.
     ///
     /// The crash mode determines which unsynced writes survive.
     pub fn crash_after_disk_steps(&mut self, member: usize, after: u64, crash: CrashMode) {
@@ -93,7 +94,7 @@ impl World {
         }
     }
 
-    /// Schedules an I/O completion if the disk is idle and has queued jobs.
+    /// Schedules a `DiskIoDone` event if the disk is idle and has queued jobs.
     pub(super) fn start_disk_io(&mut self, member: MemberIndex, incarnation: u64) {
         let max_us = self.hosts[member].disk_latency.as_micros();
         let max_us = u64::try_from(max_us).unwrap_or(u64::MAX);

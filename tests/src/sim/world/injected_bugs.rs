@@ -45,8 +45,10 @@ impl World {
         self.bug == Some(bug)
     }
 
-    /// Queues a write. Depending on `bug`, the write may be deferred, acknowledged early, or
-    /// followed by a stale append.
+    /// Queues a write, applying the effects of `bug`.
+    ///
+    /// Depending on the bug, the write may be deferred or acknowledged early. A stale transaction
+    /// may also be appended after a truncation.
     pub(super) fn queue_write_with_bug(
         &mut self,
         bug: Bug,
@@ -137,10 +139,11 @@ impl World {
         }
     }
 
-    /// Disposes of the deferred writes when the member steps down.
+    /// Discards or queues the deferred writes when the member steps down, depending on the injected
+    /// bug.
     pub(super) fn abandon_deferred(&mut self, member: MemberIndex) {
-        // Except with `EpochBeforeHistory`, the deferred writes never reach the disk, but are still
-        // reported as persisted.
+        // The deferred writes are reported as persisted but never reach the disk. The exception is
+        // `EpochBeforeHistory`, which does write them.
         let is_lost = !self.has_bug(Bug::EpochBeforeHistory);
         let incarnation = self.hosts[member].incarnation;
         let Some(running) = self.running(member, incarnation) else {
@@ -225,8 +228,8 @@ impl World {
         }
     }
 
-    /// Returns the stale database that the injected bug uses instead of reloading from disk, if
-    /// any.
+    /// Returns the stale database if the injected bug has saved one. The member then uses it
+    /// instead of reloading from disk.
     pub(super) fn rebuild_with_bug(&mut self, member: MemberIndex) -> Option<Database> {
         let running = self.hosts[member].running.as_mut()?;
         let stale_database = running.bug_state.stale_database.take()?;
@@ -245,9 +248,9 @@ impl World {
         }
     }
 
-    /// Returns the disk that a member starts from.
+    /// Returns the disk to use when starting `member`.
     ///
-    /// If the injected bug suppresses fsync during startup, also returns the flag that re-enables
+    /// If the injected bug suppresses fsync during startup, also returns a flag for re-enabling
     /// fsync.
     pub(super) fn startup_disk(
         &mut self,

@@ -1,4 +1,6 @@
-//! Faults injected during a learner sync, when the learner holds a mix of old and new state.
+//! Fault injection during learner synchronization.
+//!
+//! While a learner is syncing, it holds a mix of old and new state.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +22,7 @@ pub enum Interruption {
     Write(u64),
 }
 
-/// Scheduled interruptions and the effects of past ones.
+/// Tracks scheduled sync interruptions and the connections and members that they have affected.
 #[derive(Debug, Default)]
 pub(super) struct Interruptions {
     next: Option<Interruption>,
@@ -35,8 +37,8 @@ pub(super) struct Interruptions {
 }
 
 impl Interruptions {
-    /// Clears the state for a member that has restarted, because the new process reuses connection
-    /// ids.
+    /// Clears the state for a member that has restarted. This is needed because the new process
+    /// reuses connection ids.
     pub(super) fn on_start(&mut self, member: MemberIndex) {
         self.broken.retain(|(to, _)| *to != member);
         self.countdown.take_if(|(to, ..)| *to == member);
@@ -44,7 +46,8 @@ impl Interruptions {
 }
 
 impl World {
-    /// Schedules an interruption of the next learner sync, or cancels it if given `None`.
+    /// Schedules an interruption of the next learner sync. Passing `None` cancels a scheduled
+    /// interruption.
     pub fn interrupt_next_sync(&mut self, interruption: Option<Interruption>) {
         self.interruptions.next = interruption;
         self.interruptions.countdown = None;
@@ -57,14 +60,14 @@ impl World {
         self.interruptions.next_trunc_or_snap = interruption;
     }
 
-    /// Returns the member interrupted since the last call to
-    /// [`interrupt_next_sync`](Self::interrupt_next_sync), if any.
+    /// Returns the member whose sync was most recently interrupted, if any. Calling
+    /// [`interrupt_next_sync`](Self::interrupt_next_sync) resets this value.
     #[must_use]
     pub fn interrupted(&self) -> Option<usize> {
         self.interruptions.last
     }
 
-    /// Returns whether a scheduled connection drop or leader crash has yet to occur.
+    /// Returns whether a scheduled connection drop or leader crash is still pending.
     #[must_use]
     pub fn has_pending_interruption(&self) -> bool {
         self.interruptions.next.is_some() || self.interruptions.countdown.is_some()
@@ -79,7 +82,8 @@ impl World {
         self.interruptions.broken.contains(&(member, conn_id))
     }
 
-    /// Advances any scheduled interruption. Returns `true` if `message` must be dropped.
+    /// Counts `message` toward the scheduled interruption, and triggers the interruption if it is
+    /// due. Returns `true` if `message` must be dropped.
     pub(super) fn interrupt_if_due(
         &mut self,
         member: MemberIndex,

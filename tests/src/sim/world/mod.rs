@@ -38,8 +38,8 @@ const START_WALL_MS: i64 = 1_700_000_000_000;
 /// The maximum write latency of a healthy disk.
 const DEFAULT_DISK_LATENCY: Duration = Duration::from_millis(3);
 
-/// The step-down reasons that injected faults can legitimately cause. Any other reason fails the
-/// run.
+/// The reasons for which a member may step down as a result of injected faults. Any other reason
+/// fails the run.
 ///
 /// These must match the messages in `zk-zab` verbatim.
 const EXPECTED_STEP_DOWN_REASONS: [&str; 10] = [
@@ -59,17 +59,19 @@ const EXPECTED_STEP_DOWN_REASONS: [&str; 10] = [
 /// A member's index in `World::hosts`.
 type MemberIndex = usize;
 
-/// A scheduled event.
+/// An event in the simulation's event queue.
 ///
-/// The `u64` field is the member's incarnation, which increases on every start. It keeps events
-/// meant for an earlier process from reaching a restarted member.
+/// The `u64` field is the member's incarnation number, which is incremented each time the member
+/// starts. It ensures that a restarted member does not receive events meant for its previous
+/// process.
 #[derive(Debug)]
 enum Event {
     /// An event for a member's engine.
     Peer(MemberIndex, u64, PeerEvent),
     /// A snapshot chunk arrives on a quorum connection.
     SnapshotChunk(MemberIndex, u64, QuorumConnId, Bytes),
-    /// The first member connects to the quorum port of the second.
+    /// A member connects to the quorum port of another. The first index is the connecting member,
+    /// and the last is the target.
     Connect(MemberIndex, u64, QuorumConnId, MemberIndex),
     /// A member's disk I/O completes.
     DiskIoDone(MemberIndex, u64),
@@ -108,12 +110,12 @@ pub struct World {
     pub bug: Option<Bug>,
     /// The number of times that the injected bug was triggered.
     pub bug_triggers: u64,
-    /// A member whose incoming transactions are corrupted, and the kind of corruption.
+    /// The member whose incoming transactions are corrupted, if any, and how they are corrupted.
     pub tampered: Option<(usize, Tamper)>,
     /// The recorder that receives every event.
     pub recorder: Recorder,
     now: Time,
-    /// The total length of all pauses.
+    /// The total time that members have been paused.
     paused: Duration,
     rng: Rng,
     hosts: Vec<Host>,
@@ -172,15 +174,17 @@ impl World {
         self.now
     }
 
-    /// Returns the elapsed time, excluding the time that members spent paused. A paused member's
-    /// timeouts cannot fire.
+    /// Returns the elapsed time, excluding the time that members spent paused. Pauses are excluded
+    /// because a member's timeouts cannot fire while it is paused.
     #[must_use]
     pub fn unpaused_time(&self) -> Duration {
-        // A pause is counted in full as soon as it starts, so add an offset to avoid underflow.
+        // The full duration of a pause is added to `paused` when the pause starts. The one-hour
+        // offset prevents an underflow.
         self.now.since(Time::default()) + Duration::from_secs(3600) - self.paused
     }
 
-    /// Returns the number of events scheduled so far, as a measure of progress through the run.
+    /// Returns the number of events scheduled so far. This indicates how far the run has
+    /// progressed.
     #[must_use]
     pub fn steps(&self) -> u64 {
         self.sequence
@@ -207,7 +211,7 @@ impl World {
         self.engine(member)?.role()
     }
 
-    /// Returns the first member that is in the leading role, if any.
+    /// Returns the first member that considers itself the leader, if any.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
         let is_leading = |member: &usize| matches!(self.role(*member), Some(Role::Leading(_)));
@@ -363,8 +367,9 @@ impl World {
         }
     }
 
-    /// Returns the member that `event` is for, if the event must be deferred. Events are deferred
-    /// while the member is paused or has earlier deferred events.
+    /// Returns the target member of `event` if the event must be deferred, or `None` otherwise.
+    ///
+    /// An event is deferred if its target is paused or still has other deferred events.
     fn paused_target(&self, event: &Event) -> Option<MemberIndex> {
         let member = match event {
             Event::Peer(member, ..)
@@ -380,7 +385,7 @@ impl World {
         (host.paused_until > self.now || !host.deferred.is_empty()).then_some(member)
     }
 
-    /// Processes all events due by `time` and advances the clock to it.
+    /// Processes all events scheduled up to `time`, then advances the clock to `time`.
     pub fn run_until(&mut self, time: Time) {
         while let Some(Reverse((next, _))) = self.events.peek()
             && *next <= time
@@ -540,8 +545,8 @@ impl World {
         }
     }
 
-    /// Returns the first step-down that injected faults cannot explain, such as a protocol
-    /// violation.
+    /// Returns a description of the first time a member stepped down for an unexpected reason, such
+    /// as a protocol violation.
     #[must_use]
     pub fn unexpected_step_down(&self) -> Option<&str> {
         self.unexpected_step_down.as_deref()

@@ -1,4 +1,6 @@
-//! The simulated network between members, which delays or drops messages but preserves their order.
+//! The simulated network between members.
+//!
+//! It can delay or drop messages, but never reorders them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -48,8 +50,8 @@ impl World {
         self.network.partitioned.contains(&(from, to))
     }
 
-    /// Delivers `event` after a random delay, preserving the order of events sent from `from` to
-    /// `to`.
+    /// Delivers `event` after a random delay. Events with the same sender and receiver arrive in
+    /// order.
     fn send(&mut self, from: MemberIndex, to: MemberIndex, event: Event) {
         let delay = Duration::from_micros(self.rng.u64(50..2000));
         let last = self.network.arrivals.entry((from, to)).or_default();

@@ -63,8 +63,9 @@ async fn run_until_uses_different_deadline_for_each_stop_condition() {
         (client.healthy_for(), safe),
         (SESSION_TIMEOUT * 2 / 3, SESSION_TIMEOUT - age)
     );
-    // The client sends a heartbeat when half of the session timeout remains. The heartbeat times
-    // out after another sixth, which leaves a third.
+    // The client sends a heartbeat when half of the session timeout remains, and waits a sixth of
+    // the timeout for the reply. The lock is therefore suspended when a third of the timeout
+    // remains.
     let suspend_after = safe - SESSION_TIMEOUT / 3;
     let ((at_suspended, suspended), (at_may_have_expired, may_have_expired), (at_loss, lost)) = tokio::join!(
         run_until_stopped(&guard, StopWhen::Suspended),
@@ -79,8 +80,8 @@ async fn run_until_uses_different_deadline_for_each_stop_condition() {
     assert!(lost.is_lost());
 }
 
-/// Blocking work cannot be canceled, so it polls `safe_for`. A new session on the same client must
-/// not make the old lock look safe again.
+/// Blocking work cannot be canceled, so it has to poll `safe_for` to know when to stop. Once the
+/// lock is lost, `safe_for` must stay at zero even if the client starts a new session.
 #[tokio::test(start_paused = true)]
 async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
     let server = SimulatedServer::start(TICK);
@@ -113,7 +114,8 @@ async fn guard_watcher_reports_remaining_safe_time_to_blocking_work() {
     assert!(watcher.safe_for().is_zero() && !client.safe_for().is_zero());
 }
 
-/// Each reconnect extends the safety deadline before it expires.
+/// Work must keep running through short outages, because each reconnect extends the safety deadline
+/// before the deadline passes.
 #[tokio::test(start_paused = true)]
 async fn brief_suspensions_do_not_interrupt_work() {
     let server = SimulatedServer::start(TICK);
@@ -155,8 +157,8 @@ async fn work_stops_earlier_if_reconnect_shortens_session_timeout() {
     assert!(matches!(error.kind(), ErrorKind::MayHaveExpired), "{error}");
 }
 
-/// High latency suspends the lock even though the connection stays up. The lock remains suspended
-/// until a reply arrives quickly enough.
+/// High latency causes the lock to be suspended even though the connection stays up. The lock
+/// remains suspended until the latency drops.
 #[tokio::test(start_paused = true)]
 async fn lock_is_suspended_while_latency_is_too_high() {
     let server = SimulatedServer::start(TICK);
@@ -170,7 +172,7 @@ async fn lock_is_suspended_while_latency_is_too_high() {
     assert!(client.state().is_connected() && !guard.is_held());
     let mut changes = client.state_changes();
     changes.next().await.unwrap();
-    // Acquiring a free lock must not complete either while replies are this slow.
+    // While replies are this slow, even acquiring a free lock must not complete.
     let free = InterProcessMutex::new(&client, "/locks/free").unwrap();
     let acquiring = tokio::spawn(async move {
         let acquired = free.acquire().await.unwrap();
@@ -226,7 +228,7 @@ async fn replies_from_read_only_server_do_not_extend_deadline() {
     assert_eq!(guard.run(async { 7 }).await.unwrap(), 7);
 }
 
-/// Recipes treat a read-only connection like being disconnected, so their writes wait for a
+/// Recipes treat a read-only connection the same as a disconnection, so their writes wait for a
 /// writable server instead of failing.
 #[tokio::test(start_paused = true)]
 async fn acquire_and_release_wait_for_writable_server() {

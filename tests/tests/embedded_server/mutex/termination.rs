@@ -21,7 +21,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
 /// Timing tolerance: timers and the client have millisecond resolution.
 const TOLERANCE: Duration = Duration::from_millis(2);
 
-/// A named pending operation.
+/// An operation that has not completed yet, paired with its name.
 type PendingOp = (
     &'static str,
     Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>,
@@ -46,7 +46,8 @@ impl Scenario {
         }
     }
 
-    /// Acquires a separate lock for the named operation.
+    /// Acquires a dedicated lock at `/held/<name>`, so that operations do not contend with each
+    /// other.
     async fn acquire_lock(&self, name: &str) -> Guard {
         let mutex = InterProcessMutex::new(&self.client, format!("/held/{name}")).unwrap();
         mutex.acquire().await.unwrap()
@@ -242,7 +243,8 @@ async fn serve(client: &Client, shutdown: impl Future<Output = ()>) -> Result<()
     }
 }
 
-/// Covers shutdown in each phase of an outage: while the lock is held, suspended and lost.
+/// The service must shut down within a bounded time at any point in an outage, whether its lock is
+/// held, suspended or lost.
 #[tokio::test(start_paused = true)]
 async fn service_shuts_down_in_bounded_time_during_outage() {
     for tenths in (0..=20).step_by(2) {

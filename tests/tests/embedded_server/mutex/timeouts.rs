@@ -1,6 +1,7 @@
 //! Tests for `acquire_timeout` timing and the self-deadlock warning, in simulated time.
 //!
-//! Time spent waiting counts against the timeout; request round trips do not.
+//! Time spent waiting for the lock or for a connection counts toward the timeout. Time spent on
+//! request round trips does not.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use zk_recipes::{Error, InterProcessMutex};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const LATENCY: Duration = Duration::from_millis(150);
-/// How long in-flight requests may run past the timeout.
+/// The extra time that in-flight requests are given to complete after the timeout has elapsed.
 const REPLY_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const TOLERANCE: Duration = Duration::from_millis(2);
 
@@ -90,7 +91,8 @@ async fn acquire_timeout_does_not_hang_during_outage() {
     }
 }
 
-/// These calls do not queue for the lock, so they must not wait indefinitely for a connection.
+/// `try_acquire` and `participants` do not wait for the lock, so they must not wait indefinitely
+/// for a connection either.
 #[tokio::test(start_paused = true)]
 async fn try_acquire_and_participants_fail_when_no_server_is_reachable() {
     let server = SimulatedServer::start(Duration::from_millis(100));
@@ -110,8 +112,8 @@ async fn try_acquire_and_participants_fail_when_no_server_is_reachable() {
     assert!(is_unreachable(mutex.participants().await.unwrap_err()));
 }
 
-/// Curator's lock is reentrant per thread. This mutex cannot tell tasks apart, so a task that
-/// acquires it twice deadlocks.
+/// Unlike Curator's lock, which is reentrant per thread, this mutex cannot tell tasks apart. A task
+/// that acquires it twice deadlocks, so the mutex logs a warning.
 #[tokio::test(start_paused = true)]
 async fn warning_is_logged_once_if_client_waits_for_its_own_lock() {
     let (log, _guard) = LogCapture::start(Level::WARN);

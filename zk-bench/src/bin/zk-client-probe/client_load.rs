@@ -1,9 +1,9 @@
-//! The workload for client libraries: concurrent tasks repeatedly read one node over a shared
-//! session.
+//! The workload used to benchmark client libraries. Concurrent tasks share one session and
+//! repeatedly read the same node.
 //!
 //! Everything runs on one thread. `zk-bench/peers` also compiles this file, so that all client
-//! libraries are measured identically. The file may therefore depend only on `tokio` and
-//! `serde_json`.
+//! libraries are measured identically. For that reason, this file must not depend on any crate
+//! other than `tokio` and `serde_json`.
 
 use std::cell::{Cell, RefCell};
 use std::error::Error;
@@ -15,9 +15,10 @@ use serde_json::{Value, json};
 
 /// Size of the data in the null server's getData replies.
 const DATA_LEN: usize = 1024;
-/// Initial period that is excluded from the measurement.
+/// How long the workload runs before measurement starts.
 const WARM_UP: Duration = Duration::from_millis(300);
-/// When several requests are in flight, latency is recorded for only one in this many requests.
+/// The latency sampling interval, in requests. If only one request is in flight at a time, every
+/// latency is recorded instead.
 const LATENCY_SAMPLE_INTERVAL: u64 = 64;
 
 type BoxError = Box<dyn Error>;

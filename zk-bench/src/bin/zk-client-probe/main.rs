@@ -1,8 +1,8 @@
 //! A standalone program that benchmarks `zk-client`.
 //!
 //! `zk-client-probe HOST:PORT WINDOW SECONDS` keeps `WINDOW` requests in flight and prints the
-//! result as one line of JSON. Like `zk-bench-peers`, which measures the other client libraries, it
-//! is a separate binary so that its resident memory reflects only the client and the workload.
+//! result as one line of JSON. It is a separate binary so that its resident memory reflects only
+//! the client and the workload. `zk-bench-peers` does the same for the other client libraries.
 
 mod client_load;
 

@@ -79,7 +79,8 @@ impl Top {
                     .map(|host| Sample::collect(session, host, reply_timeout)),
             )
             .await;
-            // Rates need two samples, but on a terminal the other columns are shown right away.
+            // Rates require two samples. On a terminal, show the other columns without waiting for
+            // the second sample.
             if !previous.is_empty() || output.can_refresh_in_place() {
                 output.refresh(&compute_load(&previous, &current))?;
             }
@@ -153,7 +154,8 @@ impl Sample {
     }
 }
 
-/// Computes the load between two rounds of samples. Rates are unknown if `previous` is empty.
+/// Computes the server load from the `previous` and `current` samples. If `previous` is empty, the
+/// rates are `None`.
 fn compute_load(previous: &[Sample], current: &[Sample]) -> Load {
     let (mut servers, mut busiest) = (Vec::new(), Vec::new());
     for (index, sample) in current.iter().enumerate() {
@@ -184,7 +186,7 @@ fn compute_load(previous: &[Sample], current: &[Sample]) -> Load {
             };
             let previous_received = previous.map(|previous| {
                 let same = previous.connections.iter().find(is_same);
-                // A new connection sent all its requests during this interval.
+                // If the connection is new, all of its requests were sent during this interval.
                 same.map_or(0, |same| same.received)
             });
             ConnectionLoad {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 /// Text that appears in the reply of a server that has no quorum or is still starting.
 const NOT_SERVING_MESSAGE: &str = "not currently serving requests";
 
-/// A server's statistics at one point in time. Values that it does not report are `None`.
+/// A snapshot of a server's statistics. A field is `None` if the server does not report it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ServerStats {
     pub(super) role: Option<String>,

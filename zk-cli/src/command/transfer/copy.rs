@@ -1,4 +1,4 @@
-//! The `cp` command: an export and import without an intermediate file.
+//! The `cp` command, which works like `export` followed by `import` but needs no intermediate file.
 
 use super::overlap::{Location, check_no_overlap};
 use super::progress::Progress;
@@ -14,9 +14,9 @@ use clap::Args;
 /// Copy a node or subtree
 ///
 /// Copies data and ACLs. Destination nodes that are already identical are left unchanged. If a
-/// destination node differs, the copy fails unless --overwrite is given. Writes are pipelined, so a
-/// failed copy may already have written some later nodes. The error reports how many nodes were
-/// written, and the copy can be rerun.
+/// destination node differs, the copy fails unless --overwrite is given. Writes are pipelined, so
+/// nodes after the one that failed may already have been written. The error reports how many nodes
+/// were written, and it is safe to rerun the copy.
 ///
 /// /zookeeper is skipped. Ephemeral nodes are skipped because they belong to a session. Nodes that
 /// exist only at the destination are kept; use diff to list them.
@@ -28,7 +28,7 @@ use clap::Args;
 pub(crate) struct Copy {
     /// Source path
     from: String,
-    /// Destination path [default with --to: same as FROM]
+    /// Destination path (defaults to FROM if --to is given)
     ///
     /// Missing parents are created.
     #[arg(required_unless_present = "others")]
@@ -62,8 +62,8 @@ impl Copy {
         let (client, from) = (session.client()?, self.from.as_str());
         let to = self.to.as_deref().unwrap_or(from);
         if to != "/" && to.ends_with('/') {
-            // With a trailing slash, Unix `cp` copies into the directory. This command would
-            // instead overwrite the data of the node that the user meant as the parent.
+            // Reject a trailing slash. Users of Unix `cp` would expect a copy under that node, but
+            // this command would overwrite the node itself.
             let message = "the destination must be the full path of the copy, without a trailing /";
             return Err(Failure::usage(format!("{to}: {message}")));
         }

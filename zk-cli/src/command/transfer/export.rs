@@ -77,11 +77,11 @@ impl Export {
 
 enum Destination {
     Stdout,
-    /// A destination that cannot be replaced by a rename: a device, a pipe, or a file descriptor
-    /// opened by the shell.
+    /// A device, pipe or inherited file descriptor. It is written directly, because it cannot be
+    /// replaced by renaming a temporary file.
     Stream(File),
-    /// A temporary file that is renamed to `path` once complete, so a partial export never replaces
-    /// an existing file. Deleted on drop.
+    /// A temporary file that is renamed to `path` when the export is complete, so a partial export
+    /// never replaces an existing file. The temporary file is deleted on drop.
     File {
         temp: NamedTempFile,
         path: PathBuf,

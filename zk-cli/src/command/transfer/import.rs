@@ -15,12 +15,12 @@ use crate::session::Session;
 /// Import a subtree from the output of export
 ///
 /// Existing nodes with the same data and ACL are left unchanged. If an existing node differs, the
-/// import fails unless --overwrite is given. Writes are pipelined, so a failed import may already
-/// have written some later nodes. The error reports how many nodes were written, and the import can
-/// be rerun.
+/// import fails unless --overwrite is given. Writes are pipelined, so nodes after the one that
+/// failed may already have been written. The error reports how many nodes were written, and it is
+/// safe to rerun the import.
 ///
-/// Ephemeral nodes are skipped because they belonged to a session. Nodes that are not in the file
-/// are kept.
+/// Ephemeral nodes are skipped because they belonged to a session. Existing nodes that are not in
+/// the file are kept.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,

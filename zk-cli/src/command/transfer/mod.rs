@@ -22,10 +22,10 @@ pub(crate) use export::Export;
 pub(crate) use import::Import;
 pub(super) use record::Record;
 
-/// Reads the data and ACL of `nodes` into records with paths relative to `root`.
+/// Reads the data and ACL of each node and returns them as records, with paths relative to `root`.
 ///
-/// Deleted nodes yield `None`. Fails if the server masks a password hash in an ACL, because such an
-/// ACL cannot be compared or copied.
+/// The entry for a deleted node is `None`. Fails if the server masks a password hash in an ACL,
+/// because such an ACL cannot be compared or copied.
 pub(super) async fn read_records(
     client: &Client,
     root: &str,
@@ -55,14 +55,14 @@ pub(super) async fn read_records(
     join_all(reads).await.into_iter().collect()
 }
 
-/// Returns whether the server masked the password hash, as it does for clients without ADMIN
-/// permission.
+/// Returns whether the password hash in an ACL entry is masked. The server masks hashes for clients
+/// without ADMIN permission.
 fn is_masked(entry: &Acl) -> bool {
     entry.id.scheme == "digest" && entry.id.id.ends_with(":x")
 }
 
-/// Counts the nodes in the subtree, including `root`. Returns `None` on failure; servers before 3.6
-/// do not support the request.
+/// Counts the nodes in the subtree, including `root`. Returns `None` if the request fails, for
+/// example because the server is older than 3.6.
 async fn count_nodes(client: &Client, root: &str) -> Option<u64> {
     let descendants = client.get_all_children_number(root).await.ok()?;
     u64::try_from(descendants)
@@ -70,7 +70,7 @@ async fn count_nodes(client: &Client, root: &str) -> Option<u64> {
         .map(|descendants| descendants + 1)
 }
 
-/// Appends `relative`, which is empty or starts with a slash, to `root`.
+/// Appends `relative` to `root`. `relative` must be empty or start with a slash.
 pub(super) fn join_path(root: &str, relative: &str) -> String {
     match (root.trim_end_matches('/'), relative) {
         ("", "") => "/".to_owned(),

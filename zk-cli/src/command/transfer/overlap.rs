@@ -1,8 +1,8 @@
-//! Detection of copies whose source and destination overlap.
+//! Checks whether the source and destination of a copy overlap.
 //!
-//! Such a copy would overwrite its own source or recurse forever. The check runs before anything is
-//! copied, and also works when both sides are the same ensemble under different addresses or
-//! chroots.
+//! An overlapping copy would overwrite its own source or recurse forever. The check runs before
+//! anything is copied. It also detects an overlap if the same ensemble is accessed through
+//! different addresses or chroots.
 
 use futures_util::future::try_join;
 use zk_client::{Client, CreateMode, Error, ErrorCode, Stat};
@@ -11,7 +11,8 @@ use super::join_path;
 use crate::failure::Failure;
 use crate::session::Session;
 
-/// A path, the session used to access it, and the full path including the session's chroot.
+/// The source or destination of a copy. Stores the session, and the path both with and without the
+/// chroot.
 pub(super) struct Location<'a> {
     session: &'a Session,
     path: &'a str,
@@ -119,8 +120,8 @@ fn creation_id(stat: &Stat) -> (i64, i64) {
 
 /// Creates a uniquely named ephemeral node and returns its path.
 ///
-/// Tries the root as the parent first, then each node down to `path`, until an ACL allows the
-/// creation.
+/// The node is created under `/` if the ACL allows it. Otherwise, each node on the way from `/` to
+/// `path` is tried as the parent.
 async fn create_marker(client: &Client, path: &str) -> Result<String, Error> {
     let ends = path.match_indices('/').skip(1).map(|(end, _)| end);
     let mut ancestors = ends.chain([path.len()]).map(|end| &path[..end]);
@@ -149,7 +150,7 @@ async fn create_marker(client: &Client, path: &str) -> Result<String, Error> {
 async fn exists_after_sync(client: &Client, path: &str) -> Result<bool, Error> {
     match client.sync("/").await {
         // The source server is read-only, which the user allowed with `--read-only`. It is
-        // partitioned from the quorum, so it will not see the writes of the copy.
+        // partitioned from the quorum, so it will not see the nodes that the copy writes.
         Err(error) if error.code() == Some(ErrorCode::NOT_READ_ONLY) => return Ok(false),
         synced => synced?,
     };

@@ -9,7 +9,7 @@ use zk_client::{Acl, Id};
 use crate::output::view::{acl_json, with_bytes};
 use crate::permissions::parse_perms;
 
-/// An exported node, without its server-maintained stat.
+/// An exported node. The stat is not included, because the server maintains it.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::command) struct Record {
     /// The path relative to the exported root: empty for the root, otherwise starting with a slash.

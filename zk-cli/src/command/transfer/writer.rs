@@ -1,4 +1,5 @@
-//! Idempotent writing of exported records, so that a failed import or copy can be rerun.
+//! Writes exported records to ZooKeeper. The writes are idempotent, so a failed import or copy can
+//! be rerun.
 
 use futures_util::future::join_all;
 use zk_client::{Acl, AclList, Client, Error, ErrorCode, Id, Outcome, Perms};
@@ -41,7 +42,8 @@ impl From<Error> for WriteError {
     }
 }
 
-/// A writer that creates nodes under a root path and counts the results.
+/// A writer that creates nodes under a root path and counts how many were created, overwritten or
+/// skipped.
 pub(super) struct Writer<'a> {
     client: &'a Client,
     root: &'a str,
@@ -72,7 +74,7 @@ impl<'a> Writer<'a> {
         let results = join_all(writes).await;
         let mut first_failure = None;
         for (record, mut result) in records.iter().zip(results) {
-            // A connection loss may have caused this write, or the creation of the parent, to fail.
+            // A connection loss may have interrupted this write or the creation of the parent node.
             // Retry the failed writes one at a time, in order.
             if let Err(WriteError { error, .. }) = &result
                 && (error.is_transient() || error.is_no_node())
@@ -102,8 +104,8 @@ impl<'a> Writer<'a> {
                     let failure = Failure::from(error);
                     match is_partial {
                         true => failure.with_note(format!(
-                            "{} may be partially written and inaccessible to its readers; rerun \
-                             the command to complete it",
+                            "{} may be partially written and unreadable to some clients; rerun the \
+                             command to finish writing it",
                             join_path(self.root, &record.path)
                         )),
                         false => failure,
@@ -161,10 +163,10 @@ impl<'a> Writer<'a> {
 
     /// Replaces a node's data and ACL with those of `record`.
     ///
-    /// ZooKeeper cannot change data and ACL in one transaction. While the data is written, the node
-    /// therefore has an interim ACL that grants READ only to clients that both the old and the new
-    /// ACL allow. This way, the old data is never readable under the new ACL, and the new data is
-    /// never readable under the old ACL.
+    /// ZooKeeper cannot change both in one transaction, so the node gets an interim ACL while the
+    /// data is written. The interim ACL grants READ only to clients that have it in both the old
+    /// and the new ACL. This way, the old data is never readable under the new ACL, and the new
+    /// data is never readable under the old ACL.
     async fn replace(
         &self,
         path: &str,
@@ -211,7 +213,8 @@ fn partial_if_outcome_unknown(error: Error) -> WriteError {
     WriteError { error, is_partial }
 }
 
-/// Returns a copy of `old` in which an ID keeps READ permission only if `new` also grants it.
+/// Returns a copy of the `old` ACL, with READ permission removed from every ID that cannot read
+/// under the `new` ACL.
 fn readable_by_both(old: &[Acl], new: &[Acl]) -> Vec<Acl> {
     let may_read = |id: &Id| {
         let mut readers = new.iter().filter(|entry| entry.perms.contains(Perms::READ));

@@ -24,7 +24,7 @@ use crate::session::Session;
 /// How long an in-flight operation may take to finish after a shutdown signal.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Put, take or peek at items in a work queue
+/// Add, take or inspect items in a work queue
 ///
 /// An item is a line of text or arbitrary bytes. Java programs can share the queue through
 /// Curator's DistributedQueue, DistributedPriorityQueue, DistributedDelayQueue, DistributedIdQueue
@@ -40,7 +40,7 @@ pub(crate) struct Queue {
     /// Queue kind, which determines the order of items
     #[arg(long, global = true, value_enum, default_value_t)]
     kind: Kind,
-    /// Path under which consumers lock items [default: queue path + "-locks"]
+    /// Parent path for item locks [default: queue path + "-locks"]
     ///
     /// Corresponds to Curator's lockPath.
     #[arg(long, global = true, value_name = "PATH")]
@@ -54,7 +54,7 @@ enum Kind {
     /// First in, first out
     #[default]
     Plain,
-    /// Lowest --priority first
+    /// Items with the lowest --priority value are taken first
     Priority,
     /// Items become available once their --delay has elapsed
     Delay,
@@ -119,7 +119,7 @@ impl Queue {
     }
 }
 
-/// The queue selected on the command line.
+/// The path and options of the queue, as given on the command line.
 #[derive(Debug)]
 struct QueueSpec<'a> {
     path: &'a str,
@@ -181,7 +181,7 @@ impl AnyQueue {
     }
 }
 
-/// Awaits `work`, allowing it [`GRACE_PERIOD`] to finish after a shutdown signal.
+/// Waits for `work` to finish. After a shutdown signal, waits for at most [`GRACE_PERIOD`].
 ///
 /// Returns `None` if the grace period elapses or a second signal arrives. The outcome of `work` is
 /// then unknown.

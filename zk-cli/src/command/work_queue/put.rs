@@ -1,9 +1,9 @@
 //! The `queue put` command, which enqueues one item or each line of stdin.
 //!
-//! Lines that have already been read are batched into one transaction, without waiting for more
+//! The lines that are already available are batched into one transaction, without waiting for more
 //! input. Long inputs are therefore streamed, and lines from `tail -f` are enqueued immediately.
-//! Each batch is sent only after the previous one has committed, so a single line number identifies
-//! where to resume after a failure.
+//! Each batch is sent only after the previous one has committed. After a failure, the user can
+//! therefore resume from a single line number.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -35,10 +35,10 @@ use crate::session::Session;
 pub(super) struct Put {
     /// Item to add; if omitted, each line of standard input is an item
     item: Option<OsString>,
-    /// Item priority, lowest first (for --kind priority)
+    /// Priority; lower values are taken first (for --kind priority)
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     priority: Option<i32>,
-    /// ID by which Java programs can remove the item (for --kind id)
+    /// Item ID, which Java programs can use for removal (for --kind id)
     #[arg(long)]
     id: Option<String>,
     /// Time until the item becomes available, such as 5s (for --kind delay)
@@ -186,7 +186,8 @@ fn interrupted_failure(path: &str, signal: Signal) -> Failure {
 #[derive(Debug, Default)]
 struct Progress {
     committed: usize,
-    /// The number of further lines that were sent but may or may not have been enqueued.
+    /// The number of additional lines that were sent but not confirmed. They may or may not have
+    /// been enqueued.
     in_doubt: usize,
 }
 

@@ -1,8 +1,8 @@
 //! The `queue take` command, which prints items and then removes them from the queue.
 //!
-//! An item is acknowledged only after it has been written in full. If a closed pipe or a signal
-//! stops the process earlier, the item keeps its position for the next consumer. The exception is
-//! `--kind simple`, which removes items before delivering them.
+//! An item is acknowledged only after it has been printed in full. If a closed pipe or a signal
+//! stops the process earlier, the item stays at its position in the queue for the next consumer.
+//! The exception is `--kind simple`, which removes items before delivering them.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -121,7 +121,8 @@ async fn requeue_in_flight(path: &str, mut consumer: QueueConsumer) -> Result<()
         Ok(Err(error)) => error.to_string(),
         Err(_) => "the server did not reply in time".to_owned(),
     };
-    let message = format!("{path}: an item that was being taken may be lost: {reason}");
+    let message =
+        format!("{path}: an item may have been lost because it could not be requeued: {reason}");
     Err(Failure::with_status(EXIT_LOST, message))
 }
 

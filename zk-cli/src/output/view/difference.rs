@@ -1,4 +1,4 @@
-//! Differences between nodes, in the widely supported `diff -ru` format.
+//! Output formatting for differences between nodes, in the `diff -ru` format.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -13,25 +13,25 @@ use super::node::acl_json;
 use super::{View, colorize, with_bytes};
 use crate::permissions;
 
-/// How long to search for a minimal diff before settling for a larger one.
+/// How long to search for a minimal diff before falling back to an approximate one.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A difference between two subtrees at one relative path.
+/// A difference between two corresponding nodes in the subtrees being compared.
 #[derive(Debug)]
 pub(crate) struct Difference<'a> {
-    /// The path relative to the compared roots; empty for the roots themselves.
+    /// The node's path relative to the root of each subtree. Empty for the root itself.
     pub(crate) path: &'a str,
     /// The display names of the two nodes. Each is a path, prefixed with the connect string if the
     /// node is on the `--to` ensemble.
     pub(crate) names: [String; 2],
     pub(crate) kind: DifferenceKind<'a>,
-    /// Whether the text reports only that the nodes differ, without details.
+    /// Whether the text output only states that the nodes differ, without showing the differences.
     pub(crate) is_brief: bool,
 }
 
 #[derive(Debug)]
 pub(crate) enum DifferenceKind<'a> {
-    /// The node exists on one side only: 0 for the first, 1 for the second.
+    /// The node exists in only one tree. The index is 0 for the first tree and 1 for the second.
     Only(usize),
     Data([&'a Bytes; 2]),
     Acl([&'a [Acl]; 2]),
@@ -70,7 +70,7 @@ impl View for Difference<'_> {
                         .map(|acl| permissions::format_entry(acl) + "\n");
                     lines.collect::<String>()
                 });
-                let name = |name| format!("{name} (access list)");
+                let name = |name| format!("{name} (ACL)");
                 unified_diff(&left, &right, &name(first), &name(second))
             }
         };

@@ -1,4 +1,4 @@
-//! Views of events, printed one per line.
+//! Output formatting for events, which are printed one per line.
 
 use serde_json::{Value, json};
 use zk_client::Zxid;

@@ -1,4 +1,4 @@
-//! The view of a generated file in another program's format.
+//! Output formatting for generated files, such as completion scripts and man pages.
 
 use serde_json::{Value, json};
 

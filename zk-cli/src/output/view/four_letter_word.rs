@@ -1,10 +1,10 @@
-//! The view of a reply to a four-letter word.
+//! Output formatting for replies to four-letter words.
 
 use serde_json::{Value, json};
 
 use super::View;
 
-/// One server's reply.
+/// A server's reply to a four-letter word.
 #[derive(Debug)]
 pub(crate) struct FourLetterWordReply<'a> {
     pub(crate) server: &'a str,

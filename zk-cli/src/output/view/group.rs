@@ -1,4 +1,4 @@
-//! Views of group members and service instances.
+//! Output formatting for group members and service instances.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ impl View for Members<'_> {
     }
 }
 
-/// A member that joined a group, left it or changed its data.
+/// An event reporting that a member joined a group, left it or changed its data.
 #[derive(Debug)]
 pub(crate) struct MemberEvent<'a> {
     pub(crate) event: &'a str,
@@ -56,7 +56,7 @@ impl View for Instances<'_> {
     }
 }
 
-/// A service instance that was added, removed or changed.
+/// An event reporting that a service instance was added, removed or changed.
 #[derive(Debug)]
 pub(crate) struct InstanceEvent<'a> {
     pub(crate) event: &'a str,
@@ -80,7 +80,7 @@ fn as_event(mut value: Value, event: &str, path: &str) -> Value {
     value
 }
 
-/// Formats the tab-separated ID, data and session of a member.
+/// Formats a member's ID, data and session ID as tab-separated fields.
 ///
 /// The ID needs no escaping, because node names cannot contain tabs or newlines.
 fn member_row(member: &Member) -> String {
@@ -95,8 +95,8 @@ fn member_json(member: &Member) -> Value {
     with_bytes(value, "data", &member.data)
 }
 
-/// Formats the tab-separated ID, address, port, TLS port and payload of an instance, followed by
-/// `disabled` if it is not enabled.
+/// Formats an instance's ID, address, port, TLS port and payload as tab-separated fields. Appends
+/// `disabled` if the instance is not enabled.
 fn instance_row(instance: &ServiceInstance) -> String {
     let text = |text: &str| escape_line(text.as_bytes());
     let port = |port: Option<u16>| port.map(|port| port.to_string());

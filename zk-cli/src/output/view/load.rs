@@ -1,4 +1,4 @@
-//! The server and connection tables that `zk top` prints for each interval.
+//! Output formatting for the server and connection tables of `zk top`.
 
 use anstyle::AnsiColor;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Views of lock holders, leaders and waiters.
+//! Output formatting for lock holders, leaders and waiters.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use zk_recipes::{Contenders, FencingToken, LossReason, Participant};
 
 use super::{View, escape_line, with_bytes};
 
-/// The announcement that a resource was acquired.
+/// The message printed when a resource is acquired.
 #[derive(Debug)]
 pub(crate) struct Acquired<'a> {
     pub(crate) path: &'a str,
@@ -44,7 +44,7 @@ impl View for Leader<'_> {
     }
 }
 
-/// The announcement that a held resource was lost.
+/// The message printed when a held resource is lost.
 #[derive(Debug)]
 pub(crate) struct Lost<'a> {
     pub(crate) path: &'a str,
@@ -62,12 +62,12 @@ impl View for Lost<'_> {
     }
 }
 
-/// A status line that names the holder `zk` is waiting for.
+/// A status line that shows which lock holder `zk` is waiting for.
 #[derive(Debug)]
 pub(crate) struct WaitingForHolder<'a> {
     pub(crate) path: &'a str,
     pub(crate) holder: &'a Participant,
-    /// The number of participants ahead in the queue, not counting `holder`.
+    /// The number of participants ahead of this client in the queue, not counting `holder`.
     pub(crate) others_ahead: usize,
 }
 
@@ -112,7 +112,7 @@ impl View for WaitingForMembers<'_> {
     }
 }
 
-/// The holders and waiters at a path, one per line.
+/// The holders and waiters of a lock, printed one per line.
 #[derive(Debug)]
 pub(crate) struct Participants<'a>(pub(crate) &'a Contenders);
 
@@ -136,11 +136,11 @@ impl View for Participants<'_> {
     }
 }
 
-/// A human-readable description of the holders and waiters at a path.
+/// A human-readable description of a lock's holders and waiters.
 #[derive(Debug)]
 pub(crate) struct Explanation<'a> {
     pub(crate) contenders: &'a Contenders,
-    /// Whether the node at the path does not exist.
+    /// Whether the lock's node is missing.
     pub(crate) is_missing: bool,
 }
 
@@ -185,7 +185,7 @@ fn reason_label(reason: Option<LossReason>) -> &'static str {
     }
 }
 
-/// Formats the tab-separated state, node name, data, session and age of a participant.
+/// Formats a participant's state, node name, data, session ID and age as tab-separated fields.
 fn participant_row(participant: &Participant) -> String {
     let state = if participant.is_holder() {
         "holds"

@@ -1,4 +1,5 @@
-//! The views that commands print, with one file per topic, and shared formatting helpers.
+//! Output formatting for command results, with one submodule per topic, plus shared formatting
+//! helpers.
 
 use anstyle::AnsiColor;
 use base64::Engine;
@@ -65,7 +66,8 @@ fn join_lines(names: &[String]) -> Vec<u8> {
         .collect()
 }
 
-/// Sets the JSON field `name` to `bytes`, or `{name}_base64` if they are not valid UTF-8.
+/// Adds `bytes` to a JSON object as the string field `name`. If the bytes are not valid UTF-8, they
+/// are base64-encoded and stored in `{name}_base64` instead.
 pub(crate) fn with_bytes(mut value: Value, name: &str, bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => value[name] = text.into(),

@@ -1,4 +1,4 @@
-//! Views of nodes: their data, paths, stats and ACLs.
+//! Output formatting for node data, paths, stats and ACLs.
 
 use std::fmt::Write;
 
@@ -118,8 +118,8 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    /// Appends one line per descendant to `text`, each prefixed with the characters that draw the
-    /// tree.
+    /// Appends one line per descendant to `text`, using box-drawing characters to show the tree
+    /// structure.
     fn write_branches(&self, prefix: &str, text: &mut String) {
         for (index, child) in self.children.iter().enumerate() {
             let (branch, indent) = if index + 1 == self.children.len() {
@@ -184,7 +184,7 @@ impl View for Written<'_> {
     }
 }
 
-/// A node that was created or found. The text output is only its path.
+/// The path and stat of a node that was created or found. The text output shows only the path.
 #[derive(Debug)]
 pub(crate) struct NodePath<'a> {
     pub(crate) path: &'a str,

@@ -1,10 +1,11 @@
-//! The view of a number, such as a shared counter or a node count.
+//! Output formatting for numbers, such as shared counters and node counts.
 
 use serde_json::{Value, json};
 
 use super::View;
 
-/// A 64-bit number. It is a string in JSON, because many JSON parsers would round it.
+/// A 64-bit integer. JSON output encodes it as a string, because many JSON parsers round large
+/// numbers.
 #[derive(Debug)]
 pub(crate) struct Number<'a> {
     pub(crate) path: &'a str,

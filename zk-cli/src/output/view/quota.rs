@@ -1,11 +1,11 @@
-//! The view of a node's quota.
+//! Output formatting for node quotas.
 
 use serde_json::{Value, json};
 use zk_proto::quota::StatsTrack;
 
 use super::View;
 
-/// The usage and limits of a subtree.
+/// The quota limits and current usage of a subtree.
 #[derive(Debug)]
 pub(crate) struct Quota<'a> {
     pub(crate) path: &'a str,
@@ -14,7 +14,8 @@ pub(crate) struct Quota<'a> {
 }
 
 impl Quota<'_> {
-    /// Returns the usage, soft quota and hard quota of each resource. A negative value means unset.
+    /// Returns one row for nodes and one for bytes, each with the usage, soft limit and hard limit.
+    /// A negative number means that the value is not set.
     fn rows(&self) -> [(&'static str, [i64; 3]); 2] {
         let Self { limits, used, .. } = self;
         [

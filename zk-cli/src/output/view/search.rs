@@ -1,4 +1,4 @@
-//! Views of `grep` matches and `du` subtree sizes.
+//! Output formatting for `grep` matches and `du` subtree sizes.
 
 use anstyle::AnsiColor;
 use regex::bytes::Regex;
@@ -6,15 +6,15 @@ use serde_json::{Value, json};
 
 use super::{View, colorize, with_bytes};
 
-/// The maximum length of a line in which matches are highlighted.
+/// The maximum line length for match highlighting. Longer lines are printed without highlighting.
 const MAX_HIGHLIGHTED_LINE_BYTES: usize = 4_096;
 
 /// A `grep` match.
 #[derive(Debug)]
 pub(crate) enum Match<'a> {
-    /// A matching node, when only paths were requested.
+    /// A node whose data matches. Used when only paths are printed (`--files-with-matches`).
     Node { path: &'a str },
-    /// A match in binary data, which has no lines.
+    /// A match in binary data. No matching line is printed.
     Binary { path: &'a str },
     Line {
         path: &'a str,

@@ -1,4 +1,4 @@
-//! Views that are specific to `zk shell`.
+//! Output formatting for messages that only `zk shell` prints.
 
 use serde_json::{Value, json};
 use zk_client::SessionState;

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The first instant that RFC 3339 cannot represent.
+/// The start of the year 10000, in milliseconds since the Unix epoch. RFC 3339 can only represent
+/// earlier times.
 const YEAR_10000_MS: i64 = 253_402_300_800_000;
 
 /// Milliseconds since the Unix epoch.

@@ -1,10 +1,11 @@
-//! The summary that `import` and `cp` print.
+//! Output formatting for the summary of an `import` or `cp` command.
 
 use serde_json::{Value, json};
 
 use super::View;
 
-/// The number of nodes with each outcome. Each node is counted once.
+/// Counts of the nodes that a transfer created, overwrote, left unchanged or skipped. Each node is
+/// counted once.
 #[derive(Debug, Default)]
 pub(crate) struct CopySummary {
     pub(crate) path: String,
@@ -14,8 +15,7 @@ pub(crate) struct CopySummary {
     /// The number of ephemeral nodes. They are skipped because they belong to the session that
     /// created them.
     pub(crate) ephemeral: usize,
-    /// Whether more nodes may have been written than were counted, because of a connection loss or
-    /// a partial write.
+    /// Whether the counts may be too low because of a connection loss or a partial write.
     pub(crate) may_have_written_more: bool,
 }
 
@@ -27,7 +27,8 @@ impl CopySummary {
         }
     }
 
-    /// Describes how much was written, for the error message of a failed transfer.
+    /// Returns a note on how many nodes were written. The note is appended to the error message if
+    /// the transfer fails.
     pub(crate) fn progress_note(&self) -> String {
         let written = match self.created + self.overwritten {
             0 if self.may_have_written_more => {

@@ -1,4 +1,4 @@
-//! The view of `zk`'s version.
+//! Output formatting for the `version` command.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Views of work queue items.
+//! Output formatting for work queue items.
 
 use std::time::SystemTime;
 
@@ -9,7 +9,7 @@ use zk_recipes::{Delivery, QueuedItem};
 use super::timestamp::Timestamp;
 use super::{View, with_bytes};
 
-/// A queue item, with the metadata specific to its queue kind.
+/// A queue item and its metadata, such as its priority or ID.
 #[derive(Debug)]
 pub(crate) struct Item<'a> {
     path: &'a str,
@@ -21,7 +21,7 @@ pub(crate) struct Item<'a> {
 }
 
 impl<'a> Item<'a> {
-    /// Creates the view of an item taken from the queue at `path`.
+    /// Creates an `Item` from a delivery that was taken from the queue at `path`.
     pub(crate) fn taken(path: &'a str, item: &'a Delivery) -> Self {
         Self {
             path,
@@ -33,7 +33,7 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// Creates the view of an item that remains in the queue at `path`.
+    /// Creates an `Item` for an entry that is still in the queue at `path`.
     pub(crate) fn peeked(path: &'a str, item: &'a QueuedItem) -> Self {
         Self {
             path,
@@ -70,7 +70,8 @@ impl View for Item<'_> {
     }
 }
 
-/// The number of items added to a queue. The text output is empty.
+/// The result of `queue put`. The JSON output shows how many items were added, and the text output
+/// is empty.
 #[derive(Debug)]
 pub(crate) struct Put<'a> {
     pub(crate) path: &'a str,

@@ -54,8 +54,8 @@ fn fs_c16_closed_state_is_published_before_close_request_is_sent() {
     assert_eq!(script.states(), [SessionState::Closed]);
 }
 
-/// A read-only server cannot forward the close request to the quorum, and may not recognize a
-/// session that is still alive.
+/// The client must resend the close request to a read-write server. A read-only server cannot
+/// forward the request to the quorum, and may not even recognize a live session.
 #[test]
 fn fs_c17_close_is_resent_if_read_only_server_replies() {
     let mut script = Script::connected(Config {

@@ -130,13 +130,13 @@ fn fs_c17_client_moves_from_read_only_to_writable_server() {
         writable: true,
     });
     assert_eq!(script.advance_until_connect(), host);
-    // Other servers do not know a session created by a read-only server.
+    // A session created by a read-only server is unknown to other servers.
     assert_eq!(script.attach(SESSION).session_id, SessionId(0));
     assert_eq!(script.states().last(), Some(&connected(SESSION)));
     assert_eq!(script.ops(), [OpCode::SET_WATCHES]);
 }
 
-/// Connects and then calls `disconnect`, 12 times over. Returns the delay before each reconnect.
+/// Runs 12 cycles of connecting and calling `disconnect`. Returns the delay before each reconnect.
 fn measure_backoffs(script: &mut Script, mut disconnect: impl FnMut(&mut Script)) -> Vec<u64> {
     let mut backoffs = Vec::new();
     for _ in 0..12 {

@@ -9,7 +9,7 @@ fn expect_unreachable(script: &Script, caller: u32) -> String {
     }
 }
 
-/// Fails every connection attempt immediately until the time reaches `until`.
+/// Advances the clock to `until`, failing every connection attempt as soon as it starts.
 fn fail_attempts(script: &mut Script, until: u64) {
     while script.now < until {
         if matches!(
@@ -188,8 +188,10 @@ fn fs_c13_add_auth_times_out_when_server_disconnects_after_handshake() {
     assert_eq!(script.core.connection_deadline(), None);
 }
 
-/// If the timeout started while a request waited for in-flight capacity, a later connection loss
-/// with an auth packet in flight would immediately fail all waiting callers.
+/// The connection timeout must not start when a request is queued because of the in-flight limit.
+///
+/// Otherwise, the timeout could elapse while the client is still connected. If the connection were
+/// then lost with an auth packet in flight, all waiting callers would fail immediately.
 #[test]
 fn waiting_for_capacity_does_not_start_connection_timeout() {
     let mut script = Script::connected(Config {

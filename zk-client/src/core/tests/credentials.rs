@@ -42,7 +42,8 @@ fn fs_c15_auth_failure_terminates_client() {
     assert!(!debug_text.contains("hunter2") && !debug_text.contains("0123456789abcdef"));
 }
 
-/// A successful handshake does not mean that the server accepts the credentials.
+/// The client must not report `Connected` right after the handshake, because the server may still
+/// reject the credentials.
 #[test]
 fn fs_c15_connected_state_is_published_only_after_auth_succeeds() {
     let secret = || Secret::from(Bytes::from_static(b"bob:hunter2"));

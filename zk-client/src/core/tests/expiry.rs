@@ -28,7 +28,7 @@ fn fs_c6_client_ends_watches_and_starts_new_session_when_server_reports_expiry()
     let expired_event = |path: &str| (EventType::NONE, KeeperState::EXPIRED, path.to_owned(), true);
     assert_eq!(script.events(), [expired_event("/a"), expired_event("/b")]);
     script.log.clear();
-    // The client automatically starts a new session with no carried-over state.
+    // The client automatically starts a new session and keeps no state from the old one.
     let request = script.attach(SessionId(8));
     assert_eq!(
         (request.session_id, request.last_zxid_seen),
@@ -174,8 +174,8 @@ fn fs_k3_replies_extend_safety_deadline_if_heartbeats_are_disabled() {
     script.now += 300;
     script.receive(&connect_response(SESSION, T, false));
     assert_eq!(safety_deadline(&script), Some(sent_at + T));
-    // The safety deadline passes before the session expires locally, and is cleared when the
-    // session ends.
+    // The safety deadline is reached before the session expires locally. The deadline is cleared
+    // when the session ends.
     script.disconnect();
     while script.core.session_expiry().is_some() {
         assert_eq!(safety_deadline(&script), Some(sent_at + T));
@@ -200,7 +200,8 @@ fn fs_c7_shorter_timeout_after_reconnect_shortens_safety_deadline() {
     assert!(sent_at + 2_000 < T);
 }
 
-/// A partitioned server cannot report session activity to the rest of the ensemble.
+/// A read-only server is partitioned from the quorum, so it cannot report session activity to the
+/// leader.
 #[test]
 fn fs_k3_replies_from_read_only_server_do_not_extend_safety_deadline() {
     let read_only = || Config {
@@ -251,7 +252,7 @@ fn fs_k3_health_deadline_uses_send_time_when_reply_is_delayed() {
     assert_eq!(
         health_deadline_and_expiry(&script).0,
         T,
-        "the deadline should still count from session creation"
+        "the deadline should still be measured from session creation"
     );
     script.now = sent_at + T * 9 / 10;
     script.receive(&reply(1, 9, ErrorCode::OK));
@@ -274,7 +275,7 @@ fn fs_k3_health_deadline_uses_send_time_of_each_request() {
     script.submit(OpCode::EXISTS, "/a", None);
     script.now = 2_000;
     script.submit(OpCode::EXISTS, "/b", None);
-    // A ping also renews the session as of the time it was sent.
+    // The renewal from a ping is also measured from its send time.
     script.advance(3_000);
     assert_eq!(script.ops().last(), Some(&OpCode::PING));
     script.now = 5_500;

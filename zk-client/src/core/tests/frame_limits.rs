@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The limits set by `config`.
+/// The request and reply size limits in the test configuration returned by `config`.
 const MAX_REQUEST_BYTES: usize = 0xf_ffff;
 const MAX_REPLY_BYTES: usize = 1 << 21;
 
@@ -235,8 +235,8 @@ fn connection_stays_alive_while_large_reply_arrives_slowly() {
     }
 }
 
-/// Many pings can pile up while a large reply is arriving. Each ping reply must still renew the
-/// session only as of the time its own ping was sent.
+/// Many unanswered pings can accumulate while a large reply is being received. When their replies
+/// arrive, the safety deadline must be measured from the send time of the matching ping.
 #[test]
 fn fs_k3_delayed_ping_replies_do_not_overextend_safety_deadline() {
     let mut script = Script::connected(config(1));
@@ -264,7 +264,7 @@ fn fs_k3_delayed_ping_replies_do_not_overextend_safety_deadline() {
     }
 }
 
-/// Returns the `ConnectionLost` error message of the last request.
+/// Asserts that the last request failed with `ConnectionLost`, and returns the error message.
 fn last_error_text(script: &Script) -> String {
     let error = script.result(script.callers).unwrap().as_ref().unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::ConnectionLost));

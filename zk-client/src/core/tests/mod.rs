@@ -118,7 +118,7 @@ fn connect_response(session: SessionId, timeout: u64, read_only: bool) -> BytesM
     })
 }
 
-/// A request as decoded by the server.
+/// A decoded request that the core sent to the server.
 #[derive(Debug, PartialEq)]
 struct Request {
     xid: i32,
@@ -138,7 +138,7 @@ impl Script {
         script
     }
 
-    /// Returns a script with an attached session and an empty output log.
+    /// Creates a test [`Script`] with an established session and an empty output log.
     fn connected(config: Config) -> Self {
         let mut script = Self::new(config);
         script.attach(SESSION);

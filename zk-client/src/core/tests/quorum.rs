@@ -35,11 +35,11 @@ impl Script {
             .saturating_sub(self.now)
     }
 
-    /// Replies to every request for the next `ms` milliseconds. Heartbeats get `result` as their
-    /// error code.
+    /// Acts as the server for `ms` milliseconds, replying to every request. Heartbeat replies use
+    /// `result` as their error code.
     ///
-    /// Returns the number of heartbeats, and the shortest time that was ever left until the safety
-    /// deadline.
+    /// Returns the number of heartbeats received and the minimum time remaining until the safety
+    /// deadline during that period.
     fn serve(&mut self, ms: u64, result: ErrorCode) -> (usize, u64) {
         let (mut heartbeats, mut min_safe_ms) = (0, u64::MAX);
         for _ in 0..ms / 10 {
@@ -169,8 +169,8 @@ fn replies_alone_extend_deadline_if_heartbeats_are_disabled() {
     );
 }
 
-/// One host is frozen. The other hosts refuse connections until leader election finishes, as Apache
-/// ZooKeeper does.
+/// Simulates a leader election while one host is frozen. Like Apache ZooKeeper servers, the other
+/// hosts refuse connections until the election finishes.
 #[test]
 fn client_reconnects_before_safety_deadline_even_if_one_host_is_frozen() {
     for (frozen, phase) in (0..4).flat_map(|frozen| (0..10).map(move |phase| (frozen, phase))) {

@@ -31,7 +31,7 @@ fn client_waits_for_replies_before_disconnecting_from_removed_host() {
     script.advance(100);
     assert!(
         !has_disconnected(&script),
-        "the move should wait for the outstanding reply"
+        "the client should wait for the outstanding reply before switching servers"
     );
     // New requests now wait for the next connection.
     let queued = script.submit(OpCode::CREATE, "/b", None);

@@ -50,7 +50,7 @@ fn fs_c1_in_flight_request_fails_on_disconnect_and_is_not_resent() {
     );
 }
 
-/// Returns a request whose future was dropped.
+/// Returns a `Submit` input for a request whose caller has stopped waiting.
 fn abandoned() -> Input<'static, Caller> {
     let submission = Submission {
         op: OpCode::CREATE2,

@@ -11,7 +11,8 @@ use zk_proto::session::SetWatches;
 use super::*;
 
 const PATHS: usize = 7;
-/// A limit that fits two paths per `setWatches` request, so seven watches need four requests.
+/// A request size limit that allows two paths per `setWatches` request. Restoring seven watches
+/// therefore takes four requests.
 const MAX_REQUEST_BYTES: usize = 50;
 
 #[derive(Clone, Copy, Debug)]
@@ -47,10 +48,10 @@ struct Model {
     registered: BTreeSet<usize>,
     requests: VecDeque<Request>,
     frames: VecDeque<BytesMut>,
-    /// The reads in flight. Each entry holds the caller, the node and, once the server has handled
-    /// the read, the zxid that it saw.
+    /// The in-flight reads, as `(caller, node, zxid)`. The zxid identifies the node's last change
+    /// at the time of the read, and is `None` until the server has handled the read.
     reads: Vec<(u32, usize, Option<i64>)>,
-    /// For each watched node, the zxid seen by the read that set the watch.
+    /// For each watched node, the zxid of its last change at the time the watch was set.
     watched: [Option<i64>; PATHS],
     fired: usize,
 }
@@ -158,7 +159,7 @@ impl Model {
         self.frames.push_back(reply);
     }
 
-    /// Applies the core's replies and events to the application's view.
+    /// Updates the simulated application's state from the core's replies and events.
     fn process_outputs(&mut self) {
         for output in std::mem::take(&mut self.script.log) {
             match output {
@@ -200,8 +201,8 @@ impl Model {
 
 #[test]
 fn fs_c8_no_event_is_lost_if_connection_drops_while_restoring_watches() {
-    // Restoring all watches takes four `setWatches` requests. `first` and `second` are how many of
-    // them get a reply before the first and second connection drops.
+    // Restoring all watches takes four `setWatches` requests. The server replies to `first` of them
+    // before the first disconnect, and to `second` of them before the second disconnect.
     for (first, second) in (0..=4).flat_map(|first| (0..=4).map(move |second| (first, second))) {
         let mut model = Model::new();
         (0..PATHS).for_each(|node| model.step(Step::Watch(node)));

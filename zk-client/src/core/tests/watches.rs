@@ -198,8 +198,8 @@ fn dropping_last_watcher_removes_server_watch() {
     assert_eq!(script.states(), []);
 }
 
-/// On servers before 3.9, each of these requests would normally cancel another kind of watch on the
-/// same path (client-protocol, 8.2).
+/// Sets several kinds of watch on the same path. Without the client's workarounds, these watches
+/// would cancel each other on servers before 3.9 (client-protocol, 8.2).
 #[test]
 fn watches_on_same_path_do_not_cancel_each_other() {
     let mut script = Script::connected(config(1));
@@ -240,8 +240,8 @@ fn watches_on_same_path_do_not_cancel_each_other() {
     assert_eq!(set_watches.relative_zxid, Zxid(7));
     assert_eq!(set_watches.data_watches, set_watches.persistent_watches);
     assert_eq!(set_watches.persistent_recursive_watches, Some(Vec::new()));
-    // A server that rejects the removal reports no child changes until the watches are restored, so
-    // the `Gap` event is delivered only after that.
+    // If the server rejects the removal, it reports no child changes until the watches are
+    // restored. The `Gap` event must therefore wait for the `setWatches` reply.
     script.log.clear();
     script.receive(&reply(sent[0].xid, 7, ErrorCode::MARSHALLING_ERROR));
     assert_eq!(script.events(), []);

@@ -1,4 +1,5 @@
-//! Computation of the changes between two tree snapshots, skipping the parts they share.
+//! Computes the differences between two snapshots of a tree. Subtrees that both snapshots share are
+//! skipped.
 
 use std::sync::Arc;
 

@@ -8,8 +8,8 @@
 //! * [`task`] is the background task that sends requests, receives watch events and notifies
 //!   subscribers. It is the only module that performs I/O.
 //!
-//! The `model` tests check everything except the task against random server histories that include
-//! connection loss.
+//! The `model` tests exercise every module except `task`, using random sequences of server writes
+//! and disconnects.
 //!
 //! The task and its subscribers never wait for each other. The task maintains a single tree and
 //! signals when it changes. Each subscriber keeps the last snapshot it saw, which shares all
@@ -63,11 +63,10 @@ pub enum CacheState {
     Live,
     /// The connection was lost, so the cache may be out of date.
     ///
-    /// The contents are at least as recent as they were at the disconnect. The cache reloads as
-    /// soon as the client reconnects.
+    /// The cache keeps its contents in the meantime, and reloads as soon as the client reconnects.
     Stale,
-    /// The server refused to read or watch the cache's root node, or a reply exceeded the client's
-    /// size limit.
+    /// The server rejected a request to read or watch the cache's root node, or a reply exceeded
+    /// the client's size limit.
     ///
     /// The cache retries with exponential backoff and keeps its current contents in the meantime.
     Refused(Error),
@@ -76,13 +75,14 @@ pub enum CacheState {
 }
 
 impl CacheState {
-    /// Returns `true` if the cache is up to date, as far as a connected client can determine.
+    /// Returns `true` if the client is connected and the cache is up to date, apart from changes
+    /// that are still in flight.
     pub fn is_live(&self) -> bool {
         matches!(self, Self::Live)
     }
 }
 
-/// Notifies a caller of `TreeCache::sync` once the cache has caught up.
+/// A channel used to notify a caller of `TreeCache::sync` that the cache has caught up.
 type SyncWaiter = oneshot::Sender<()>;
 
 #[derive(Debug)]
@@ -90,11 +90,11 @@ struct Shared {
     tree: RwLock<Tree>,
 }
 
-/// The status published by the cache task. The task also publishes it whenever the tree changes.
+/// The status of the cache. The cache task publishes it whenever the status or the tree changes.
 #[derive(Clone, Debug, Default)]
 struct CacheStatus {
     is_live: bool,
-    /// The number of transitions from live to stale.
+    /// The number of times that the cache has changed from live to stale.
     stale_count: u64,
     error: Option<Error>,
 }
@@ -115,7 +115,7 @@ pub(crate) struct TreeCache {
     sync_requests: mpsc::UnboundedSender<SyncWaiter>,
 }
 
-/// A read-only handle that does not keep the cache running.
+/// A read-only handle to a cache. Unlike [`TreeCache`], it does not keep the cache running.
 #[derive(Clone, Debug)]
 pub(crate) struct TreeCacheWatcher {
     path: ZPathBuf,
@@ -128,10 +128,10 @@ pub(crate) struct TreeCacheWatcher {
 #[derive(Clone, Debug)]
 pub(crate) struct TreeSnapshot {
     pub(crate) tree: Tree,
-    /// Whether the cache was fully loaded and up to date.
+    /// Whether the cache was fully loaded and up to date when the snapshot was taken.
     pub(crate) is_live: bool,
-    /// The number of transitions from live to stale. If it differs between two snapshots, the cache
-    /// went stale in between.
+    /// The number of times that the cache has changed from live to stale. If two snapshots have
+    /// different counts, the cache was stale at some point between them.
     pub(crate) stale_count: u64,
 }
 
@@ -215,7 +215,8 @@ impl TreeCacheWatcher {
         self.wait_until(|status| status.is_live).await
     }
 
-    /// Waits until the initial load has completed. The cache may have gone stale since.
+    /// Waits until the initial load has completed. Unlike `wait_live`, this also succeeds if the
+    /// cache has since become stale.
     ///
     /// # Cancellation
     ///
@@ -277,7 +278,8 @@ impl TreeCacheWatcher {
         self.status.changed().await.is_ok()
     }
 
-    /// Returns a `Closed` error if the client has been closed, which also stops the cache.
+    /// Returns a `Closed` error if the client has been closed. Closing the client also stops the
+    /// cache.
     pub(crate) fn error_if_client_closed(&self) -> Option<Error> {
         (self.connection.state() == ConnectionState::Closed).then(|| self.closed_error())
     }

@@ -1,4 +1,6 @@
-//! Model-based test that the cache converges to the server's state under random interleavings of
+//! Model-based tests for the tree cache.
+//!
+//! The tests check that the cache converges to the server's state under random interleavings of
 //! writes, reads, watch events and disconnects.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,7 +16,7 @@ use super::tree::Tree;
 
 type Nodes = BTreeMap<String, Stat>;
 
-/// Nodes with this name simulate an ACL that denies the client read access.
+/// The simulated server denies read access to nodes with this name.
 const UNREADABLE_NAME: &str = "x";
 
 #[derive(Clone, Debug)]
@@ -29,7 +31,7 @@ enum Step {
     DeliverEvent,
     /// The client receives one reply, preceded by any events that the server sent before it.
     DeliverReply,
-    /// The client requests a sync point (a planner *mark*), as `TreeCache::sync` does.
+    /// The client requests a sync by calling [`ReadPlanner::mark`], as `TreeCache::sync` does.
     Mark,
     /// The connection drops, and the given writes are applied before the client reconnects.
     Disconnect(Vec<(usize, u8)>),
@@ -77,8 +79,9 @@ fn is_unreadable(path: &str) -> bool {
     path.ends_with(UNREADABLE_NAME)
 }
 
-/// A one-shot watch, as `(path, is_child_watch, reply_index)`. The client registers the watch when
-/// it receives the reply at `reply_index`.
+/// A one-shot watch, stored as `(path, is_child_watch, reply_index)`.
+///
+/// The watch becomes active on the client when the reply with index `reply_index` arrives.
 type Watch = (String, bool, usize);
 
 struct Server {
@@ -88,7 +91,8 @@ struct Server {
     zxid: i64,
     nodes: Nodes,
     watches: Vec<Watch>,
-    /// The events sent so far, each with the index of the reply that registers its watch.
+    /// The watch events sent so far. Each event is paired with the index of the reply that set its
+    /// watch, and cannot be delivered before that reply.
     events: Vec<(WatchedEvent, usize)>,
 }
 
@@ -159,7 +163,8 @@ impl Server {
             });
     }
 
-    /// Serves a request, tagging any watches it sets with `reply_index`.
+    /// Handles a read request and returns the reply. Any watches that the request sets are tagged
+    /// with `reply_index`.
     fn read(&mut self, request: &ReadRequest, reply_index: usize) -> ReadReply {
         let mut watch = |path: &str, is_child_watch| {
             if self.mode == WatchMode::Oneshot {
@@ -218,16 +223,17 @@ struct Model {
     planner: ReadPlanner,
     tree: Tree,
     requests: VecDeque<ReadRequest>,
-    /// Replies in flight, each with the number of events that the server sent before it.
+    /// The replies that have not been delivered yet. Each reply is paired with the number of events
+    /// that the server sent before it.
     replies: VecDeque<(ReadReply, usize)>,
     /// The number of requests that the server has processed.
     served: usize,
     delivered_replies: usize,
     delivered_events: BTreeSet<usize>,
-    /// Sync points (marks) that the cache has not reached yet. Each is stored with the server's
-    /// readable nodes and zxid at the time it was set.
+    /// The sync requests that have not completed yet. Each entry holds the planner's mark, followed
+    /// by the server's readable nodes and zxid at the time of the request.
     marks: Vec<(u64, Nodes, i64)>,
-    /// The retained snapshot and its contents at the time it was taken.
+    /// A snapshot of the tree, along with a list of the nodes that it contained when it was taken.
     snapshot: Option<(Tree, Vec<NodeVersion>)>,
 }
 
@@ -266,9 +272,10 @@ impl Model {
         }
     }
 
-    /// Delivers the next event that is ready, and returns `false` if there is none.
+    /// Delivers the next watch event. Returns `false` if no event can be delivered.
     ///
-    /// An event is ready if its index is below `before` and the client has registered its watch.
+    /// An event can be delivered only if its index is less than `before` and the client has
+    /// registered its watch.
     fn deliver_event(&mut self, before: usize) -> bool {
         let events = self.server.events[..before].iter().enumerate();
         let mut events = events.filter(|(index, (_, reply_index))| {
@@ -353,8 +360,10 @@ impl Model {
         self.planner.rescan(&self.tree, self.server.mode);
     }
 
-    /// Checks each sync point (mark) that the cache has reached. Every cached node must be at least
-    /// as recent as the server's copy was when the mark was set.
+    /// Verifies the cache for each sync request that has completed.
+    ///
+    /// Every cached node must be at least as recent as it was on the server when the sync was
+    /// requested.
     fn check_marks(&mut self) {
         let (planner, tree) = (&self.planner, &self.tree);
         let now = &self.server.nodes;
@@ -444,7 +453,7 @@ impl Model {
     }
 }
 
-/// A node's `(path, czxid, mzxid)`.
+/// A version of a node, identified by `(path, czxid, mzxid)`.
 type NodeVersion = (String, i64, i64);
 
 fn nodes(tree: &Tree) -> Vec<NodeVersion> {
@@ -464,7 +473,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: testkit::scaled(200, 1000), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn cache_converges_to_server_for_any_history(
+    fn cache_converges_to_server_state_after_random_operations(
         steps in proptest::collection::vec(step(), 0..150),
         is_oneshot: bool,
         events_have_zxid: bool,

@@ -1,4 +1,4 @@
-//! The public view of a cached node.
+//! The [`CachedNode`] type, which caches return to their callers.
 
 use std::fmt;
 use std::sync::Arc;

@@ -6,28 +6,29 @@
 //! [`on_reply`](ReadPlanner::on_reply). Both events and replies update the tree. The caller must
 //! guarantee that:
 //!
-//! * Requests are processed, and their replies delivered, in order. Everything in the tree is
-//!   therefore older than the next reply, so a cached child that is missing from a listing has been
+//! * Requests are processed in order, and replies are delivered in order. Each reply is therefore
+//!   newer than everything in the tree. If a listing omits a cached child, that child has been
 //!   deleted.
 //! * Events that the client received before a reply are delivered before that reply.
 //!
-//! Given this ordering, only events can be newer than a reply. If a node is written while a read is
-//! in flight, the reply may be stale, so the node is read again unless the reply's zxid proves that
-//! it is current. If the node is deleted, the reply is discarded.
+//! A reply can still be older than an event. If a node is written while a read is in flight, the
+//! reply may be stale. The node is then read again, unless the reply's zxid shows that it includes
+//! the write. If the node is deleted while a read is in flight, the reply is discarded.
 //!
-//! A transaction that replaces a node produces a deletion event followed by a creation event. With
-//! [`keep_replaced`](super::CacheScope::keep_replaced), a deletion triggers a read instead of
-//! removing the node, so readers never find it missing between the two events.
+//! A transaction that replaces a node produces a deletion event followed by a creation event. If
+//! [`keep_replaced`](super::CacheScope::keep_replaced) is set, a deletion triggers a read instead
+//! of removing the node. The node therefore stays in the cache between the two events.
 //!
-//! A *scan* walks the subtree from its root, at startup and whenever watch events may have been
-//! missed. Existing entries stay cached until the scan reaches them. A node is cached only if its
-//! parent is cached and the client is allowed to read it.
+//! A *scan* reads the whole subtree, starting at its root. It runs at startup and whenever watch
+//! events may have been missed. Existing entries stay cached until the scan reaches them. A node is
+//! cached only if its parent is cached and the client is allowed to read it.
 //!
-//! Reads are grouped into numbered *rounds* to track when the tree has caught up. The scan is round
-//! 0, and a follow-up read belongs to the same round as the read that caused it. Setting a *mark*
-//! sends a sync request. Its reply closes the current round, so later events belong to the next
-//! round. Once all rounds up to a mark are complete, the tree reflects every change made before the
-//! mark was set, no matter how many changes have arrived since.
+//! To track when the tree has caught up, the planner groups reads into numbered *rounds*. The scan
+//! is round 0. A follow-up read belongs to the same round as the read that caused it.
+//! [`mark`](ReadPlanner::mark) queues a sync request. The reply to that request ends the current
+//! round, and reads for later events belong to the next round. Once that round and all earlier
+//! rounds are complete, the tree reflects every change made before `mark` was called. Later changes
+//! do not delay this.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -39,8 +40,8 @@ use super::tree::{Tree, child_path};
 
 /// The maximum number of node reads in flight.
 const MAX_NODES_IN_FLIGHT: usize = 512;
-/// The size above which a reply counts as large. After a large reply, only one request is kept in
-/// flight.
+/// The reply size above which pipelining is disabled. After a larger reply, the planner keeps only
+/// one request in flight.
 const LARGE_REPLY_BYTES: usize = 1 << 20;
 
 const SCAN_ROUND: u64 = 0;
@@ -61,7 +62,8 @@ pub(crate) enum ReadRequest {
     Nodes(Vec<String>),
     /// List the children of the path.
     Children(String),
-    /// Send a `sync`, whose reply arrives after the events for all changes committed so far.
+    /// Send a `sync` request. Its reply arrives after the watch events for all changes committed so
+    /// far.
     Sync,
 }
 
@@ -85,21 +87,23 @@ pub(crate) struct ReadPlanner {
     /// Reads triggered by watch events, and their follow-up reads. These take priority over the
     /// scan.
     event_queue: VecDeque<Task>,
-    /// Maps each read in `event_queue` to the earliest round that needs it. Used to avoid queueing
-    /// duplicates.
+    /// The reads in `event_queue`, used to avoid queueing duplicates. Each value is the number of
+    /// the earliest round of reads that needs the result.
     queued: BTreeMap<Read, u64>,
     scan_queue: VecDeque<Task>,
-    /// The results of [`mark`](Self::mark) calls whose sync request has not been sent yet.
+    /// The sync requests that [`mark`](Self::mark) has queued but that have not been sent yet.
     unsent_marks: VecDeque<u64>,
     in_flight: VecDeque<InFlight>,
     /// The total size of the node data in the last reply.
     last_reply_bytes: usize,
-    /// The number of queued or in-flight operations in each round.
+    /// The number of queued or in-flight operations, keyed by round number. The module docs explain
+    /// rounds.
     outstanding: BTreeMap<u64, usize>,
-    /// The round number given to reads that new watch events trigger.
+    /// The number of the current round of reads. Reads triggered by new watch events belong to this
+    /// round.
     round: u64,
-    /// The round of reads that must complete before the tree is up to date, or `None` while no
-    /// watch is active.
+    /// The number of the last round of reads that must complete before the tree is up to date. This
+    /// is `None` if no watch is active.
     live_after: Option<u64>,
 }
 
@@ -123,23 +127,26 @@ enum InFlight {
     Sync(u64),
 }
 
-/// An in-flight node read, with the events that have raced with it.
+/// An in-flight node read. It also records the effect of any watch events that arrive before the
+/// reply.
 #[derive(Debug)]
 struct NodeRead {
     path: String,
     round: u64,
     /// Whether the node was deleted while the read was in flight.
     is_deleted: bool,
-    /// Set if the node was created or written while the read was in flight, and cleared if it is
-    /// then deleted. Holds the zxid of the latest write (or `UNKNOWN_ZXID`) and the round in which
-    /// the first write was reported.
+    /// Records whether the node was created or written while the read was in flight.
+    ///
+    /// Contains the zxid of the latest write (or `UNKNOWN_ZXID`) and the round number of the first
+    /// write. A later deletion resets this to `None`.
     written: Option<(Zxid, u64)>,
-    /// Whether an event arrived for a child before this node was cached.
+    /// Whether a watch event for one of the node's children arrived before the node itself was
+    /// cached.
     has_child: bool,
 }
 
-/// The zxid assumed for events that carry none. It is greater than any real zxid, which forces a
-/// reread.
+/// The zxid used for watch events that do not include one. It is greater than any real zxid, so the
+/// node is always read again.
 const UNKNOWN_ZXID: Zxid = Zxid(i64::MAX);
 
 impl ReadPlanner {
@@ -197,7 +204,7 @@ impl ReadPlanner {
             .is_some_and(|round| self.is_round_complete(round))
     }
 
-    /// Queues a sync request and returns a *mark* that identifies it.
+    /// Queues a sync request and returns a number (the *mark*) that identifies the request.
     ///
     /// Pass the mark to `has_reached` to check whether the tree reflects every change made before
     /// this call.
@@ -210,7 +217,9 @@ impl ReadPlanner {
         round
     }
 
-    /// Returns `true` if the tree is live and reflects every change made before `mark` was set.
+    /// Returns `true` if the sync identified by `mark` has completed and the tree is up to date.
+    ///
+    /// The tree then reflects every change made before the sync was requested.
     pub(crate) fn has_reached(&self, mark: u64) -> bool {
         self.is_live() && self.is_round_complete(mark)
     }
@@ -344,9 +353,9 @@ impl ReadPlanner {
                 match parent {
                     _ if is_in_flight => {}
                     None => {
-                        // If the updated node is not cached, a pending read was about to discover
+                        // If the updated node is not cached, a pending read would have discovered
                         // the node and its subtree. Add the new read to the earliest incomplete
-                        // round, so that this round cannot finish without the node.
+                        // round, so that the round does not complete until the node is cached.
                         let is_undiscovered =
                             event.kind == EventKind::DataChanged && tree.get(path).is_none();
                         let earliest = self.outstanding.keys().next().filter(|_| is_undiscovered);
@@ -505,7 +514,7 @@ mod tests {
 
     use super::*;
 
-    /// A worked example of a scan. See `model` for the randomized tests.
+    /// Steps through a complete scan. The randomized tests are in the `model` module.
     #[test]
     fn curator_153_load_completes_if_child_is_deleted_before_it_is_read() {
         let mut tree = Tree::new(ZPath::new("/top").unwrap());
@@ -538,8 +547,8 @@ mod tests {
         assert!(tree.get("/top/b").is_some());
     }
 
-    /// A restarted process replaces its predecessor's node in one transaction, which produces two
-    /// events.
+    /// After a restart, a process replaces the node from its previous run in a single transaction.
+    /// This produces a deletion event and a creation event.
     #[test]
     fn replaced_node_stays_cached_if_keep_replaced_is_set() {
         let node = |zxid| {

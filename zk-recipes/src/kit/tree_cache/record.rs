@@ -9,10 +9,14 @@ use std::sync::Arc;
 
 use zk_client::{SessionId, Stat, Zxid};
 
-/// An encoded node.
+/// A node's name, metadata and data, encoded in a single allocation.
 ///
-/// The layout is the length-prefixed name, a 16-bit mask of the stored `Stat` fields, those fields
-/// as varints, and the data.
+/// The encoding consists of these parts, in order:
+///
+/// * The length-prefixed name.
+/// * A 16-bit mask that indicates which `Stat` fields are stored.
+/// * The stored `Stat` fields, as varints.
+/// * The node's data.
 #[derive(Clone)]
 pub(crate) struct Record(Arc<[u8]>);
 
@@ -179,7 +183,8 @@ mod tests {
 
     use super::*;
 
-    /// Generates values that often collide, as the fields of a real `Stat` do.
+    /// Generates values for `Stat` fields. Duplicates are likely, because the fields of a real
+    /// `Stat` are often equal.
     fn field_value() -> impl Strategy<Value = i64> {
         prop_oneof![Just(0), Just(7), Just(0x1_0000_0007), any::<i64>()]
     }

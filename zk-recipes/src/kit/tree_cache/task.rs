@@ -1,7 +1,7 @@
-//! The background task that drives a cache.
+//! The background task that keeps a cache up to date.
 //!
-//! The task sends the requests of a [`ReadPlanner`], feeds it events and replies, and notifies
-//! subscribers of changes.
+//! The task sends the requests that a [`ReadPlanner`] schedules, and passes watch events and
+//! replies back to the planner. It also notifies subscribers of changes.
 //!
 //! Servers older than ZooKeeper 3.6 reject persistent watches. In that case the task sets a
 //! one-shot watch with every read for the rest of the session. It tries a persistent watch again in
@@ -25,10 +25,10 @@ use crate::kit::backoff::Backoff;
 use crate::kit::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::persistent_watch::{self, ManagedWatch};
 
-/// The maximum number of nodes read in one request.
+/// The maximum number of nodes to read in one request.
 ///
-/// A batch of nodes at the server's data size limit still fits the client's default reply limit. If
-/// a reply is too large anyway, the task falls back to one node per request.
+/// This keeps the reply within the client's default size limit, even if every node has the maximum
+/// data size. If a reply is too large anyway, the task falls back to one node per request.
 const MAX_BATCH_NODES: usize = 32;
 /// The number of replies to process before yielding to other tasks.
 const MAX_REPLIES_PER_POLL: usize = 32;
@@ -46,8 +46,8 @@ pub(super) struct CacheTask {
     batch_size: usize,
     /// Requests whose replies have not been processed yet, in the order they were sent.
     in_flight: VecDeque<PendingRead>,
-    /// Pending `sync` calls, each with the [`ReadPlanner::mark`] that the cache must reach before
-    /// the call returns.
+    /// The pending `sync` calls. Each is paired with the value that [`ReadPlanner::mark`] returned
+    /// for it, which is used to check whether the sync has completed.
     sync_waiters: Vec<(u64, SyncWaiter)>,
     /// Whether the tree has changed since the last `publish`.
     has_changed: bool,
@@ -251,7 +251,7 @@ impl CacheTask {
         }
     }
 
-    /// Sends every request that the planner has ready.
+    /// Sends all requests that the planner has scheduled, up to its in-flight limit.
     fn send_reads(&mut self, cx: &mut Context<'_>) {
         while let Some(request) = self.planner.next_request() {
             let mut read = PendingRead::InFlight(match (request, self.is_persistent()) {
@@ -287,8 +287,7 @@ impl CacheTask {
         self.has_changed |= self.planner.on_reply(&mut tree, reply);
     }
 
-    /// Notifies subscribers of any changes, and completes each `sync` call for which the cache has
-    /// caught up.
+    /// Notifies subscribers of any changes, and wakes the callers whose `sync` has completed.
     fn publish(&mut self) {
         let is_live = self.planner.is_live();
         let has_changed = std::mem::take(&mut self.has_changed);

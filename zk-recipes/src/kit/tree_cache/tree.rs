@@ -4,7 +4,8 @@
 //! to a few hundred entries. Modifying a shared node copies only one chunk and one chunk list at
 //! each level between the root and that node. Unshared data is modified in place.
 //!
-//! No operation recurses, because a path can have thousands of components.
+//! All operations are iterative, because a path with thousands of components could overflow the
+//! stack.
 
 use std::sync::Arc;
 
@@ -14,15 +15,15 @@ use super::record::Record;
 
 /// The maximum number of children per chunk.
 ///
-/// A write copies one chunk and the list of chunks. With 100,000 children, this size makes those
-/// two copies about equally expensive.
+/// Each write copies one chunk and the list of chunks. This value balances the cost of the two
+/// copies for a node with 100,000 children.
 const MAX_CHUNK_ENTRIES: usize = 256;
 
 /// A node and its subtree.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) record: Record,
-    /// `None` for a leaf.
+    /// The node's children, or `None` if it has no children.
     pub(crate) children: Option<Arc<Dir>>,
 }
 
@@ -35,10 +36,10 @@ pub(crate) struct Dir {
     pub(crate) chunks: Vec<Arc<Vec<Entry>>>,
 }
 
-/// The subtree rooted at a fixed path. The tree is empty if the root node does not exist.
+/// A cached copy of the subtree at a fixed path. The tree is empty if the root node does not exist.
 #[derive(Clone, Debug)]
 pub(crate) struct Tree {
-    /// The part of the root's path that precedes its name.
+    /// The path of the root node's parent, including the trailing slash.
     prefix: Arc<str>,
     name: Arc<str>,
     root: Option<Entry>,
@@ -203,8 +204,10 @@ pub(crate) fn child_path(parent: &str, name: &str) -> String {
 }
 
 impl Dir {
-    /// Returns the index of the chunk that `name` belongs in, and the binary search result within
-    /// that chunk.
+    /// Searches for the child `name`.
+    ///
+    /// Returns the index of the chunk that would contain the child, and the result of a binary
+    /// search in that chunk.
     fn find(&self, name: &str) -> (usize, Result<usize, usize>) {
         let after = self.chunks.partition_point(|chunk| {
             let first = chunk.first().expect("chunks are never empty");
@@ -319,10 +322,10 @@ struct Walk<'t> {
     levels: Vec<Level<'t>>,
 }
 
-/// The unvisited children of one node.
+/// The children of a node that a [`Walk`] has not visited yet.
 struct Level<'t> {
     prefix: &'t Arc<str>,
-    /// The rest of the current chunk.
+    /// The remaining entries in the current chunk.
     entries: &'t [Entry],
     chunks: &'t [Arc<Vec<Entry>>],
 }

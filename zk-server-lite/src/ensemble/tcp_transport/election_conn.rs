@@ -76,8 +76,8 @@ async fn read_loop(
                 Ok(notification) => {
                     inbox.push(Incoming::Event(PeerEvent::Vote(peer_id, notification)))
                 }
-                // Skip a malformed notification, as Apache ZooKeeper does. The peer may run a
-                // release that uses an unknown format.
+                // Skip malformed notifications, as Apache ZooKeeper does. The peer may be running a
+                // version that uses a different format.
                 Err(error) => {
                     tracing::debug!(
                         peer_sid = peer_id.0,
@@ -133,7 +133,7 @@ pub(super) async fn connect_and_handshake(
     Ok(stream)
 }
 
-/// Reads the handshake of an inbound connection and returns the peer's server id with the stream.
+/// Reads the handshake of an inbound connection. Returns the peer's server id and the stream.
 pub(super) async fn read_handshake(
     mut stream: TcpStream,
     timeout: Duration,

@@ -1,18 +1,20 @@
 //! TCP transport for the election and quorum ports.
 //!
-//! A single I/O thread owns both listeners and all peer connections, and encodes and decodes their
-//! messages. [`ElectionConnections`] decides which peers to connect to and which election
-//! connections to keep. The member drives the quorum protocol.
+//! A single I/O thread owns the two listeners and all peer connections. It also encodes and decodes
+//! the messages. [`ElectionConnections`] decides which peers to connect to and which election
+//! connections to keep. The quorum protocol itself is implemented by the member, not by the
+//! transport.
 //!
-//! * `election_conn`: a connection on the election port.
-//! * `quorum_conn`: a connection on the quorum port.
-//! * `pending_handshakes`: the limit on connections that have not identified themselves.
-//! * `streams`: listening, connecting and name resolution.
-//! * This module: the listeners, and the routing of commands to connections.
+//! This module accepts connections and routes commands to them. The rest is in submodules:
 //!
-//! Inbound connections must complete their handshake within a timeout, and only a limited number
-//! can be pending, so unidentified clients cannot lock out real peers. Reads pause when the member
-//! falls behind, which applies backpressure to the sender.
+//! * `election_conn` handles connections on the election port.
+//! * `quorum_conn` handles connections on the quorum port.
+//! * `pending_handshakes` limits the number of connections that have not completed their handshake.
+//! * `streams` contains helpers for listening, connecting and resolving host names.
+//!
+//! Inbound handshakes have a timeout, and only a limited number can be pending at once. This
+//! prevents unidentified clients from locking out real peers. If the member falls behind, the
+//! transport stops reading to apply backpressure to the sender.
 
 mod election_conn;
 mod pending_handshakes;
@@ -51,7 +53,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time allowed for a closing connection to flush its remaining output.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A host name or IP address, and a port. Names are resolved on every connection attempt.
+/// A host and port. The host is an IP address or a host name, which is resolved on every connection
+/// attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HostPort {
     pub(crate) host: String,
@@ -81,7 +84,7 @@ pub(crate) struct TransportConfig {
     pub(crate) my_id: ServerId,
     /// All members, including the local one.
     pub(crate) members: HashMap<ServerId, MemberPorts>,
-    /// The timeout for connecting and for an inbound handshake (`cnxTimeout`).
+    /// The timeout for outbound connection attempts and inbound handshakes (`cnxTimeout`).
     pub(crate) connect_timeout: Duration,
     /// The maximum size of a transaction.
     pub(crate) max_txn_bytes: usize,
@@ -114,7 +117,8 @@ enum TransportRequest {
 /// An event that a background task reports to the event loop.
 #[derive(Debug)]
 enum TaskEvent {
-    /// An outbound election connection has either sent its handshake or failed.
+    /// An attempt to connect to an election port and send the handshake has finished, successfully
+    /// or not.
     ElectionConnectFinished(ServerId, io::Result<TcpStream>),
     /// An inbound election connection completed its handshake.
     ElectionAccepted(ServerId, TcpStream),
@@ -194,7 +198,7 @@ struct EventLoop {
     quorum_listener: TcpListener,
     pending_handshakes: PendingHandshakes,
     log_limiter: LogRateLimiter,
-    /// The earliest time to retry after a failed accept.
+    /// The earliest time at which a failed accept may be retried.
     next_accept_at: Instant,
     election: ElectionConnections,
     started_at: Instant,

@@ -1,9 +1,8 @@
-//! A limit on inbound peer connections that have not completed their handshake.
+//! Limits the number of inbound peer connections that have not completed their handshake.
 //!
-//! The limit also keeps these connections from using up the file descriptors that the server needs.
-//! When the limit is reached, the oldest pending connection is evicted to make room for the new
-//! one. It is the least likely to be a real peer, because real peers identify themselves
-//! immediately.
+//! This also prevents such connections from exhausting the server's file descriptors. When the
+//! limit is reached, the oldest pending connection is evicted to make room for the new one. Real
+//! peers identify themselves immediately, so the oldest connection is the least likely to be one.
 
 use std::collections::VecDeque;
 
@@ -17,17 +16,18 @@ pub(super) struct PendingHandshakes {
     slots: VecDeque<oneshot::Sender<()>>,
 }
 
-/// A slot for one connection that has not finished its handshake. Released on drop.
+/// A permit held by a connection until it completes its handshake. Dropping it frees the slot.
 #[derive(Debug)]
 pub(super) struct HandshakeSlot(oneshot::Receiver<()>);
 
 impl PendingHandshakes {
-    /// Returns a slot for a new connection, and whether an older connection was evicted to make
-    /// room.
+    /// Allocates a slot for a new connection.
     ///
-    /// `has_free_fds` indicates whether the process can spare more file descriptors for
-    /// connections. The new connection is admitted either way, because it may come from a real
-    /// peer.
+    /// Returns the slot and a flag that is `true` if an older connection was evicted to make room.
+    ///
+    /// Set `has_free_fds` to `false` if the process is running out of file descriptors. The oldest
+    /// pending connection is then evicted. The new connection is always admitted, because it may
+    /// come from a real peer.
     pub(super) fn admit(&mut self, has_free_fds: bool) -> (HandshakeSlot, bool) {
         self.slots.retain(|evict_tx| !evict_tx.is_closed());
         let is_full = self.slots.len() >= MAX_PENDING_HANDSHAKES || !has_free_fds;
@@ -48,7 +48,7 @@ impl HandshakeSlot {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. Dropping the future keeps the slot.
+    /// Cancel safe. Dropping the future does not release the slot.
     pub(super) async fn evicted(&mut self) {
         // An error means that `PendingHandshakes` was dropped, which counts as an eviction.
         let _ = (&mut self.0).await;

@@ -26,16 +26,18 @@ use crate::pipeline::PeerEvent;
 /// Maximum payload size of the first packet on an inbound connection. The limit is small because
 /// this packet only identifies the peer.
 const MAX_HANDSHAKE_BYTES: usize = 4 << 10;
-/// Minimum number of bytes to reserve in the read buffer when its spare capacity drops below
-/// `MIN_READ_CAPACITY_BYTES`.
+/// Minimum number of bytes to reserve when growing the read buffer.
+///
+/// The buffer grows when its spare capacity drops below `MIN_READ_CAPACITY_BYTES`.
 const READ_BUFFER_BYTES: usize = 64 << 10;
 const MIN_READ_CAPACITY_BYTES: usize = 4 << 10;
 const MAX_MESSAGES_PER_WRITE: usize = 256;
 
-/// Maximum size of the send queue, equivalent to a few seconds of a leader's peak output.
+/// Maximum size of the send queue, in bytes. At peak throughput, a leader sends this much data in a
+/// few seconds.
 ///
-/// A learner that falls further behind is disconnected. The leader then resyncs it from disk
-/// instead of buffering messages in memory.
+/// If a learner's queue exceeds the limit, the learner is disconnected. The leader then resyncs it
+/// from disk instead of buffering messages in memory.
 const MAX_UNSENT_BYTES: usize = 128 << 20;
 /// Estimated memory use of a message, excluding its transaction or request body.
 const MESSAGE_OVERHEAD_BYTES: usize = 128;
@@ -44,8 +46,8 @@ const MESSAGE_OVERHEAD_BYTES: usize = 128;
 enum Outgoing {
     Message(QuorumMessage),
     SnapshotChunk(Bytes),
-    /// A deferred request to read the log. It is returned to the member's inbox once all earlier
-    /// output has been sent.
+    /// A deferred request to read the log. The writer task moves it to the member's inbox once all
+    /// earlier output has been sent.
     ReadLog(Zxid, bool),
 }
 
@@ -59,8 +61,8 @@ fn estimated_size(message: &QuorumMessage) -> usize {
         }
 }
 
-/// The handshake timeout and [`HandshakeSlot`] of an inbound connection whose peer has not
-/// identified itself yet.
+/// The state of an inbound connection that has not completed its handshake. Holds the timeout and
+/// the [`HandshakeSlot`].
 #[derive(Debug)]
 pub(super) struct Handshake {
     pub(super) timeout: Duration,
@@ -81,8 +83,8 @@ pub(super) struct QuorumConn {
 impl QuorumConn {
     /// Spawns the reader and writer tasks for a connection.
     ///
-    /// Packet payloads are limited to `max_txn_bytes`. The read buffer grows with the bytes
-    /// actually received, not with the length that a packet declares.
+    /// Packet payloads are limited to `max_txn_bytes`. The read buffer grows only as data arrives.
+    /// It is never preallocated based on the length in a packet header.
     ///
     /// Calls `on_closed` if the peer disconnects or violates the protocol.
     pub(super) fn start(
@@ -148,7 +150,8 @@ impl QuorumConn {
         before <= MAX_UNSENT_BYTES
     }
 
-    /// Queues a log read for the member to run once all queued output has been sent.
+    /// Defers a log read until all queued output has been sent. The request is then delivered to
+    /// the member's inbox.
     pub(super) fn queue_read_log(&self, last_zxid: Zxid, allow_snapshot: bool) {
         let _ = self
             .outgoing_tx
@@ -163,7 +166,8 @@ impl QuorumConn {
         let _ = self.chunk_ack_tx.send(());
     }
 
-    /// Closes the connection once the send queue is flushed, or after `timeout` at the latest.
+    /// Closes the connection after the send queue has been flushed or `timeout` has elapsed,
+    /// whichever comes first.
     pub(super) fn close(self, timeout: Duration) {
         self.reader.abort();
         let writer = self.writer.clone();
@@ -235,9 +239,9 @@ async fn read_loop(
         if peer_is_leader {
             inbox.wait_for_disk_capacity().await;
         }
-        // Read in large blocks, or each snapshot chunk would contain only one node. Grow the buffer
-        // only when it is nearly full, because messages that are still in use keep the old
-        // allocation alive anyway.
+        // Read in large blocks. With small reads, each snapshot chunk would contain only one node.
+        // Grow the buffer only when it is nearly full, because the old allocation cannot be freed
+        // while messages still refer to it.
         if buffer.capacity() - buffer.len() < MIN_READ_CAPACITY_BYTES {
             buffer.reserve(READ_BUFFER_BYTES.max(buffer.len()));
         }

@@ -1,4 +1,4 @@
-//! Listening, connecting and name resolution for peer addresses.
+//! Helpers for listening, connecting to peers and resolving host names.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -52,7 +52,7 @@ pub(super) async fn accept(
     listener.accept().await
 }
 
-/// Resolves `to` and connects to the first address that accepts the connection.
+/// Resolves `to` and tries each resulting address until a connection succeeds.
 pub(super) async fn connect(to: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
     let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
     let resolved = tokio::time::timeout(timeout, resolve(to));
@@ -75,8 +75,8 @@ pub(super) async fn connect(to: &HostPort, timeout: Duration) -> io::Result<TcpS
 
 /// Sets the socket options for an inbound or outbound peer connection.
 pub(super) fn configure_stream(stream: TcpStream) -> io::Result<TcpStream> {
-    // With Nagle's algorithm, a PROPOSAL would wait for the peer's delayed TCP ACK of the preceding
-    // COMMIT.
+    // Disable Nagle's algorithm. It would hold back each PROPOSAL until the peer sends its delayed
+    // TCP ACK for the previous COMMIT.
     stream.set_nodelay(true)?;
     // Election connections can be idle for days, and firewalls silently drop idle connections.
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE_TIME);

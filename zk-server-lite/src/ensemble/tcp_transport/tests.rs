@@ -85,8 +85,8 @@ async fn snapshot_chunks_contain_multiple_nodes() {
     closed_rx.recv().await.unwrap();
 }
 
-/// If a learner could send a snapshot, it could interfere with the snapshot that the member is
-/// receiving from its leader.
+/// Learners must not be allowed to send snapshots. Such a snapshot could interfere with one that
+/// the member is receiving from its leader.
 #[tokio::test]
 async fn inbound_connection_is_closed_if_peer_sends_snapshot() {
     let (mut client, accepted) = socket_pair().await;
@@ -117,8 +117,8 @@ async fn inbound_connection_is_closed_if_peer_sends_snapshot() {
     conn.abort();
 }
 
-/// The size limit on the first packet bounds the memory that a peer can use before it identifies
-/// itself.
+/// The size of the first packet is limited so that an unidentified peer cannot make the server
+/// allocate much memory.
 #[tokio::test]
 async fn inbound_connection_is_closed_if_first_packet_is_too_large() {
     let (mut client, accepted) = socket_pair().await;
@@ -149,7 +149,8 @@ async fn inbound_connection_is_closed_if_first_packet_is_too_large() {
     assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0);
 }
 
-/// The leader can limit its send queue, because it can resync a lagging learner from disk.
+/// The leader does not need an unbounded send queue, because it can resync a lagging learner from
+/// disk.
 #[tokio::test]
 async fn send_queue_is_bounded_when_peer_stops_reading() {
     let (learner, accepted) = socket_pair().await;
@@ -213,8 +214,8 @@ async fn slow_follower_disk_applies_backpressure_to_leader() {
     conn.abort();
 }
 
-/// If either side left Nagle's algorithm enabled, every second transaction would wait for a delayed
-/// TCP ACK.
+/// Both sides must disable Nagle's algorithm. Otherwise, every other transaction would wait for a
+/// delayed TCP ACK.
 #[tokio::test]
 async fn peer_sockets_have_nodelay_and_keepalive_enabled() {
     let (outbound, accepted) = socket_pair().await;

@@ -54,9 +54,10 @@ fn replies(headers: &[(i32, ErrorCode)]) -> BytesMut {
     out
 }
 
-/// Returns the indices of the `exchanges` whose reply is dropped by a rule with `filter`.
+/// Tests a drop-reply rule with the given `filter` against each request in `exchanges`.
 ///
-/// Each exchange is tested against a fresh set of rules.
+/// Returns the indices of the requests whose replies were dropped. Each request is tested against a
+/// fresh set of rules.
 fn dropped_indices(
     filter: impl Into<RequestFilter>,
     exchanges: &[(SessionId, Bytes, ErrorCode)],
@@ -172,7 +173,7 @@ fn delay_rule_applies_to_every_matching_reply() {
         rules.on_request(CONN, SESSION, &create(1, "/a"));
         rules.on_request(CONN, SESSION, &read(2, OpCode::GET_DATA, "/a"));
         let out = replies(&[(1, ErrorCode::OK), (2, ErrorCode::OK)]);
-        // The same xid on another connection does not match.
+        // The rule must not match a reply with the same xid on a different connection.
         assert_eq!(rules.on_output(ConnId(2), &out).delay, None);
         assert_eq!(rules.on_output(CONN, &out).delay, Some((20, delay, "late")));
     }

@@ -14,16 +14,16 @@ use super::{Prep, Work};
 use crate::pipeline::work::MAX_WORK_ITEMS_PER_REQUEST;
 use crate::tree::{DataTree, acl, split_path};
 
-/// The requester and zxid of the transaction being prepared.
+/// The context for preparing one transaction, including the client's session and the assigned zxid.
 pub(crate) struct PrepContext<'a> {
-    /// The applied tree, without outstanding changes.
+    /// The current data tree. It does not include the changes of outstanding transactions.
     pub(crate) tree: &'a DataTree,
     pub(crate) session: SessionId,
     /// Whether the session may still write. `false` once the session is closing.
     pub(crate) is_session_alive: bool,
     pub(crate) ids: &'a [Id],
     pub(crate) zxid: Zxid,
-    /// The work total before this request, used to measure its cost.
+    /// The value of the work counter before this request, used to measure the request's cost.
     pub(crate) work_at_start: Work,
 }
 
@@ -77,8 +77,10 @@ impl Prep {
         }
     }
 
-    /// Looks up a node and returns its [`RecordEntry`] and the state it will have after all
-    /// outstanding transactions.
+    /// Looks up the node at `path`.
+    ///
+    /// Returns the node's [`RecordEntry`] and the state that the node will have once all
+    /// outstanding transactions have been applied.
     pub(crate) fn lookup(&self, tree: &DataTree, path: &str) -> (RecordEntry, Option<NodeView>) {
         let path = normalize_root(path);
         let hash = tree.hash(path);
@@ -91,9 +93,9 @@ impl Prep {
         (RecordEntry::Vacant(hash), applied_view(tree, path, hash))
     }
 
-    /// Looks up a parent node like [`lookup`](Self::lookup), but tries a cache first.
+    /// Like [`lookup`](Self::lookup), but checks the cached parent node first.
     ///
-    /// Consecutive requests tend to share a parent.
+    /// The cache helps because consecutive requests often have the same parent.
     pub(crate) fn lookup_parent(
         &self,
         tree: &DataTree,
@@ -147,8 +149,9 @@ impl Prep {
         }
     }
 
-    /// Encodes an operation into the transaction payload. Returns the position of the operation's
-    /// node data in the payload, if it has any.
+    /// Encodes an operation into the transaction payload.
+    ///
+    /// If the operation contains node data, returns the byte range of that data within the payload.
     pub(crate) fn encode_op(&mut self, txn: &Txn<'_>) -> Option<Range<usize>> {
         let start = self.scratch.len();
         txn.encode(&mut self.scratch);
@@ -156,10 +159,10 @@ impl Prep {
             .map(|range| start + range.start..start + range.end)
     }
 
-    /// Checks a write against the hard limits of the quota that covers `path`.
+    /// Checks that a write does not exceed the hard quota limits that apply to `path`.
     ///
-    /// Usage includes only the transactions that have already been applied. As in Apache ZooKeeper,
-    /// a multi can therefore exceed the quota.
+    /// The current usage is based only on transactions that have already been applied. A multi can
+    /// therefore exceed the quota, as it can in Apache ZooKeeper.
     pub(crate) fn check_quota(
         &mut self,
         tree: &DataTree,
@@ -202,7 +205,7 @@ impl Prep {
     }
 }
 
-/// Returns a node's state in the applied tree, ignoring outstanding transactions.
+/// Returns a node's current state in the tree, ignoring outstanding transactions.
 pub(crate) fn applied_view(tree: &DataTree, path: &str, hash: u64) -> Option<NodeView> {
     let id = match path {
         "" | "/" => tree.find(path),
@@ -228,7 +231,8 @@ pub(crate) fn parent_of(path: &str) -> Result<&str, ErrorCode> {
     }
 }
 
-/// Checks that `expected` equals `current` or is -1, which matches any version.
+/// Checks that the `expected` version matches the `current` one. An expected version of -1 matches
+/// any version.
 pub(crate) fn check_version(current: i32, expected: i32) -> Result<(), ErrorCode> {
     if expected == -1 || expected == current {
         Ok(())

@@ -14,15 +14,18 @@ use crate::tree::DataTree;
 /// The maximum number of ephemeral nodes deleted in one batch.
 const MAX_DELETES_PER_TXN: usize = 500;
 
-/// A closing session with too many ephemeral nodes to delete in one transaction.
+/// A session that is being closed and has too many ephemeral nodes to delete in one transaction.
 #[derive(Debug)]
 pub(crate) struct ClosingSession {
     session: SessionId,
     /// The xid of the closeSession request.
     xid: Xid,
     reply_to: ReplyTo,
-    /// The zxid that must be applied before the next batch is proposed. By then, the tree contains
-    /// all nodes that the session created and none from the previous batch.
+    /// The zxid of the transaction that must be applied before the next batch of deletes is
+    /// proposed.
+    ///
+    /// Waiting for it ensures that the tree reflects all of the session's creates and the previous
+    /// batch of deletes.
     wait_for_zxid: Zxid,
 }
 
@@ -58,8 +61,9 @@ impl Prep {
         None
     }
 
-    /// Returns as many of `nodes` as can be deleted in one transaction, and `true` if none are left
-    /// over.
+    /// Collects as many paths from `nodes` as can be deleted in one transaction.
+    ///
+    /// Returns the paths and a flag that is `true` if all of them fit.
     fn take_delete_batch<'a>(&self, nodes: impl Iterator<Item = &'a str>) -> (Vec<&'a str>, bool) {
         let (mut batch, mut remaining_bytes) = (Vec::new(), self.max_close_list_bytes());
         for path in nodes {
@@ -81,10 +85,10 @@ impl Prep {
             && self.has_internal_capacity()
     }
 
-    /// Proposes the next batch of deletes for a closing session, or its closeSession if few nodes
-    /// remain.
+    /// Proposes the next batch of deletes for a session that is being closed.
     ///
-    /// Returns `false` if no session can make progress now.
+    /// If only a few ephemeral nodes remain, this proposes the final closeSession transaction
+    /// instead. Returns `false` if no session can make progress now.
     pub(crate) fn advance_session_close(&mut self, tree: &DataTree, at: Timestamp) -> bool {
         if !self.can_advance_session_close(tree) {
             return false;
@@ -94,7 +98,8 @@ impl Prep {
         };
         let session = next.session;
         let (paths, is_last_batch) = self.take_delete_batch(tree.ephemerals(session));
-        // Leave nodes with outstanding changes for the final transaction.
+        // Skip nodes that have outstanding changes. The final closeSession transaction deletes
+        // them.
         let paths = paths
             .into_iter()
             .filter(|path| self.has_no_pending_change(tree, path));

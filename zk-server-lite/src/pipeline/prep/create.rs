@@ -72,7 +72,7 @@ impl Prep {
         let mut parent = parent.ok_or(ErrorCode::NO_NODE)?;
         self.check_acl(&parent, Perms::CREATE, ctx.ids)?;
         // The opcode, not the mode, determines whether the node is a container. Only create and
-        // create2 can make an ephemeral node.
+        // create2 requests can create ephemeral nodes.
         let ephemeral = mode.is_ephemeral() && op != OpCode::CREATE_CONTAINER;
         let sequential_path = mode
             .is_sequential()
@@ -94,8 +94,8 @@ impl Prep {
         let length = data.as_ref().map_or(0, |data| data.len() as i64);
         self.check_quota(ctx.tree, final_path, 1, length)?;
         let parent_cversion = parent.cversion.wrapping_add(1);
-        // If the cversion overflows, this wrapped value differs from the one in the tree. The tree
-        // never lowers a cversion, so it stays at `i32::MAX`.
+        // On overflow, this value wraps around and no longer matches the tree. The tree never
+        // decreases a cversion, so its value stays at `i32::MAX`.
         parent.cversion = parent_cversion;
         parent.children += 1;
         let zxid = ctx.zxid;

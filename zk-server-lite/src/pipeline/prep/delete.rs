@@ -1,7 +1,7 @@
 //! Prepares the transactions that delete nodes.
 //!
-//! These are client deletes, closeSession (which deletes the session's ephemeral nodes), and the
-//! removal of empty containers and expired TTL nodes.
+//! This covers delete requests from clients, the deletion of ephemeral nodes when a session closes,
+//! and the removal of empty containers and expired TTL nodes.
 
 use std::collections::BTreeSet;
 
@@ -115,8 +115,9 @@ impl Prep {
         self.stage_deletes(tree, undo, zxid);
     }
 
-    /// Updates the predicted digest for a transaction that only deletes nodes, and stores `undo`
-    /// for the following call to `propose`.
+    /// Updates the predicted digest for a transaction that only deletes nodes.
+    ///
+    /// Also saves `undo` for the next call to `propose`.
     fn stage_deletes(&mut self, tree: &DataTree, undo: UndoLog, zxid: Zxid) {
         if let Some(pending_digest) = &mut self.pending_digest {
             pending_digest.track_deletes(tree, &self.changes, &undo, zxid);
@@ -129,8 +130,9 @@ impl Prep {
         MAX_CLOSE_LIST_BYTES.min(self.config.max_txn_bytes / 2)
     }
 
-    /// Returns `true` if no outstanding transaction changes `path`, which means that the node in
-    /// the tree is up to date.
+    /// Returns `true` if no outstanding transaction modifies the node at `path`.
+    ///
+    /// In that case, the node's state in the tree is up to date.
     pub(crate) fn has_no_pending_change(&self, tree: &DataTree, path: &str) -> bool {
         self.changes.find(path, tree.hash(path)).is_none()
     }

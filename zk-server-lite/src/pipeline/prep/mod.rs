@@ -1,15 +1,15 @@
 //! The prep stage, which turns requests into transactions on a leader or standalone server.
 //!
-//! Writes are validated as in Apache ZooKeeper (client-protocol, 6.2), against the state that the
-//! tree will have after all earlier writes. A write that fails validation becomes an error
-//! transaction. This stage also closes expired sessions and deletes expired container and TTL
-//! nodes.
+//! Each write is validated against the state that the tree will have after all earlier writes. The
+//! checks are the same as in Apache ZooKeeper (client-protocol, 6.2). A write that fails validation
+//! becomes an error transaction. This stage also closes expired sessions and deletes expired
+//! container and TTL nodes.
 //!
 //! `Prep` reads the tree of the [`Replica`](super::replica::Replica) but never modifies it. A
 //! leader that steps down drops its `Prep` along with all uncommitted transactions, and a new
 //! leader starts from its current tree.
 //!
-//! This file contains the path common to all transactions, [`checks`] contains the shared
+//! This file contains the logic common to all transactions, [`checks`] contains the shared
 //! validation, and the other modules handle individual request types.
 
 mod checks;
@@ -48,8 +48,9 @@ use sweep::Sweep;
 /// its transactions have been applied.
 const SCRATCH_BYTES: usize = 64 << 10;
 
-/// Limit on outstanding server-initiated transactions: session expiries and deletions of container
-/// and TTL nodes.
+/// The maximum number of outstanding server-initiated transactions.
+///
+/// The server initiates transactions to expire sessions and to delete container and TTL nodes.
 const MAX_INTERNAL_TXNS: usize = 256;
 /// Limit on the total size of outstanding server-initiated transactions.
 const MAX_INTERNAL_TXN_BYTES: usize = 4 << 20;
@@ -70,8 +71,9 @@ pub(crate) struct Requester<'a> {
     pub(crate) reply_to: ReplyTo,
 }
 
-/// The decoded form of a locally prepared transaction, which lets the replica apply it and reply
-/// without parsing the payload.
+/// The decoded form of a transaction that was prepared on this server.
+///
+/// The replica uses it to apply the transaction and build the reply without parsing the payload.
 #[derive(Debug, Clone)]
 pub(crate) struct PreparedTxn<'a> {
     pub(crate) operations: vec_deque::Iter<'a, PreparedOp>,
@@ -89,13 +91,16 @@ pub(crate) struct Prep {
     /// The operations of all transactions in `outstanding`, in order. [`PendingTxn::op_count`]
     /// gives the number of entries that belong to each transaction.
     operations: VecDeque<PreparedOp>,
-    /// The slots in `changes` modified by the transactions in `outstanding`, in order.
+    /// The slots of the change records that the outstanding transactions have modified, in
+    /// transaction order.
+    ///
     /// [`PendingTxn::touched_count`] gives the number of entries that belong to each transaction.
     touched: VecDeque<Slot>,
     /// The state of each modified node once all outstanding transactions are applied.
     pub(crate) changes: OutstandingChanges,
-    /// The predicted tree digest after all outstanding transactions. `None` on a standalone server,
-    /// whose transactions carry no digest.
+    /// The tree digest expected once all outstanding transactions have been applied.
+    ///
+    /// This is `None` on a standalone server, which does not include digests in its transactions.
     pending_digest: Option<PendingDigest>,
     /// The count and size of outstanding client transactions.
     client_load: Load,
@@ -104,12 +109,13 @@ pub(crate) struct Prep {
     /// The zxid of the most recently prepared transaction.
     last_zxid: Zxid,
     appends: Vec<Append>,
-    /// The buffer that transactions are encoded into, allocated [`SCRATCH_BYTES`] at a time.
+    /// The buffer used to encode transactions. It is allocated in blocks of [`SCRATCH_BYTES`].
     scratch: BytesMut,
-    /// Closing sessions whose ephemeral nodes are being deleted in batches.
+    /// The sessions that are being closed and are still having their ephemeral nodes deleted in
+    /// batches.
     closing_sessions: VecDeque<ClosingSession>,
     pub(crate) sweep: Sweep,
-    /// The changes made so far by the transaction being prepared, for rollback.
+    /// The undo log used to roll back the transaction that is currently being prepared.
     undo: UndoLog,
     pub(crate) work: Work,
 }
@@ -118,7 +124,7 @@ impl Prep {
     /// Creates the prep stage for `tree`. `sessions` maps each session to its timeout in
     /// milliseconds.
     ///
-    /// Every session gets its full timeout, starting at `now`.
+    /// The timeout of every session restarts at `now`.
     pub(crate) fn new(
         config: Arc<EngineConfig>,
         tree: &DataTree,
@@ -164,16 +170,18 @@ impl Prep {
         self.outstanding.front()
     }
 
-    /// Moves the transactions prepared since the last call into `into`, in log order.
+    /// Drains the transactions prepared since the last call and appends them to `into`, in log
+    /// order.
     pub(crate) fn take_appends(&mut self, into: &mut Vec<Append>) {
         into.append(&mut self.appends);
     }
 
     /// Prepares the transaction for a write request and returns its zxid.
     ///
-    /// Returns `Ok(None)` for a closeSession that is deferred until the session's ephemeral nodes
-    /// are deleted. As in ZooKeeper 3.9, a malformed request fails without consuming a zxid, unless
-    /// it is a multi.
+    /// Returns `Ok(None)` if the request is a closeSession that must wait until the session's
+    /// ephemeral nodes have been deleted.
+    ///
+    /// As in ZooKeeper 3.9, a malformed request other than a multi fails without consuming a zxid.
     pub(crate) fn prepare_request(
         &mut self,
         tree: &DataTree,
@@ -279,7 +287,8 @@ impl Prep {
         self.propose(session, xid, &Txn::Error(code), ReplyTo::Member, at);
     }
 
-    /// Starts leading an ensemble. The next transaction is the first of `epoch`.
+    /// Starts a new epoch as the ensemble's leader. The next transaction gets the first zxid of
+    /// `epoch`.
     pub(crate) fn start_epoch(&mut self, epoch: u32, tree: &DataTree) {
         self.last_zxid = Zxid::new(epoch, 0);
         self.pending_digest = Some(PendingDigest::new(tree));
@@ -314,8 +323,8 @@ impl Prep {
             op: txn.op(),
         };
         encode_txn(&header, txn, None, &mut self.scratch);
-        // Error transactions carry no digest. Omit it from a closeSession that has no path list
-        // too, because a reader would mistake the digest for the list.
+        // Error transactions have no digest. A closeSession without a path list must not have one
+        // either, because a decoder would mistake the digest for the list.
         let has_digest = !matches!(txn, Txn::Error(_) | Txn::CloseSession { paths: None });
         if has_digest && let Some(pending_digest) = &mut self.pending_digest {
             pending_digest.append_digest(header.zxid, &mut self.scratch);
@@ -327,9 +336,10 @@ impl Prep {
         header.zxid
     }
 
-    /// Adds a transaction to the outstanding queue and queues it for the log.
+    /// Marks a transaction as outstanding and queues it to be written to the log.
     ///
-    /// Its payload must be in `scratch`, and its operations must start at index `first_op`.
+    /// The transaction's payload must be in `scratch`, and its operations must start at index
+    /// `first_op`.
     fn enqueue(
         &mut self,
         header: TxnHeader,
@@ -362,7 +372,8 @@ impl Prep {
         self.undo = undo;
     }
 
-    /// Returns the load that `pending` counts toward, either `client_load` or `internal_load`.
+    /// Returns the counters that track `pending`: `client_load` for a client's transaction, or
+    /// `internal_load` for a server-initiated one.
     fn load_of(&mut self, pending: &PendingTxn) -> &mut Load {
         match pending.reply_to {
             ReplyTo::None => &mut self.internal_load,
@@ -423,7 +434,9 @@ impl Prep {
         }
     }
 
-    /// Releases the capacity left over from a burst. Requires that no transactions are outstanding.
+    /// Releases excess buffer capacity.
+    ///
+    /// Must only be called when no transactions are outstanding.
     fn shrink(&mut self) {
         debug_assert!(
             self.operations.is_empty() && self.touched.is_empty() && self.changes.is_empty()
@@ -443,11 +456,11 @@ impl Prep {
         pending_digest.is_none_or(|pending_digest| pending_digest.verify(zxid, tree))
     }
 
-    /// Returns the extra work items needed to look up the ancestors of the nodes that `pending`
-    /// modifies.
+    /// Estimates the cost, in work items, of looking up the ancestors of each node modified by
+    /// `pending`.
     ///
-    /// Recursive watches and quotas need these lookups, and a path can have tens of thousands of
-    /// components.
+    /// These lookups are needed for recursive watches and quotas. They can be expensive, because a
+    /// path can have tens of thousands of components.
     pub(crate) fn ancestor_lookup_cost(&self, pending: &PendingTxn) -> usize {
         let touched = self.touched.range(..pending.touched_count);
         touched
@@ -456,10 +469,12 @@ impl Prep {
             / 64
     }
 
-    /// Checks that applying `pending` left each node in the state predicted when it was prepared.
+    /// Compares the nodes modified by `pending` with the state that was predicted when the
+    /// transaction was prepared.
     ///
-    /// Returns the path and actual state of the first node that differs. Used in debug assertions:
-    /// later writes were validated against the predicted state, so any mismatch is a bug.
+    /// Returns the path and actual state of the first node that differs. This is used in debug
+    /// assertions. Any mismatch is a bug, because later writes were validated against the predicted
+    /// state.
     fn first_mismatch(
         &self,
         pending: &PendingTxn,

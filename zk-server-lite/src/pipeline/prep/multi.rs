@@ -13,10 +13,11 @@ use super::create::split_ttl;
 use super::outstanding::{PreparedOp, UndoLog};
 
 impl Prep {
-    /// Prepares the operations of a multi in order, each seeing the effects of the earlier ones.
+    /// Prepares the operations of a multi in order. Each operation sees the effects of the earlier
+    /// ones.
     ///
-    /// If an operation fails, all of them are rolled back. The transaction then records that
-    /// operation's error and changes nothing.
+    /// If an operation fails, all operations are rolled back. The transaction then records the
+    /// error and makes no changes.
     ///
     /// # Errors
     ///
@@ -48,7 +49,8 @@ impl Prep {
                         Ok((op, operation)) => {
                             end_frame(&mut self.scratch, mark);
                             self.scratch[start..start + 4].copy_from_slice(&op.0.to_be_bytes());
-                            // Reject an oversized multi before building any more of it.
+                            // Check the size after each operation, so that an oversized multi is
+                            // rejected early.
                             self.check_size(ctx)?;
                             Ok(operation)
                         }
@@ -83,7 +85,9 @@ impl Prep {
         Ok(())
     }
 
-    /// Prepares one operation of a multi and returns it with the opcode under which it is logged.
+    /// Prepares one operation of a multi.
+    ///
+    /// Returns the opcode to write to the log and the prepared operation.
     fn prepare_multi_op(
         &mut self,
         ctx: &PrepContext<'_>,
@@ -103,8 +107,9 @@ impl Prep {
                 create(OpCode::CREATE_CONTAINER, request, -1)
             }
             MultiOp::Create(request) => create(OpCode::CREATE, request, -1),
-            // Logged as a plain create, because Apache 3.8.0 silently stops applying a multi at a
-            // create2 (disk-formats, 3). The reply still has the `Stat`.
+            // Log this as a plain create, because Apache ZooKeeper 3.8.0 silently stops applying a
+            // multi when it reaches a create2 (disk-formats, 3). The reply still includes the
+            // `Stat`.
             MultiOp::Create2(request) => create(OpCode::CREATE2, request, -1)
                 .map(|(_, operation)| (OpCode::CREATE, operation)),
             MultiOp::CreateContainer(request) => create(OpCode::CREATE_CONTAINER, request, -1),

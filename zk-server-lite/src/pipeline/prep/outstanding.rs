@@ -17,7 +17,7 @@ use zk_proto::{Acl, ErrorCode, OpCode, SessionId, Zxid};
 use crate::pipeline::ConnId;
 use crate::time::Time;
 
-/// The maximum capacity that the path buffer of an unused record keeps for reuse.
+/// The maximum path buffer capacity to retain when a change record is freed for reuse.
 const RETAINED_PATH_BYTES: usize = 256;
 /// The number of records and operations to keep allocated while no transaction is outstanding.
 pub(crate) const RETAINED_SLOTS: usize = 4096;
@@ -29,18 +29,22 @@ pub(crate) struct PendingTxn {
     pub(crate) payload: Bytes,
     pub(crate) reply_to: ReplyTo,
     pub(crate) received_at: Time,
-    /// The number of entries in `Prep::operations` that belong to this transaction. They are
-    /// removed when it is applied.
+    /// The number of entries in `Prep::operations` that belong to this transaction.
+    ///
+    /// The entries are removed when the transaction is applied.
     pub(crate) op_count: usize,
-    /// The number of entries in `Prep::touched` that belong to this transaction, one per changed
-    /// node. They identify the records to release when it is applied.
+    /// The number of nodes that this transaction modifies.
+    ///
+    /// Each node has an entry in `Prep::touched`, which identifies the change record to release
+    /// once the transaction has been applied.
     pub(crate) touched_count: usize,
 }
 
 impl PendingTxn {
     /// Returns the transaction's memory footprint in bytes.
     ///
-    /// This includes the prepared operations, which for a multi can be larger than the payload.
+    /// This includes the prepared operations. For a multi, they can use more memory than the
+    /// payload.
     pub(crate) fn bytes(&self) -> usize {
         self.payload.len()
             + self.op_count * size_of::<PreparedOp>()
@@ -72,22 +76,26 @@ impl Load {
 pub(crate) enum ReplyTo {
     /// No reply is needed because the server generated the transaction itself.
     None,
-    /// A client of some ensemble member. That member finds the request by session id and cxid.
+    /// The request was forwarded by an ensemble member. That member sends the reply, using the
+    /// session id and cxid to find the request.
     Member,
     /// A connection that is waiting for a new session.
     Connect(ConnId),
-    /// A request on a local connection.
+    /// The request came from a client that is connected to this server.
     Request { conn: ConnId, op: OpCode },
 }
 
-/// A shared ACL. `None` stands for the open ACL, which most nodes have.
+/// A reference-counted ACL. `None` represents the open ACL, which is the most common case.
 pub(crate) type SharedAcl = Option<Arc<[Acl]>>;
 
-/// A prepared operation that can be applied and replied to without decoding its transaction again.
+/// An operation of a prepared transaction.
+///
+/// It holds the information needed to apply the operation and build the reply without decoding the
+/// transaction again.
 #[derive(Debug)]
 pub(crate) enum PreparedOp {
-    /// An operation that must be decoded from the payload. Used for infrequent operations and for
-    /// transactions prepared elsewhere.
+    /// An operation that must be decoded from the transaction payload. Used for infrequent
+    /// operations and for transactions prepared by another server.
     Encoded,
     Create {
         /// The create opcode, which determines the reply format.
@@ -96,14 +104,16 @@ pub(crate) enum PreparedOp {
         /// The position of the node's data in the transaction payload.
         data: Option<Range<usize>>,
         acl: SharedAcl,
-        /// The stored `ephemeralOwner`: a session id, or the marker of a container or TTL node.
+        /// The node's `ephemeralOwner` value: either a session id or a special value that marks a
+        /// container or TTL node.
         owner: i64,
         parent_cversion: i32,
     },
     Delete {
         slot: Slot,
     },
-    /// A setData. `data` is the position of the new data in the transaction payload.
+    /// A setData operation. `data` is the byte range of the new data within the transaction
+    /// payload.
     SetData {
         slot: Slot,
         data: Option<Range<usize>>,
@@ -135,11 +145,12 @@ pub(crate) struct NodeView {
 }
 
 impl NodeView {
-    /// Returns this view with `cversion` and `data_length` zeroed, for comparison with the tree.
+    /// Returns this view with `cversion` and `data_length` set to zero, so that it can be compared
+    /// with the tree.
     ///
-    /// These two fields may legitimately differ from the tree. As in Apache ZooKeeper, `cversion`
-    /// saturates in the tree, and the data of a quota stats node changes as a side effect of writes
-    /// to other nodes.
+    /// These two fields may legitimately differ from the tree. As in Apache ZooKeeper, the tree's
+    /// `cversion` saturates instead of wrapping. The data length can differ because writes to other
+    /// nodes also update a quota's stats node.
     pub(crate) fn without_counters(self) -> Self {
         Self {
             cversion: 0,
@@ -159,7 +170,9 @@ impl Slot {
     }
 }
 
-/// The result of a path lookup, kept so that the record can be set without a second lookup.
+/// The result of looking up the change record for a path.
+///
+/// It can be used to insert or update the record without a second lookup.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum RecordEntry {
     /// The path has a record in this slot.
@@ -172,11 +185,11 @@ pub(crate) enum RecordEntry {
 struct ChangeRecord {
     path: String,
     hash: u64,
-    /// The last transaction that changes the node, or `None` if the record is free.
+    /// The zxid of the last transaction that modifies the node, or `None` if the record is unused.
     zxid: Option<Zxid>,
     /// The node's future state, or `None` if the node will not exist.
     view: Option<NodeView>,
-    /// The largest data length that the node has during the lifetime of this record.
+    /// The maximum length of the node's data since this record was allocated.
     max_data_len: i64,
 }
 
@@ -200,12 +213,13 @@ fn owner(view: &Option<NodeView>) -> SessionId {
         .map_or(SessionId(0), |view| view.ephemeral_owner)
 }
 
-/// The future state of all nodes that outstanding transactions change.
+/// The pending state of every node that is modified by an outstanding transaction.
 #[derive(Debug, Default)]
 pub(crate) struct OutstandingChanges {
     records: Vec<ChangeRecord>,
     free: Vec<Slot>,
-    /// Maps a path's hash to its record. Never iterated.
+    /// An index of the change records by path hash. It is only used for lookups and is never
+    /// iterated over.
     index: HashTable<Slot>,
     /// The record of the most recently used parent node, cached because consecutive writes often
     /// share a parent.
@@ -216,12 +230,16 @@ pub(crate) struct OutstandingChanges {
     max_data_len: i64,
 }
 
-/// The records that a transaction has changed and their previous contents, for rolling back if the
-/// transaction fails.
+/// An undo log, used to roll back a transaction that fails.
+///
+/// Each entry holds the slot and previous contents of a change record that the transaction
+/// modified.
 pub(crate) type UndoLog = Vec<(Slot, Option<(Zxid, Option<NodeView>)>)>;
 
 impl OutstandingChanges {
-    /// Returns the record for `path`, which must have been passed through [`normalize_root`].
+    /// Returns the slot of the change record for `path`, if there is one.
+    ///
+    /// `path` must already be normalized with [`normalize_root`].
     pub(crate) fn find(&self, path: &str, hash: u64) -> Option<Slot> {
         self.index
             .find(hash, |slot| {
@@ -231,14 +249,15 @@ impl OutstandingChanges {
             .copied()
     }
 
-    /// Returns the record last passed to [`cache_parent`](Self::cache_parent) if its path is
-    /// `path`.
+    /// Returns the cached parent record if it matches `path`.
+    ///
+    /// See [`cache_parent`](Self::cache_parent).
     pub(crate) fn find_cached_parent(&self, path: &str) -> Option<Slot> {
         self.cached_parent
             .filter(|slot| self.records[slot.0 as usize].path == path)
     }
 
-    /// Caches a record as the first candidate for the next parent lookup.
+    /// Caches a parent node's record to speed up the next lookup of the same parent.
     pub(crate) fn cache_parent(&mut self, slot: Slot) {
         self.cached_parent = Some(slot);
     }
@@ -253,13 +272,12 @@ impl OutstandingChanges {
         self.records[slot.0 as usize].zxid == Some(zxid)
     }
 
-    /// Returns whether no node has an outstanding change.
+    /// Returns `true` if there are no outstanding changes.
     pub(crate) fn is_empty(&self) -> bool {
         self.index.is_empty() && self.ephemerals_by_owner.is_empty()
     }
 
-    /// Returns the largest data length that the node reaches while its outstanding changes are
-    /// applied.
+    /// Returns the maximum length of the node's data across all of its outstanding changes.
     pub(crate) fn max_data_len(&self, slot: Slot) -> usize {
         usize::try_from(self.records[slot.0 as usize].max_data_len).unwrap_or_default()
     }
@@ -281,9 +299,10 @@ impl OutstandingChanges {
         }
     }
 
-    /// Sets a node's future state.
+    /// Sets the state that a node will have after transaction `zxid`.
     ///
-    /// The first time a transaction changes a record, its previous contents are appended to `undo`.
+    /// If this is the transaction's first change to the node, the record's previous contents are
+    /// saved in `undo`.
     pub(crate) fn set(
         &mut self,
         entry: RecordEntry,
@@ -388,7 +407,7 @@ impl OutstandingChanges {
         self.update_owner_index(slot, owner, SessionId(0));
     }
 
-    /// Restores the records saved in `undo`, leaving it empty.
+    /// Rolls back the changes recorded in `undo` and clears the undo log.
     pub(crate) fn roll_back(&mut self, undo: &mut UndoLog) {
         for (slot, previous) in undo.drain(..).rev() {
             match previous {
@@ -406,8 +425,8 @@ impl OutstandingChanges {
 
     /// Cleans up after transaction `zxid` has been applied.
     ///
-    /// Removes the transaction's `count` entries from the front of `touched`, and frees their
-    /// records unless a later transaction also changes them.
+    /// Removes the first `count` slots from `touched`, which belong to this transaction. The record
+    /// in each slot is freed unless a later transaction has also modified it.
     pub(crate) fn on_applied(&mut self, zxid: Zxid, touched: &mut VecDeque<Slot>, count: usize) {
         for slot in touched.drain(..count) {
             if self.records[slot.0 as usize].zxid == Some(zxid) {
@@ -420,8 +439,8 @@ impl OutstandingChanges {
         }
     }
 
-    /// Returns the paths of the ephemeral nodes that `session` will own, considering only nodes
-    /// with outstanding changes.
+    /// Returns the paths of the ephemeral nodes that have outstanding changes and will be owned by
+    /// `session`.
     pub(crate) fn ephemerals(&self, session: SessionId) -> impl Iterator<Item = &str> {
         self.ephemerals_by_owner
             .range((session, Slot(0))..=(session, Slot(u32::MAX)))
@@ -431,7 +450,8 @@ impl OutstandingChanges {
 
 /// Normalizes the root path to the empty string.
 ///
-/// The root has two spellings: `/`, and the empty string that splitting `/a` yields as the parent.
+/// The root can appear either as `/` or as the empty string. The latter results from splitting a
+/// path such as `/a` into its parent and name.
 pub(crate) fn normalize_root(path: &str) -> &str {
     if path == "/" { "" } else { path }
 }

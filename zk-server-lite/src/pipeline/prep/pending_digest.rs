@@ -1,9 +1,9 @@
-//! Predicts the tree digest after a transaction that has not been applied yet.
+//! Predicts the digest that the tree will have once a prepared transaction is applied.
 //!
-//! In an ensemble, transactions carry this digest (disk-formats, 4), and every member checks it
-//! against its own tree. The digest is a sum over all nodes, so only the nodes that a transaction
-//! changes need to be examined. Nodes with a record in [`OutstandingChanges`] are tracked here from
-//! one transaction to the next; all others are read from the tree.
+//! In an ensemble, each transaction includes this digest (disk-formats, 4), and every member checks
+//! it against its own tree. The digest is a sum over all nodes, so only the nodes that a
+//! transaction modifies need to be examined. This module keeps the state of the nodes that have a
+//! record in [`OutstandingChanges`]. All other nodes are read from the tree.
 //!
 //! Only the leader of an ensemble predicts digests.
 
@@ -32,15 +32,15 @@ struct PendingNode {
 pub(crate) struct PendingDigest {
     /// The digest after the most recently prepared transaction.
     digest: u64,
-    /// The nodes that have a change record, indexed by slot. `None` means that the node will not
-    /// exist.
+    /// The pending state of each node that has a change record, indexed by slot. An entry is `None`
+    /// if the node will not exist.
     nodes: Vec<Option<PendingNode>>,
     /// The digests sent with the transactions that are proposed but not yet applied.
     proposed: VecDeque<(Zxid, u64)>,
 }
 
 impl PendingDigest {
-    /// Starts tracking from the tree's current digest.
+    /// Creates a `PendingDigest` that starts at the tree's current digest.
     pub(super) fn new(tree: &DataTree) -> Self {
         Self {
             digest: tree.digest(),
@@ -49,7 +49,9 @@ impl PendingDigest {
         }
     }
 
-    /// Updates the digest for the operations of one request, whose node data is in `payload`.
+    /// Updates the predicted digest with the operations of one request.
+    ///
+    /// `payload` is the encoded transaction, which contains the node data.
     pub(super) fn track_ops(
         &mut self,
         tree: &DataTree,
@@ -128,8 +130,9 @@ impl PendingDigest {
         }
     }
 
-    /// Appends the current digest to `out`, which must hold the encoded transaction that was
-    /// tracked last.
+    /// Appends the current digest to the encoded transaction in `out`.
+    ///
+    /// That transaction must be the one most recently added to the digest.
     pub(super) fn append_digest(&mut self, zxid: Zxid, out: &mut BytesMut) {
         let digest = TxnDigest {
             version: TxnDigest::VERSION,
@@ -154,15 +157,17 @@ impl PendingDigest {
         }
     }
 
-    /// Releases the memory left over from a burst. Call this only when no transaction is
-    /// outstanding.
+    /// Releases excess buffer capacity.
+    ///
+    /// Must only be called when no transactions are outstanding.
     pub(super) fn shrink(&mut self) {
         self.nodes.truncate(RETAINED_SLOTS);
         self.nodes.shrink_to(RETAINED_SLOTS);
     }
 
-    /// Reads the current node state from the tree for each change record that this transaction
-    /// allocated.
+    /// Loads the current state of each node that the transaction has just added to `changes`.
+    ///
+    /// The state is read from the tree.
     fn load_new_records(&mut self, tree: &DataTree, changes: &OutstandingChanges, undo: &UndoLog) {
         let new = undo.iter().filter(|(_, previous)| previous.is_none());
         for (slot, _) in new {
@@ -190,7 +195,9 @@ impl PendingDigest {
         *entry = node;
     }
 
-    /// Updates a node's stat and digest without rehashing its data, which is not available here.
+    /// Updates a node's stat and digest without rehashing the node's data.
+    ///
+    /// The data is not available at this point.
     fn update_stat(&mut self, slot: Slot, path: &str, change: impl FnOnce(&mut StatFields)) {
         let Some(mut node) = self.nodes[slot.index()] else {
             return;

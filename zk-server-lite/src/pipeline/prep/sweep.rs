@@ -11,13 +11,13 @@ use super::{EngineConfig, Prep, Timestamp};
 use crate::time::Time;
 use crate::tree::DataTree;
 
-/// How far the rate limiter may fall behind schedule and still catch up.
+/// The maximum backlog that the rate limiter can accumulate when deletions fall behind schedule.
 ///
 /// Without this limit, a server that was suspended for an hour would delete an hour's worth of
 /// nodes at once.
 const MAX_LAG: Duration = Duration::from_secs(1);
 
-/// The sweep's schedule and progress.
+/// The state of the periodic scan for expired container and TTL nodes.
 #[derive(Debug)]
 pub(crate) struct Sweep {
     scan_interval: Duration,
@@ -26,9 +26,9 @@ pub(crate) struct Sweep {
     next_scan: Time,
     /// The last path visited by the current scan, or `None` between scans. Scans run in path order.
     cursor: Option<String>,
-    /// The earliest time for the next deletion.
+    /// The earliest time at which the rate limit allows another node to be deleted.
     next_delete: Time,
-    /// Whether the next node is due for deletion but must wait until `next_delete`.
+    /// Whether the scan is paused until `next_delete` because of the rate limit.
     is_throttled: bool,
 }
 
@@ -51,7 +51,7 @@ impl Sweep {
         }
     }
 
-    /// Returns when [`tick`](Self::tick) next has work to do.
+    /// Returns the time at which [`tick`](Self::tick) should next be called.
     pub(crate) fn next_deadline(&self) -> Time {
         if self.is_throttled {
             self.next_delete.min(self.next_scan)
@@ -82,7 +82,7 @@ impl Sweep {
     }
 }
 
-/// The result of one sweep step.
+/// The result of examining the next container or TTL node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SweepOutcome {
     /// No node can be examined right now.

@@ -1,7 +1,6 @@
-//! Accounting for the requests that a member has in flight to its leader.
+//! Tracks the number and size of the requests that are waiting for a response from the leader.
 //!
-//! A request is counted until it is dropped, which happens when it completes or its connection
-//! closes.
+//! A request is counted until it completes or its connection closes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,7 +25,9 @@ pub(crate) struct InFlightGuard {
 }
 
 impl InFlightRequests {
-    /// Starts counting a request whose body is `bytes` long.
+    /// Registers an in-flight request with a body of `bytes` bytes.
+    ///
+    /// The request is counted until the returned guard is dropped.
     pub(super) fn add(&self, bytes: usize) -> InFlightGuard {
         // Relaxed ordering is enough because the engine lock serializes all access.
         self.0.count.fetch_add(1, Ordering::Relaxed);

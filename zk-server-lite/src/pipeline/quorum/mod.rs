@@ -45,7 +45,7 @@ use crate::session::ids::SessionIdGenerator;
 use crate::time::Time;
 use snapshot::SnapshotEncoder;
 
-/// An input to an ensemble member from its peers or its disk.
+/// A network or disk event that the driver reports to an ensemble member.
 #[derive(Debug)]
 pub enum PeerEvent {
     /// The election connection to a peer was opened (`true`) or closed (`false`).
@@ -66,12 +66,12 @@ pub enum PeerEvent {
     /// The snapshot that follows a [`Snap`](QuorumMessage::Snap) message was received and fully
     /// decoded by a [`SnapshotDecoder`].
     SnapshotReceived(QuorumConnId, Box<Database>),
-    /// The write with this ticket and all earlier writes are durable.
+    /// The disk write identified by this ticket is now durable, as are all earlier writes.
     Persisted(Ticket),
     /// The result of [`Command::ReadLog`].
     ///
-    /// Holds the transactions that were read and the zxid just before the first of them. `None`
-    /// means that the log cannot provide them.
+    /// Contains the zxid that precedes the first transaction read, and the transactions themselves.
+    /// The value is `None` if the requested transactions are not available in the log.
     LogRead(QuorumConnId, Option<(Zxid, Vec<Txn>)>),
     /// The result of [`Command::Rebuild`].
     Rebuilt(Box<Database>),
@@ -94,10 +94,10 @@ pub enum Command {
     /// The next chunk is encoded only after [`PeerEvent::SnapshotProgress`] reports that the
     /// connection has accepted this one, so only one chunk is in memory at a time.
     SendSnapshotChunk(QuorumConnId, Bytes),
-    /// Read a batch of transactions after the given zxid from the log, to sync the learner on this
-    /// connection.
+    /// Read a batch of transactions from the log in order to sync the learner on this connection.
     ///
-    /// The flag is `true` if the learner can still be synced with a snapshot instead.
+    /// The batch starts after the given zxid. The flag is `true` if the leader can still fall back
+    /// to sending a snapshot.
     ReadLog(QuorumConnId, Zxid, bool),
     /// Close the connection after flushing its queued messages.
     Close(QuorumConnId),
@@ -107,7 +107,7 @@ pub enum Command {
     Rebuild,
     /// Report that the member has entered a new role.
     RoleChanged(Role),
-    /// Log the reason why the member is starting a leader election, and its last applied zxid.
+    /// Log the reason for starting a leader election, together with the last applied zxid.
     LogReason(&'static str, Zxid),
     /// Log that the tree's digest differs from the leader's after this transaction.
     ///
@@ -115,18 +115,19 @@ pub enum Command {
     DigestMismatch(Zxid),
 }
 
-/// The work that is waiting for a sync to complete.
+/// The operation to complete when a sync finishes.
 #[derive(Debug, Clone, Copy)]
 enum SyncWaiter {
     /// A client connection whose first queued request is waiting for the sync.
     Client(ConnId),
-    /// On a leader: the reply to a member's REVALIDATE, which moves this session to that member.
+    /// The leader is waiting to accept a member's REVALIDATE, which moves the session to that
+    /// member.
     SessionMove(QuorumConnId, SessionId),
-    /// On a leader: the reply to a member's REVALIDATE for a session that the leader does not know.
+    /// The leader is waiting to reject a member's REVALIDATE because the session is unknown.
     UnknownSession(QuorumConnId, SessionId),
 }
 
-/// The engine state that only an ensemble member has.
+/// Engine state that is specific to ensemble members.
 #[derive(Debug)]
 pub(crate) struct Quorum {
     pub(super) zab: Member,
@@ -134,19 +135,22 @@ pub(crate) struct Quorum {
     is_serving: bool,
     /// Whether this member is the leader and is configured not to serve clients.
     is_dedicated_leader: bool,
-    /// The start of the current wait for a leader.
+    /// The time at which this member started waiting for a leader.
     not_serving_since: Time,
     /// ZAB outputs that have not been processed yet.
     pending_outputs: VecDeque<Output>,
     commands: Vec<Command>,
     /// Whether the state is being reloaded from disk. No ZAB output is processed in the meantime.
     is_rebuilding: bool,
-    /// A counter that is incremented whenever some or all of the state is about to be replaced.
+    /// A counter used to invalidate snapshots that are in progress. It is incremented when the log
+    /// is truncated, a snapshot is installed or a digest mismatch is detected.
     state_generation: u64,
     /// Whether the tree is known to differ from the leader's.
     has_digest_mismatch: bool,
-    /// Whether the state may already include effects of transactions that are still to be replayed.
-    /// Digests are not checked while this is set.
+    /// Whether the tree was loaded from a fuzzy snapshot and replay has not finished yet.
+    ///
+    /// Digests are not checked while this is set, because the tree may already include changes from
+    /// later transactions.
     is_fuzzy: bool,
     /// Snapshots received from a leader and waiting to be installed, oldest first.
     received_snapshots: VecDeque<Box<Database>>,
@@ -160,24 +164,28 @@ pub(crate) struct Quorum {
     pending_revalidations: BTreeMap<SessionId, VecDeque<ConnId>>,
     /// The progress of resuming client connections after an election.
     ///
-    /// Holds the last connection that was resumed, or `Some(None)` at the start. `None` means that
-    /// no connections are being resumed.
+    /// This is `None` if no connections are being resumed. Otherwise it holds the last connection
+    /// resumed so far, which is initially `None`.
     resume_cursor: Option<Option<ConnId>>,
-    /// The id of the sync that must complete before this member serves clients.
+    /// The id of the sync that must complete before this member starts serving clients.
     ///
-    /// If a previously forwarded request has not committed when this sync completes, it never will
-    /// (Q7).
+    /// Once this sync completes, every request that was forwarded earlier has either committed or
+    /// will never commit (Q7).
     initial_sync: Option<u64>,
-    /// On a leader: the member that owns each session.
+    /// The member that owns each session. Only used on the leader.
     session_owners: BTreeMap<SessionId, QuorumConnId>,
-    /// On a leader: the members that tried to revalidate a closing session. They are sent a
-    /// rejection once the closeSession commits.
+    /// The members that tried to revalidate a session while it was closing. Only used on the
+    /// leader.
+    ///
+    /// Their requests are rejected once the closeSession commits.
     close_waiters: BTreeSet<(SessionId, QuorumConnId)>,
-    /// On a leader: for each session, the queue of members that are waiting to take it over. The
-    /// move to the first member is in progress.
+    /// The members that are waiting to take over each session. Only used on the leader.
+    ///
+    /// The session is currently being moved to the first member in its list.
     pending_moves: BTreeMap<SessionId, Vec<QuorumConnId>>,
     appends: Vec<Append>,
-    /// A single `PreparedOp::Encoded`, used to apply transactions that were prepared elsewhere.
+    /// A queue that contains a single `PreparedOp::Encoded`. It is used to apply transactions that
+    /// were prepared by another server or in an earlier epoch.
     encoded_ops: VecDeque<PreparedOp>,
     empty_changes: OutstandingChanges,
 }
@@ -334,7 +342,7 @@ impl Engine {
 
     /// Returns whether this member is waiting for a snapshot on `peer_conn`.
     ///
-    /// If it is not, any partially received snapshot can be discarded.
+    /// If this returns `false`, the caller can discard any partially received snapshot.
     #[must_use]
     pub fn expects_snapshot(&self, peer_conn: QuorumConnId) -> bool {
         let quorum = self.quorum.as_ref();
@@ -355,10 +363,10 @@ impl Engine {
         self.quorum.as_ref().is_none_or(|quorum| quorum.is_serving)
     }
 
-    /// Returns a counter that changes whenever the tree and sessions are about to be replaced.
+    /// Returns a counter that is incremented before the tree and sessions are replaced.
     ///
-    /// A snapshot is invalid if the counter changed while it was being taken, because it could mix
-    /// the old state with the new.
+    /// If the counter changes while a snapshot is being taken, the snapshot must be discarded,
+    /// because it could contain a mix of old and new state.
     #[must_use]
     pub fn state_generation(&self) -> u64 {
         self.quorum
@@ -368,8 +376,9 @@ impl Engine {
 
     /// Returns whether the tree is about to be replaced.
     ///
-    /// No snapshot may be taken while this is `true`. The new state is already on disk or soon will
-    /// be, and recovery would load a snapshot of the old tree instead of the new state.
+    /// Do not take a snapshot while this returns `true`. The new state is already on disk or is
+    /// about to be written. If a snapshot of the old tree were written too, recovery would load
+    /// that snapshot instead of the new state.
     #[must_use]
     pub fn is_state_being_replaced(&self) -> bool {
         let replaces_state =
@@ -379,10 +388,10 @@ impl Engine {
         })
     }
 
-    /// Returns whether any client is waiting for the leader.
+    /// Returns whether any client is waiting for a response from the leader.
     ///
-    /// A client may be waiting for the reply to a request, or for its session to be revalidated
-    /// while its requests remain unread.
+    /// This includes clients that are waiting for their session to be revalidated, even if their
+    /// requests have not been read yet.
     #[must_use]
     pub fn is_waiting_for_leader(&self) -> bool {
         let quorum = self.quorum.as_ref();
@@ -391,14 +400,14 @@ impl Engine {
             || conns.any(|state| state.queue.front_leader_request().is_some())
     }
 
-    /// Appends the commands issued since the last call to `into`, in order.
+    /// Drains the commands issued since the last call and appends them to `into`, in order.
     pub fn take_commands(&mut self, into: &mut Vec<Command>) {
         if let Some(quorum) = &mut self.quorum {
             into.append(&mut quorum.commands);
         }
     }
 
-    /// Moves the ZAB member's outputs into the pending queue.
+    /// Collects new outputs from the ZAB state machine and queues them for processing.
     pub(super) fn collect_zab_outputs(&mut self) {
         if let Some(quorum) = &mut self.quorum {
             while let Some(output) = quorum.zab.poll_output() {
@@ -426,8 +435,8 @@ impl Engine {
         })
     }
 
-    /// Returns when [`tick_quorum`](Self::tick_quorum) next has work to do, or `None` on a
-    /// standalone server.
+    /// Returns the time at which [`tick_quorum`](Self::tick_quorum) should next be called, or
+    /// `None` on a standalone server.
     #[must_use]
     pub fn quorum_deadline(&self) -> Option<Time> {
         let quorum = self.quorum.as_ref()?;
@@ -468,7 +477,7 @@ impl Engine {
 
     /// Performs one step of pending work. Returns `false` if there is none.
     fn advance_quorum(&mut self, at: Timestamp) -> bool {
-        // Serve the requests unblocked by one transaction before applying the next.
+        // Before applying the next transaction, serve the requests that the previous one unblocked.
         if self.serve_next_request(at.now) || self.resume_next_conn(at.now) {
             return true;
         }
@@ -650,8 +659,10 @@ impl Engine {
         }
     }
 
-    /// Starts serving clients, now that this member has applied everything committed before its
-    /// initial sync.
+    /// Starts serving clients.
+    ///
+    /// Called when the initial sync completes. At that point, this member has applied every
+    /// transaction that was committed before the sync.
     fn start_serving(&mut self) {
         if let Some(quorum) = &mut self.quorum {
             quorum.is_dedicated_leader = self.prep.is_some() && !self.config.leader_serves;
@@ -698,10 +709,9 @@ impl Engine {
         }
     }
 
-    /// Handles a mismatch between the tree's digest and the digest that the leader proposed with
-    /// `zxid`.
+    /// Handles a digest mismatch detected after applying transaction `zxid`.
     ///
-    /// The leader's digest is authoritative, so a learner resyncs with a snapshot (H11).
+    /// The leader's digest is authoritative, so a learner resyncs from a snapshot (H11).
     fn on_digest_mismatch(&mut self, zxid: Zxid, now: Time) {
         self.replica.counters.digest_mismatches += 1;
         let Some(quorum) = &mut self.quorum else {
@@ -740,8 +750,8 @@ impl Engine {
     }
 }
 
-/// Returns `false` if the message carries a transaction that cannot be decoded or has the wrong
-/// zxid.
+/// Returns `false` if the message contains a transaction that cannot be decoded, or whose zxid does
+/// not match the message's zxid.
 fn is_well_formed(message: &QuorumMessage) -> bool {
     match message {
         QuorumMessage::Proposal(zxid, bytes) | QuorumMessage::Inform(zxid, bytes) => {
@@ -757,7 +767,8 @@ fn zab_time(now: Time) -> Duration {
 }
 
 impl Quorum {
-    /// Returns the time at which a member that is not serving closes its client connections.
+    /// Returns the time at which this member will close its client connections if it is still not
+    /// serving.
     fn client_close_deadline(&self, config: &EngineConfig) -> Time {
         match self.is_dedicated_leader {
             true => self.not_serving_since,
@@ -765,7 +776,8 @@ impl Quorum {
         }
     }
 
-    /// Returns the count and size of this member's requests that are in flight to the leader.
+    /// Returns the number and total size of the requests that are waiting for a response from the
+    /// leader.
     pub(super) fn load(&self) -> Load {
         self.in_flight.load()
     }
@@ -777,7 +789,7 @@ impl Quorum {
 }
 
 impl Engine {
-    /// Returns the digest to store in a snapshot that is being completed now.
+    /// Returns the tree digest to write at the end of a snapshot.
     ///
     /// Returns `None` if the tree was loaded from a fuzzy snapshot and replay has not finished yet.
     #[must_use]
@@ -786,7 +798,7 @@ impl Engine {
         (!is_fuzzy).then(|| self.replica.tree.snapshot_digest())
     }
 
-    /// Returns the highest zxid that a client of this server can have seen.
+    /// Returns the highest zxid that any client of this server could have seen.
     pub(super) fn max_visible_zxid(&self) -> Zxid {
         let last = self.replica.tree.last_zxid();
         match self.role() {

@@ -1,8 +1,8 @@
-//! Forwarding of client requests to the leader, and their handling on the leader.
+//! Forwards client requests to the leader and handles forwarded requests on the leader.
 //!
 //! A write stays in its connection's queue until its transaction commits. A `sync` stays in the
-//! queue until the leader confirms that it is still the leader. Later requests are not forwarded
-//! until the `sync` completes, because their transactions could overtake it on the leader.
+//! queue until the leader has confirmed its leadership. Later requests are not forwarded until the
+//! `sync` completes, because the leader could otherwise commit them first.
 
 use std::sync::Arc;
 
@@ -25,8 +25,8 @@ use crate::time::Time;
 
 /// The lowest cxid used for forwarded requests.
 ///
-/// It is above the range that clients use. With an Apache ZooKeeper leader, the log also contains
-/// cxids chosen by clients, and the two kinds must not be confused.
+/// The value is higher than the xids that clients use. This avoids collisions when the leader is an
+/// Apache ZooKeeper server, because the log then also contains cxids chosen by clients.
 const MIN_FORWARDED_CXID: i32 = 1 << 30;
 
 /// A generator of request ids, which are used to match the leader's replies to this member's
@@ -40,7 +40,10 @@ pub(super) struct RequestIds {
 }
 
 impl RequestIds {
-    /// Starts at a random cxid, because requests from before a restart may still be in flight.
+    /// Creates a generator that starts at a random cxid derived from `seed`.
+    ///
+    /// This avoids collisions with requests that were sent before a restart and may still be in
+    /// flight.
     pub(super) fn new(seed: u64) -> Self {
         let mixed = seed ^ seed >> 29;
         Self {
@@ -76,8 +79,9 @@ impl Engine {
             return;
         };
         let rejection = if state.may_be_stale && header.op != OpCode::SYNC {
-            // Reject a write that may come from an abandoned handshake. If the client is still
-            // there, the zxid in this reply lets it pass the staleness check when it reconnects.
+            // Reject the write, because it may come from a connection attempt that the client has
+            // abandoned. If the client is still connected, it learns the current zxid from this
+            // reply and will pass the staleness check when it reconnects.
             Some((
                 ErrorCode::CONNECTION_LOSS,
                 Some(CloseReason::StaleHandshake),
@@ -160,7 +164,7 @@ impl Engine {
         self.flush_leader_requests(conn, now);
     }
 
-    /// Requests that the leader expire a session, whichever member owns it.
+    /// Asks the leader to expire a session, regardless of which member owns the session.
     ///
     /// Returns `false` if there is no such session or no leader.
     pub(in crate::pipeline) fn forward_expiry(&mut self, session: SessionId) -> bool {
@@ -223,7 +227,7 @@ impl Engine {
         }
     }
 
-    /// On the leader, turns a request forwarded by any member into a transaction.
+    /// Turns a forwarded request into a transaction. Only called on the leader.
     pub(super) fn prepare_forwarded(
         &mut self,
         from: QuorumConnId,
@@ -248,8 +252,9 @@ impl Engine {
         } = *request;
         let owner = quorum.session_owners.get(&session);
         // Normally only the member that owns a session may submit its requests. There are two
-        // exceptions: any member may expire a session, and any Apache learner may close one. An
-        // Apache learner forgets the session even if the leader rejects the close.
+        // exceptions: any member may expire a session, and any Apache learner may close one. The
+        // second exception is needed because an Apache learner forgets the session even if the
+        // leader rejects the close.
         let needs_owner = op != OpCode::CLOSE_SESSION
             || authinfo.is_some() && quorum.zab.learner_has_extensions(from);
         let rejection = match op {

@@ -1,22 +1,23 @@
-//! Session reconnects: revalidation with the leader and fencing of older connections.
+//! Handles clients that reconnect to an existing session in an ensemble.
 //!
-//! Once a session has attached to a connection, no request from an older connection may commit.
+//! The member revalidates the session with the leader and fences the session's older connections.
+//! Once a session has attached to a new connection, no request from an older connection may commit.
 //! This is enforced as follows:
 //!
-//! * **On one member**, the handshake closes the older connection.
+//! * **If both connections are to the same member**, the handshake closes the older connection.
 //! * **Within an epoch**, the leader accepts a session's requests only from the member that owns
 //!   the session, as Apache ZooKeeper does. The handshake completes only after all earlier
 //!   proposals have been applied, so the new connection sees the outcome of the old connection's
 //!   requests.
 //! * **Across epochs**, the new leader does not know which member owns each session. Apache
-//!   ZooKeeper therefore closes all connections during an election. To keep them open, our leader
-//!   logs a no-op transaction whenever a session moves. A member applies that transaction before it
-//!   serves again, and closes its own connection for the session. If a move may be missing from the
-//!   log, the member closes all of its connections.
+//!   ZooKeeper therefore closes all connections during an election. This server keeps them open,
+//!   and the leader instead logs a no-op transaction whenever a session moves. Each member applies
+//!   that transaction before it resumes serving, and closes any connection that it has for the
+//!   session. If a move may be missing from the log, the member closes all of its connections.
 //! * **A delayed handshake** can take the session back from a newer connection. A write sent after
-//!   the connect response is safe, because the client is evidently using this connection. A write
-//!   pipelined with the handshake may be stale, so it is rejected unless the handshake is known to
-//!   be the session's newest (see `replica::moves`).
+//!   the connect response is safe, because it shows that the client is using this connection. A
+//!   write pipelined with the handshake may be stale. It is rejected unless the handshake is known
+//!   to be the session's most recent one (see `replica::moves`).
 
 use zk_proto::quorum::TouchedSession;
 use zk_proto::session::ConnectRequest;
@@ -79,10 +80,11 @@ impl Engine {
         self.flush_leader_requests(conn, now);
     }
 
-    /// Closes the client connections whose session may have moved without this member's knowledge.
+    /// Closes client connections if their sessions may have moved to another member during an
+    /// election.
     ///
-    /// Called on joining `epoch`. Connections stay open if the log records every session move since
-    /// this member last had a leader.
+    /// Called when this member joins `epoch`. Connections stay open only if all session moves since
+    /// this member last had a leader are recorded in the log.
     pub(super) fn fence_unverifiable_connections(&mut self, epoch: u32) {
         let Some(quorum) = &mut self.quorum else {
             return;
@@ -126,11 +128,12 @@ impl Engine {
         true
     }
 
-    /// Handles REVALIDATE on the leader.
+    /// Handles a REVALIDATE message on the leader.
     ///
     /// The leader confirms its leadership with a quorum before it accepts or rejects the session.
-    /// Otherwise a deposed leader, such as one resuming after a long pause, could attach a session.
-    /// It could also report a session as expired while the new leader considers it alive (K2).
+    /// Without this check, a deposed leader (for example, one resuming after a long pause) could
+    /// accept a session. It could also report a session as expired while the new leader considers
+    /// it alive (K2).
     pub(super) fn on_revalidate(
         &mut self,
         from: QuorumConnId,
@@ -160,7 +163,10 @@ impl Engine {
         }
     }
 
-    /// Makes `to` the session's owner, logs the move, and waits for it to commit.
+    /// Starts moving a session to the member `to`.
+    ///
+    /// This updates the session's owner and proposes a transaction that records the move. The move
+    /// completes once that transaction has committed.
     fn start_move(&mut self, session: SessionId, to: QuorumConnId, at: Timestamp) {
         let (Some(prep), Some(quorum)) = (&mut self.prep, &mut self.quorum) else {
             return;
@@ -179,8 +185,8 @@ impl Engine {
     /// Completes a session move by replying to the new owner, then starts the session's next
     /// pending move.
     ///
-    /// A session's moves are processed one at a time. This ensures that a member receives its reply
-    /// before the transaction that moves the session elsewhere.
+    /// The moves of a session are processed one at a time. This ensures that a member receives its
+    /// reply before it receives the transaction that moves the session away again.
     pub(super) fn finish_move(&mut self, session: SessionId, to: QuorumConnId, at: Timestamp) {
         let Some(quorum) = &mut self.quorum else {
             return;
@@ -204,7 +210,9 @@ impl Engine {
         }
     }
 
-    /// On the leader, rejects pending revalidations of a session whose closeSession has committed.
+    /// Rejects any pending revalidations of a session that has been closed.
+    ///
+    /// Called on the leader once the closeSession transaction has committed.
     pub(super) fn on_session_closed(&mut self, session: SessionId) {
         let Some(quorum) = &mut self.quorum else {
             return;
@@ -274,7 +282,9 @@ impl Engine {
         self.flush_leader_requests(conn, now);
     }
 
-    /// Sends the connect response, now that the session's earlier requests have been applied.
+    /// Completes a reconnect handshake by sending the connect response.
+    ///
+    /// Called once the session's earlier requests have been applied.
     pub(super) fn finish_handshake(&mut self, conn: ConnId) {
         let Some(state) = self.replica.conns.get_mut(&conn) else {
             return;

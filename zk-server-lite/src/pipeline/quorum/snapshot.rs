@@ -23,8 +23,9 @@ use crate::pipeline::replica::Replica;
 use crate::pipeline::{Database, Work};
 use crate::tree::SnapshotCursor;
 
-/// The encoded path `/`, which terminates the node list. It cannot clash with a node, because the
-/// root's path is empty in a snapshot.
+/// The marker that ends the list of nodes in a snapshot: the encoded path `/`.
+///
+/// It cannot be confused with a real node, because snapshots store the root with an empty path.
 const END_MARKER: [u8; 5] = *b"\0\0\0\x01/";
 
 /// The section of the snapshot to process next.
@@ -41,7 +42,8 @@ enum Section {
 pub(super) struct SnapshotEncoder {
     cursor: SnapshotCursor,
     section: Section,
-    /// The entries of the current table, buffered because their count must be sent first.
+    /// The encoded entries of the session or ACL table. They are buffered because the entry count
+    /// must be sent first.
     table: BytesMut,
     session_count: usize,
     last_session: Option<SessionId>,
@@ -60,7 +62,7 @@ impl SnapshotEncoder {
 
     /// Encodes the next chunk, or returns `None` when the snapshot is complete.
     ///
-    /// The chunk is empty while a table is still being buffered.
+    /// Returns an empty chunk while the session or ACL table is still being buffered.
     pub(super) fn next_chunk(&mut self, replica: &Replica, limit: Work) -> Option<Bytes> {
         let (tree, mut out) = (&replica.tree, BytesMut::new());
         match self.section {
@@ -170,7 +172,7 @@ impl SnapshotDecoder {
         Ok(self.section == Section::Done)
     }
 
-    /// Returns the decoded state and the raw chunks, which are to be written to disk.
+    /// Returns the decoded database and the raw snapshot chunks to write to disk.
     #[must_use]
     pub fn finish(mut self) -> (Database, Vec<Bytes>) {
         self.database.on_snapshot_loaded(self.zxid, None);

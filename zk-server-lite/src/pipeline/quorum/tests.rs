@@ -86,17 +86,17 @@ impl IsolatedMember {
                     Command::Write(ticket, write) => {
                         self.store
                             .write([write])
-                            .expect("the in-memory disk does not fail");
+                            .expect("writing to the in-memory disk should succeed");
                         PeerEvent::Persisted(ticket)
                     }
                     Command::Rebuild => {
-                        // No snapshot may be taken now, or the rebuild would load the corrupt tree
-                        // from it.
+                        // A snapshot taken now would contain the corrupt tree, and the rebuild
+                        // would load it.
                         assert!(self.engine.is_state_being_replaced());
                         let database = self
                             .store
                             .rebuild()
-                            .expect("the in-memory disk does not fail");
+                            .expect("rebuilding from the in-memory disk should succeed");
                         PeerEvent::Rebuilt(Box::new(database))
                     }
                     _ => continue,
@@ -273,7 +273,7 @@ fn txns_are_not_applied_while_event_backlog_is_full() {
             member
                 .store
                 .write([write])
-                .expect("the in-memory disk does not fail");
+                .expect("writing to the in-memory disk should succeed");
             last = Some(ticket);
         }
     }

@@ -47,7 +47,9 @@ impl Replica {
         }
     }
 
-    /// Returns whether the tree matches the leader's latest digest, or `true` if there is none.
+    /// Returns whether the tree matches the last digest received from the leader.
+    ///
+    /// Returns `true` if there is no digest to compare with.
     pub(crate) fn matches_leader_digest(&self) -> bool {
         self.leader_digest
             .is_none_or(|expected| expected == self.tree.digest())
@@ -202,11 +204,12 @@ impl Replica {
         txn_digest
     }
 
-    /// Moves the writer's connection to the end of the dirty list, if it is in
-    /// `self.dirty[dirty_start..]`.
+    /// Moves the connection that sent a write to the end of the dirty list.
     ///
-    /// The driver then flushes the watchers' connections before the writer's. If the write released
-    /// a lock, this reduces latency for the next client waiting for that lock.
+    /// Does nothing unless the connection is in `self.dirty[dirty_start..]`.
+    ///
+    /// This makes the driver send the watch events before the reply to the write. If the write
+    /// released a lock, the next client waiting for that lock is notified sooner.
     fn move_to_dirty_tail(&mut self, conn: ConnId, dirty_start: usize) {
         let others = &mut self.dirty[dirty_start..];
         if let Some(index) = others.iter().position(|other| *other == conn) {
@@ -214,8 +217,8 @@ impl Replica {
         }
     }
 
-    /// Pops a completed write from the front of a connection's queue and schedules the requests
-    /// after it.
+    /// Removes a completed write from the front of a connection's queue and schedules any requests
+    /// that were waiting behind it.
     fn complete_write(&mut self, conn: ConnId, zxid: Zxid) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
@@ -248,8 +251,9 @@ impl Replica {
     }
 }
 
-/// Applies one prepared operation to the tree and returns the `Stat` for its reply, if it needs
-/// one.
+/// Applies one prepared operation to the tree.
+///
+/// Returns the node's `Stat` if the reply includes one.
 fn apply_operation(
     tree: &mut DataTree,
     changes: &OutstandingChanges,

@@ -20,7 +20,7 @@ use crate::tree::acl::ip_identity;
 pub enum CloseReason {
     /// The first frame was not a valid connect request.
     BadHandshake,
-    /// The client has seen a newer zxid than this server has.
+    /// The client's last seen zxid is higher than this server's last zxid.
     ClientAhead,
     /// The session could not be resumed because it has expired or the password is wrong.
     SessionRejected,
@@ -46,30 +46,31 @@ pub enum CloseReason {
     StateReplaced,
     /// The session may have moved to another member while this member had no leader.
     OwnershipUnknown,
-    /// The handshake may be older than the session's last reconnect, so the requests pipelined with
-    /// it may be stale.
+    /// The client may have reconnected since it sent this handshake, so the requests pipelined with
+    /// the handshake may be stale.
     StaleHandshake,
 }
 
-/// A request that is waiting for its reply in a connection's FIFO queue.
+/// An entry in a connection's FIFO queue of requests that are awaiting a reply.
 #[derive(Debug)]
 pub(crate) enum QueueItem {
     /// A write, which completes when the transaction with this zxid is applied.
     Write(Zxid),
-    /// A closeSession whose transaction has not been proposed yet. The connection closes when it
-    /// completes.
+    /// A closeSession request whose transaction has not been proposed yet. The connection is closed
+    /// when the request completes.
     CloseSession,
-    /// A read that is waiting for earlier requests, with the time it was received.
+    /// A read request that is waiting for earlier requests to complete. Holds the request frame and
+    /// the time at which it was received.
     Read(Bytes, Time),
-    /// A precomputed reply that is waiting for earlier requests.
+    /// A precomputed reply that will be sent once all earlier requests have completed.
     Reply(ImmediateReply),
     /// A partly processed `setWatches` request. It is always at the front of the queue.
     SetWatches(Box<PendingSetWatches>),
-    /// A request that must go through the ensemble's leader.
+    /// A request that must be forwarded to the leader.
     Leader(Box<LeaderRequest>),
 }
 
-/// A client request that must go through the ensemble's leader.
+/// A client request that must be forwarded to the leader.
 #[derive(Debug)]
 pub(crate) struct LeaderRequest {
     pub(crate) kind: LeaderRequestKind,
@@ -78,7 +79,7 @@ pub(crate) struct LeaderRequest {
     pub(crate) received_at: Time,
     /// Whether the request has been sent to the current leader.
     pub(crate) is_sent: bool,
-    /// Counts the request toward this member's in-flight total until dropped.
+    /// A guard that counts the request as in flight until the request is dropped.
     pub(crate) _in_flight: InFlightGuard,
 }
 
@@ -91,7 +92,8 @@ pub(crate) enum LeaderRequestKind {
     Sync(u64, Bytes),
     /// A check that a reconnecting client's session is still alive.
     Revalidate,
-    /// The sync that follows a revalidation by an Apache ZooKeeper leader, with its sync id.
+    /// A sync that is sent after an Apache ZooKeeper leader has revalidated a session. Holds the
+    /// sync id.
     RevalidateSync(u64),
 }
 
@@ -114,11 +116,12 @@ impl QueueItem {
 #[derive(Debug)]
 struct QueueEntry(QueueItem, usize);
 
-/// A reply whose content does not depend on any node.
+/// A reply that can be built without accessing the data tree.
 #[derive(Debug)]
 pub(crate) struct ImmediateReply {
     pub(crate) xid: Xid,
-    /// The zxid for the reply header. `None` uses the last applied zxid at the time of sending.
+    /// The zxid for the reply header. If `None`, the last applied zxid is filled in when the reply
+    /// is sent.
     pub(crate) zxid: Option<Zxid>,
     pub(crate) err: ErrorCode,
     pub(crate) body: &'static [u8],
@@ -160,7 +163,7 @@ impl RequestQueue {
         self.0.as_ref().map_or(0, |inner| inner.reserved_bytes)
     }
 
-    /// Appends a request whose reply takes at most `reserved` bytes.
+    /// Appends a request to the queue and reserves `reserved` bytes for its reply.
     pub(crate) fn push_back(&mut self, item: QueueItem, reserved: usize) {
         let inner = self.0.get_or_insert_default();
         inner.bytes += item.bytes();
@@ -218,8 +221,9 @@ impl RequestQueue {
         }
     }
 
-    /// Returns the session of a queued closeSession and whether the request has been sent to the
-    /// current leader.
+    /// Looks for a closeSession request in the queue.
+    ///
+    /// If there is one, returns its session id and whether it has been sent to the current leader.
     pub(crate) fn pending_close_session(&self) -> Option<(SessionId, bool)> {
         let items = &self.0.as_ref()?.items;
         items.iter().find_map(|item| match &item.0 {
@@ -268,8 +272,9 @@ impl RequestQueue {
         })
     }
 
-    /// Marks every [`LeaderRequest`] as unsent after the leader is lost, so that it is sent again
-    /// to the next leader.
+    /// Marks every [`LeaderRequest`] as unsent, so that it will be resent to the next leader.
+    ///
+    /// Called when this member loses its leader.
     pub(crate) fn mark_all_unsent(&mut self) {
         let items = self.0.iter_mut().flat_map(|inner| &mut inner.items);
         for item in items {
@@ -287,14 +292,15 @@ impl RequestQueue {
 
 /// Returns whether later requests must be held back until this one completes.
 ///
-/// This applies to syncs and revalidations, which a later transaction could overtake on the leader.
+/// This is the case for syncs and revalidations, because the leader could otherwise commit a later
+/// write before it has replied to them.
 fn is_barrier(item: &QueueItem) -> bool {
     matches!(item, QueueItem::Leader(leader_request) if !matches!(leader_request.kind, LeaderRequestKind::Forward(_)))
 }
 
 #[derive(Debug)]
 pub(crate) struct Conn {
-    /// The session id, or 0 if there is no session (as on the wire).
+    /// The session id. As in the wire protocol, 0 means that there is no session.
     session: SessionId,
     /// The negotiated session timeout. Only meaningful once there is a session.
     pub(crate) timeout_ms: i32,
@@ -303,8 +309,9 @@ pub(crate) struct Conn {
     pub(crate) last_zxid_seen: Zxid,
     /// Whether the client sent requests without waiting for the connect response.
     pub(crate) is_pipelined: bool,
-    /// Whether this connection's writes must be rejected, because the client may have sent them
-    /// before it moved the session to a newer connection.
+    /// Whether this connection may be stale. If so, its writes are rejected.
+    ///
+    /// The client may have sent those writes before it moved the session to a newer connection.
     pub(crate) may_be_stale: bool,
     /// Whether the connect request included the `readOnly` byte, in which case the response
     /// includes it too.
@@ -316,16 +323,17 @@ pub(crate) struct Conn {
     /// Whether a queued reply will close the connection. If so, later requests are ignored.
     pub(crate) is_closing: bool,
     pub(crate) out: BytesMut,
-    /// The bytes of watch events written to `out` since it was last empty. Unlike replies, events
-    /// cannot be held back by backpressure.
+    /// The number of bytes of watch events written to `out` since it was last empty.
+    ///
+    /// Events are counted separately because, unlike replies, they are not subject to backpressure.
     pub(crate) event_bytes: usize,
-    /// The bytes that the driver has taken from `out` but not sent yet.
+    /// The number of bytes that the driver has taken from `out` but not sent yet.
     pub(crate) unsent_bytes: usize,
     pub(crate) dirty: bool,
     pub(crate) close_reason: Option<CloseReason>,
     /// The zxid of the last write submitted on this connection.
     pub(crate) last_write: Zxid,
-    /// The sequence number up to which notifications have been flushed to this connection.
+    /// The sequence number of the last notification that has been flushed for this connection.
     pub(crate) last_notification_seq: u64,
     pub(crate) established: Time,
     pub(crate) received: u64,
@@ -374,7 +382,8 @@ impl Conn {
         (self.session != SessionId(0)).then_some(self.session)
     }
 
-    /// Returns whether a handshake for an existing session is waiting for the leader.
+    /// Returns whether the client is reconnecting to an existing session and is waiting for the
+    /// leader to revalidate it.
     pub(crate) fn is_reattaching(&self) -> bool {
         let kind = self.queue.front_leader_request().map(|head| &head.kind);
         matches!(

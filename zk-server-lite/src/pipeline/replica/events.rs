@@ -1,4 +1,6 @@
-//! Turns tree changes into watch events and delivers them to the watchers that may read the node.
+//! Turns tree changes into watch events and delivers them to clients.
+//!
+//! A client receives an event only if it has read permission on the node.
 //!
 //! An event with many receivers is queued as a [`Notification`] and delivered in batches.
 //! [`Replica::flush_notifications`] delivers a connection's pending notifications before the server
@@ -21,7 +23,8 @@ use crate::tree::acl;
 use crate::tree::watches::{EventReceiver, TableKind};
 use crate::tree::{Change, ChangeKind};
 
-/// The maximum number of receivers for which an event is sent immediately instead of being queued.
+/// The maximum number of receivers to notify immediately. An event with more receivers is queued
+/// and delivered in batches.
 const MAX_INLINE_RECEIVERS: usize = 8;
 
 /// The maximum number of receivers notified in one step.
@@ -55,8 +58,8 @@ impl Notification {
 #[derive(Debug, Clone, Copy)]
 struct Event<'a> {
     path: &'a str,
-    /// The node's ACL. `None` for an event that the client missed while disconnected, because the
-    /// caller has already checked the ACL.
+    /// The node's ACL, or `None` if the caller has already checked it. The latter applies to events
+    /// that the client missed while it was disconnected.
     acl: Option<&'a [Acl]>,
     frame: &'a [u8],
 }
@@ -72,7 +75,7 @@ pub(crate) struct Notifications {
 }
 
 impl Notifications {
-    /// Returns the number of deliveries that are still pending.
+    /// Returns the number of undelivered events, counting each event once per receiver.
     pub(crate) fn undelivered(&self) -> usize {
         self.undelivered
     }
@@ -159,7 +162,9 @@ impl Replica {
         });
     }
 
-    /// Sends an event that the client missed while disconnected. The caller checks the ACL.
+    /// Sends an event that the client missed while it was disconnected.
+    ///
+    /// The caller is responsible for checking the ACL.
     pub(crate) fn notify_missed(&mut self, conn: ConnId, event_type: EventType, path: &str) {
         let frame = encode_event(event_type, path, Zxid(-1));
         let event = Event {
@@ -197,10 +202,11 @@ impl Replica {
         true
     }
 
-    /// Immediately delivers all of a connection's pending notifications, without waiting for the
-    /// other receivers.
+    /// Immediately delivers all pending notifications to one connection, ahead of their other
+    /// receivers.
     ///
-    /// Must be called before sending the connection anything else or registering its watches.
+    /// This must be called before sending anything else on the connection or registering a watch
+    /// for it.
     pub(crate) fn flush_notifications(&mut self, conn: ConnId) {
         if self.notifications.undelivered == 0 {
             return;
@@ -224,7 +230,7 @@ impl Replica {
         self.notifications.queue = queue;
     }
 
-    /// Appends an event to a connection's output if the client may read the node.
+    /// Appends an event to a connection's output if the client has read permission on the node.
     fn notify(&mut self, receiver: EventReceiver, event: Event<'_>) {
         self.watches.on_delivered(receiver, event.path);
         let conn = receiver.conn;

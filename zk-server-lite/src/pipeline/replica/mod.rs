@@ -1,7 +1,8 @@
-//! The state that every server has: the data tree, client connections and their watches.
+//! The server's copy of the data tree, together with its client connections and their watches.
 //!
-//! The replica serves reads and applies committed transactions in order, regardless of which server
-//! prepared them. Writes are validated by [`Prep`](super::prep::Prep), not here.
+//! Every server has a replica. It serves reads and applies committed transactions in order,
+//! regardless of which server prepared them. Writes are validated by [`Prep`](super::prep::Prep),
+//! not here.
 
 mod apply;
 pub(crate) mod conn;
@@ -50,15 +51,18 @@ pub(crate) struct Replica {
     ip_identities: IpIdentityCache,
     /// The connection that each session is attached to.
     pub(crate) session_conns: BTreeMap<SessionId, ConnId>,
-    /// Sessions whose connection closed before their last write was applied, with the zxid of that
-    /// write.
+    /// The zxid of each disconnected session's last write, if that write has not been applied yet.
     pub(crate) detached_writes: BTreeMap<SessionId, Zxid>,
-    /// In an ensemble: sessions whose client sent closeSession and then disconnected. This member
-    /// must forward the request again after a leader change, because the client will not.
+    /// Sessions whose client sent closeSession and then disconnected. Only used in an ensemble.
+    ///
+    /// The client will not retry the request, so this member must forward it again if the leader
+    /// changes.
     pub(crate) pending_closes: BTreeSet<SessionId>,
     pub(crate) moves: SessionMoves,
-    /// Connections waiting for a write that their session made on an earlier connection, keyed by
-    /// the write's zxid.
+    /// Connections that are waiting for a write sent on their session's previous connection to be
+    /// applied.
+    ///
+    /// The key is the zxid of that write.
     pub(crate) reattached_waiters: BTreeMap<Zxid, ConnId>,
     /// Connections whose next queued request can be served now.
     pub(crate) ready: VecDeque<ConnId>,
@@ -66,16 +70,17 @@ pub(crate) struct Replica {
     pub(crate) pending_set_watches: VecDeque<ConnId>,
     pub(crate) notifications: Notifications,
     dirty: Vec<ConnId>,
-    /// Connections whose reading is paused because the server has too many outstanding writes.
+    /// Connections that are paused because the server has too many outstanding writes.
     pub(crate) paused_by_load: BTreeSet<ConnId>,
-    /// Connections whose reading is paused because their own request queue is full.
+    /// Connections that are paused because their request queue is full.
     pub(crate) paused_by_queue: BTreeSet<ConnId>,
-    /// Connections whose reading is paused until the client drains its replies.
+    /// Connections that are paused because the client is not reading its replies fast enough.
     pub(crate) paused_by_output: BTreeSet<ConnId>,
     pub(crate) counters: Counters,
     pub(crate) work: Work,
-    /// The tree digest that the leader sent with the last transaction. `None` if the leader sent
-    /// none or this server is the leader.
+    /// The tree digest that the leader sent with the last transaction.
+    ///
+    /// This is `None` if the transaction had no digest, or if this server is the leader.
     pub(crate) leader_digest: Option<u64>,
     /// Scratch buffer for the changes made by the transaction being applied.
     changes_buf: Vec<Change>,
@@ -134,7 +139,7 @@ impl Replica {
         self.set_pause_reason(conn, None);
     }
 
-    /// Appends to `into` the connections that have become dirty since the last call.
+    /// Drains the list of dirty connections and appends them to `into`.
     ///
     /// A connection is dirty if it has new output, must be closed, or must pause or resume reading.
     pub(crate) fn take_dirty(&mut self, into: &mut Vec<ConnId>) {
@@ -172,8 +177,9 @@ impl Replica {
         self.mark_dirty(conn);
     }
 
-    /// Closes a session's current connection and drops its queued requests, because the session is
-    /// moving to a new connection.
+    /// Closes a session's current connection and drops its queued requests.
+    ///
+    /// Called when the session moves to a new connection.
     pub(crate) fn fence(&mut self, session: SessionId) {
         if let Some(old_conn) = self.session_conns.get(&session).copied() {
             self.close(old_conn, CloseReason::SessionMoved);
@@ -181,8 +187,10 @@ impl Replica {
         self.pending_closes.remove(&session);
     }
 
-    /// Remembers a connection's uncommitted closeSession so that it can be forwarded to the next
-    /// leader if the current one fails. The client may disconnect without waiting for the reply.
+    /// Records a connection's uncommitted closeSession request, if it has one.
+    ///
+    /// The client may disconnect without waiting for the reply. If the leader then fails, this
+    /// member must forward the request to the next leader.
     fn record_pending_close(&mut self, conn: ConnId) {
         let state = self.conns.get(&conn);
         if let Some((session, _)) = state.and_then(|state| state.queue.pending_close_session())
@@ -192,7 +200,8 @@ impl Replica {
         }
     }
 
-    /// Unbinds a connection from its session, which can then resume on another connection.
+    /// Detaches a connection from its session, so that the session can be resumed on another
+    /// connection.
     fn unbind_session(&mut self, conn: ConnId) {
         let Some(state) = self.conns.get(&conn) else {
             return;
@@ -222,15 +231,14 @@ impl Replica {
         }
     }
 
-    /// Returns the size of a connection's reply window, which limits the total size of its
-    /// outstanding replies.
+    /// Returns the maximum total size of a connection's outstanding replies.
     ///
-    /// The result is at least 1, because a window of 0 would never admit a request.
+    /// The result is at least 1, because a limit of 0 would block all requests.
     pub(crate) fn window_bytes(&self) -> usize {
         self.config.max_unsent_bytes.clamp(1, MAX_WINDOW_BYTES)
     }
 
-    /// Returns the maximum size of a reply to a read.
+    /// Returns the maximum reply size for a read request.
     fn max_reply_bytes(&self) -> usize {
         self.config.max_unsent_bytes.min(i32::MAX as usize / 2)
     }

@@ -1,41 +1,48 @@
-//! Tracks each session's reconnects (moves) as recorded in the transaction log.
+//! Tracks session moves, based on the transaction log. A session moves whenever its client
+//! reconnects.
 //!
-//! Handshakes carry no sequence number, so a delayed handshake looks like the newest one. The only
-//! evidence of its age is `lastZxidSeen`. If that zxid is older than the session's previous
-//! reconnect, the handshake may be a leftover from an attempt that the client abandoned.
+//! Handshakes have no sequence number, so the server cannot directly tell a delayed handshake from
+//! a new one. The only indication of a handshake's age is its `lastZxidSeen`. If that zxid predates
+//! the session's previous move, the handshake may belong to a connection attempt that the client
+//! has abandoned.
 
 use std::collections::BTreeMap;
 
 use zk_proto::{SessionId, Xid, Zxid};
 
-/// The cxid of the `SessionMoved` error transaction that our leader logs when a session attaches to
-/// a new connection. No client request uses this xid.
+/// The cxid that identifies a session move in the transaction log.
+///
+/// When a session attaches to a new connection, the leader logs a `SessionMoved` error transaction
+/// with this cxid. Client requests never use it.
 pub(crate) const SESSION_MOVE_CXID: Xid = Xid::NOTIFICATION;
 
-/// The last two moves of each session that has reconnected.
+/// Records the zxids at which each session last moved to a new connection.
+///
+/// Only the two most recent moves of each session are kept.
 #[derive(Debug, Default)]
 pub(crate) struct SessionMoves {
     /// The epoch that this member last joined, or `None` if that epoch's leader does not log
     /// session moves.
     ///
-    /// Only leaders with the `zk-zab` protocol extensions log moves. In any other epoch, each
-    /// transaction of a session may have come from a new connection.
+    /// Only leaders that support the `zk-zab` protocol extensions log moves. With any other leader,
+    /// every transaction must be treated as a possible move of its session.
     pub(crate) logged_epoch: Option<u32>,
-    /// The zxid at which the state was loaded from a snapshot or from disk. Moves up to this zxid
-    /// are unknown.
+    /// The last zxid of the state that was loaded from a snapshot or from disk. Session moves at or
+    /// before this zxid are not known.
     floor: Zxid,
     latest: BTreeMap<SessionId, [Zxid; 2]>,
 }
 
 impl SessionMoves {
-    /// Records a move, or a possible move, of `session` at `zxid`.
+    /// Records that `session` moved, or may have moved, to a new connection at `zxid`.
     pub(crate) fn record(&mut self, session: SessionId, zxid: Zxid) {
         let moves = self.latest.entry(session).or_default();
         *moves = [moves[1], zxid];
     }
 
-    /// Returns the lowest `lastZxidSeen` that the current handshake must carry to be trusted as the
-    /// session's newest.
+    /// Returns the minimum `lastZxidSeen` for the session's current handshake.
+    ///
+    /// A handshake with a lower value may be stale.
     pub(crate) fn min_zxid_seen(&self, session: SessionId) -> Zxid {
         let [previous, last] = self.latest.get(&session).copied().unwrap_or_default();
         // If moves are logged, the last move belongs to this handshake, so use the one before it.
@@ -46,8 +53,9 @@ impl SessionMoves {
         self.latest.remove(&session);
     }
 
-    /// Forgets all recorded moves. Called after loading a state whose last transaction is
-    /// `last_zxid`.
+    /// Clears all recorded session moves.
+    ///
+    /// Called after the tree has been replaced. `last_zxid` is the last zxid of the new tree.
     pub(crate) fn reset(&mut self, last_zxid: Zxid) {
         self.floor = last_zxid;
         self.latest.clear();

@@ -264,10 +264,10 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// Sends a reply whose body is written by the `body` closure, directly from the tree into the
-    /// connection's output.
+    /// Sends a reply without making an intermediate copy of its data.
     ///
-    /// Fails and writes nothing if the reply would exceed `max_len` bytes.
+    /// The `body` closure reads from the tree and writes directly to the connection's output
+    /// buffer. Fails and writes nothing if the reply would exceed `max_len` bytes.
     fn reply_from_tree(
         &mut self,
         conn: ConnId,
@@ -330,8 +330,8 @@ impl Replica {
                 return Err(ErrorCode::MARSHALLING_ERROR);
             }
         }
-        // Limit the reply to the buffer space that the same reads would get as separate requests. A
-        // client that needs more can send them separately.
+        // Do not let a multiRead use more buffer space than the same reads could use as separate
+        // requests. A client that needs more data can send the reads separately.
         let max_len = self.window_bytes().max(self.config.max_txn_bytes);
         self.reply_from_tree(conn, ok, max_len, |tree, writer| {
             for (op, node) in results {
@@ -374,7 +374,7 @@ struct ReplyWriter<'a> {
 }
 
 impl ReplyWriter<'_> {
-    /// Fails if `additional` more bytes would exceed the reply size limit.
+    /// Returns an error if writing `additional` bytes would make the reply exceed its size limit.
     fn check_capacity(&self, additional: usize) -> Result<(), ErrorCode> {
         if self.out.len().saturating_add(additional) > self.limit {
             return Err(ErrorCode::MARSHALLING_ERROR);

@@ -1,4 +1,4 @@
-//! Reply encoding and accounting, plus the handling of auth packets and connect responses.
+//! Encodes replies and connect responses, updates reply statistics, and handles auth packets.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ const MAX_IDENTITIES: usize = 128;
 const MAX_IDENTITY_BYTES: usize = 64 << 10;
 
 impl Replica {
-    /// Sends a reply, or queues it if earlier requests have not been replied to yet.
+    /// Sends a reply, or queues it if earlier requests on the connection are still pending.
     pub(crate) fn reply_in_order(&mut self, conn: ConnId, reply: ImmediateReply) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
@@ -115,7 +115,7 @@ impl Replica {
         }
     }
 
-    /// Sends the connect response. A `session` of `None` rejects the handshake.
+    /// Sends the connect response. If `session` is `None`, the response rejects the handshake.
     pub(crate) fn send_connect_response(&mut self, conn: ConnId, session: Option<SessionId>) {
         let Some(state) = self.conns.get_mut(&conn) else {
             return;
@@ -150,8 +150,9 @@ impl Replica {
     }
 }
 
-/// Adds identities to a connection's list. Returns `false` and leaves the list unchanged if that
-/// would exceed the limits.
+/// Adds identities to a connection's identity list.
+///
+/// Returns `false` and leaves the list unchanged if it would exceed the count or size limit.
 fn add_identities(ids: &mut Arc<[Id]>, additional: impl Iterator<Item = Id>) -> bool {
     let new: Vec<Id> = additional.filter(|id| !ids.contains(id)).collect();
     if new.is_empty() {

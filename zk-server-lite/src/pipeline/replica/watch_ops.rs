@@ -103,8 +103,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Processes the next batch of a connection's pending setWatches. Returns `false` if it has
-    /// none.
+    /// Processes the next batch of a connection's pending setWatches request.
+    ///
+    /// Returns `false` if the connection has no such request.
     pub(crate) fn resume_set_watches(&mut self, conn: ConnId) -> bool {
         let Some(state) = self.conns.get_mut(&conn) else {
             return false;
@@ -208,7 +209,8 @@ enum WatchList {
     Recursive,
 }
 
-/// The lists of a setWatches2 request in wire order. The older setWatches has only the first three.
+/// The path lists of a setWatches2 request, in wire order. The older setWatches request contains
+/// only the first three.
 const WATCH_LISTS: [WatchList; 5] = [
     WatchList::Data,
     WatchList::Exist,
@@ -217,16 +219,16 @@ const WATCH_LISTS: [WatchList; 5] = [
     WatchList::Recursive,
 ];
 
-/// The unprocessed remainder of a setWatches request.
+/// The part of a setWatches request that has not been processed yet.
 ///
-/// Transactions may be applied between batches. No change is missed, because each path is compared
-/// with the tree when it is registered.
+/// Transactions may be applied between batches. The client still does not miss any changes, because
+/// each node is checked for changes when its watch is registered.
 #[derive(Debug, Clone)]
 pub(crate) struct PendingSetWatches {
     xid: Xid,
     /// The last zxid that the client has seen.
     relative_zxid: i64,
-    /// The lists that have not been started yet.
+    /// The path lists that remain to be processed after the current one.
     lists: &'static [WatchList],
     /// The current list and the number of paths remaining in it.
     current: Option<(WatchList, i32)>,

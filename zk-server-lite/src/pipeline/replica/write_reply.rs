@@ -1,7 +1,7 @@
-//! Encoding of replies to writes.
+//! Encodes the replies to write requests.
 //!
-//! The server that prepared a transaction builds the reply from the prepared operations. Any other
-//! member builds it from the decoded transaction.
+//! If this server prepared the transaction, it builds the reply from the prepared operations.
+//! Otherwise, it decodes the transaction and builds the reply from that.
 
 use bytes::{Bytes, BytesMut};
 use zk_proto::jute::{Encode, Reader, Ustring};
@@ -99,8 +99,9 @@ impl Replica {
     }
 }
 
-/// Encodes the reply body for a request of type `op`, given its transaction and the resulting
-/// stats.
+/// Encodes the reply body for a request of type `op`.
+///
+/// `txn` is the request's transaction, and `stats` holds the node stats produced by applying it.
 fn put_reply_from_txn(
     txn: &Txn<'_>,
     op: OpCode,
@@ -131,7 +132,8 @@ fn put_multi_reply_from_txns(
     let failed = txns.iter().any(|txn| matches!(txn, Txn::Error(_)));
     for (index, txn) in txns.iter().enumerate() {
         let stat = stats.get(index).copied().flatten().unwrap_or_default();
-        // A create2 is logged as a create, so only the request shows whether it needs a `Stat`.
+        // A create2 operation is logged as a plain create, so check the original request to see
+        // whether the reply needs a `Stat`.
         let wants_stat = matches!(
             MultiOp::decode_next(&mut request),
             Ok(Some(MultiOp::Create2(_)))

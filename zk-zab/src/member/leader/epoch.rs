@@ -110,9 +110,10 @@ impl Leader {
 
     /// Steps down if the new epoch can no longer be accepted by a quorum (P2).
     ///
-    /// A learner that had already accepted this epoch does not count toward its quorum. The leader
-    /// is stuck if a quorum has sent ACKEPOCH but too few of those replies count, even including
-    /// the replies still outstanding. In a later epoch, all of these learners will count.
+    /// An ACKEPOCH does not count toward the quorum if the learner had already accepted this epoch
+    /// on an earlier connection. A quorum may therefore reply without establishing the epoch. If
+    /// the learners that have yet to reply cannot make up the difference, the leader steps down.
+    /// The next leader proposes a later epoch, so every learner's ACKEPOCH counts again.
     pub(super) fn check_epoch_quorum_possible(&self, core: &Core) -> Result<(), EndReason> {
         let has_acked_epoch =
             |learner: &LearnerHandler| matches!(learner.state, LearnerState::EpochAcked(_));

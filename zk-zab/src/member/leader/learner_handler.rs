@@ -18,7 +18,8 @@ pub(super) struct LearnerHandler {
     pub(super) wants_snapshot: bool,
     /// Whether the learner was sent a SNAP on this connection.
     pub(super) is_snap_synced: bool,
-    /// For an observer, the zxid that must be committed before its sync starts.
+    /// The zxid that must be committed before the leader starts syncing this learner. Only used for
+    /// observers.
     pub(super) sync_after_commit: Option<Zxid>,
     /// The `acceptedEpoch` that the learner reported when it connected.
     pub(super) accepted_epoch: u32,
@@ -31,7 +32,8 @@ pub(super) struct LearnerHandler {
     pub(super) last_pong_round: u64,
     next_pong_round: u64,
     pub(super) last_recv: Duration,
-    /// The last time that the learner sent an ACK or had no proposals to acknowledge.
+    /// The last time that the learner sent an ACK or was fully caught up. Used to detect stalled
+    /// followers.
     pub(super) last_progress: Duration,
 }
 
@@ -40,12 +42,12 @@ pub(super) enum LearnerState {
     New,
     /// FOLLOWERINFO or OBSERVERINFO has arrived; LEADERINFO may already have been sent.
     Identified,
-    /// ACKEPOCH has arrived and reported this as the learner's last zxid.
+    /// The learner has sent ACKEPOCH. The value is the last zxid in the learner's log.
     EpochAcked(Zxid),
     /// Waiting for a log chunk to be read from disk.
     ReadingLog(LogCursor),
-    /// The leader is sending a fuzzy snapshot, which includes everything up to this zxid and
-    /// possibly parts of later transactions.
+    /// The leader is sending a fuzzy snapshot. The snapshot includes all transactions up to this
+    /// zxid and may include some later changes.
     SendingSnapshot(Zxid),
     /// The history and NEWLEADER have been sent.
     AwaitNewLeaderAck,
@@ -55,7 +57,7 @@ pub(super) enum LearnerState {
     Serving,
 }
 
-/// The progress of a learner that is being synced from the on-disk log.
+/// Tracks the progress of syncing a learner from the on-disk log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LogCursor {
     /// The last zxid sent to the learner. Until the sync starts, this is the zxid that the learner
@@ -85,7 +87,8 @@ impl LearnerHandler {
         }
     }
 
-    /// Marks the learner as serving. It will reply to every PING after `current_round`.
+    /// Marks the learner as serving clients. The learner is expected to reply to every PING round
+    /// after `current_round`.
     pub(super) fn start_serving(&mut self, now: Duration, current_round: u64) {
         self.state = LearnerState::Serving;
         // Restart the timeouts, since the learner may have been idle while the leader waited for a
@@ -95,7 +98,7 @@ impl LearnerHandler {
         self.next_pong_round = current_round + 1;
     }
 
-    /// Records a PING reply for the oldest round that the learner has not replied to.
+    /// Records a PING reply from the learner. Replies are matched to PING rounds in order.
     ///
     /// The reply is ignored if the learner has already replied to `current_round`.
     pub(super) fn on_pong(&mut self, current_round: u64) {

@@ -1,9 +1,9 @@
 //! Learner synchronization from the in-memory history, the on-disk log or a snapshot.
 //!
-//! The leader sends the in-memory history and subscribes the learner to new proposals in one step,
-//! so no transaction is skipped or duplicated. Before that step, it sends any transactions that are
-//! only on disk, in chunks. These can safely be sent separately because they are committed and
-//! cannot change.
+//! The leader sends the in-memory history and subscribes the learner to new proposals in a single
+//! step, so no transaction is skipped or duplicated. If the learner needs older transactions, the
+//! leader first reads them from disk and sends them in chunks. This is safe because those
+//! transactions are committed and cannot change.
 
 use std::time::Duration;
 
@@ -30,16 +30,16 @@ impl Leader {
         );
     }
 
-    /// Returns the zxid up to which transactions are sent to a syncing learner as committed.
+    /// Returns the last zxid that is treated as committed when syncing a learner.
     fn last_committed(&self, core: &Core) -> Zxid {
         match self.stage {
             Stage::Broadcasting => core.last_applied,
-            // H1: a new epoch starts with the leader's entire log, even the unacknowledged part.
+            // H1: a new leader commits its entire log, including unacknowledged transactions.
             _ => core.history.last_zxid(),
         }
     }
 
-    /// Starts syncing every learner that has sent ACKEPOCH and is still waiting.
+    /// Starts syncing every learner that has sent ACKEPOCH and is waiting to be synced.
     pub(super) fn sync_waiting_learners(&mut self, core: &mut Core) {
         for conn_id in self.conn_ids_where(|state| matches!(state, LearnerState::EpochAcked(_))) {
             if let LearnerState::EpochAcked(last) = self.learners[&conn_id].state {
@@ -124,12 +124,12 @@ impl Leader {
         true
     }
 
-    /// Rebuilds the data tree from the whole log if the tree lacks transactions that the learner
-    /// may have acknowledged.
+    /// Rebuilds the data tree from the log if the tree is missing transactions that the learner may
+    /// have acknowledged (H16).
     ///
-    /// H16: otherwise the learner would discard those transactions when it installs a snapshot of
-    /// the tree. If it then crashed before receiving them again, the ensemble could lose them
-    /// permanently.
+    /// A learner discards its log when it installs a snapshot, so the snapshot must include those
+    /// transactions. Otherwise, the ensemble could lose them permanently if the learner crashed
+    /// before receiving them again.
     fn rebuild_tree_if_stale(&mut self, core: &mut Core, conn_id: QuorumConnId) {
         let learner = &self.learners[&conn_id];
         let may_have_acked = match learner.state {
@@ -198,7 +198,8 @@ impl Leader {
         }
     }
 
-    /// Continues a sync already in progress with the transactions that follow `after`.
+    /// Continues syncing a learner by sending the transactions that are later than the zxid
+    /// `after`.
     fn continue_sync_after(&mut self, core: &mut Core, conn_id: QuorumConnId, after: Zxid) {
         if after < core.history.base_zxid() {
             self.request_log_chunk(core, conn_id, after, true);
@@ -207,7 +208,8 @@ impl Leader {
         }
     }
 
-    /// Requests the next chunk of the on-disk log, starting after `after` (H6).
+    /// Requests the next chunk of the on-disk log (H6). The chunk must contain the transactions
+    /// that follow the given zxid.
     fn request_log_chunk(
         &mut self,
         core: &mut Core,
@@ -245,8 +247,8 @@ impl Leader {
         let committed = self.last_committed(core);
         let chunk = chunk.and_then(|(base_zxid, txns)| History::try_new(base_zxid, txns));
         let plan = chunk.map(|chunk| (chunk.plan_sync(after, committed), chunk));
-        // Once the sync has started, only DIFF is valid. Any other mode means that the chunk lacks
-        // transactions the learner already has, for example because the log was purged.
+        // Once the sync has started, only DIFF is valid. Any other mode means that the chunk does
+        // not continue from the last transaction sent, for example because the log was purged.
         let is_usable = |mode| mode == SyncMode::Diff || !sync_started && mode != SyncMode::TooOld;
         if let Some(((mode, from), chunk)) = plan
             && is_usable(mode)
@@ -282,9 +284,9 @@ impl Leader {
         }
     }
 
-    /// Sends the in-memory history following `after`, then NEWLEADER.
+    /// Sends the in-memory transactions that follow the given zxid, and then sends NEWLEADER.
     ///
-    /// From this point on, the learner is included in the broadcast.
+    /// From this point on, the learner is included in the leader's broadcasts.
     fn finish_sync(&mut self, core: &mut Core, conn_id: QuorumConnId, after: Zxid) {
         let committed = self.last_committed(core);
         let learner = self
@@ -309,10 +311,10 @@ impl Leader {
         core.send(conn_id, QuorumMessage::NewLeader(epoch, config));
     }
 
-    /// Sends UPTODATE to a synced learner, provided that the leader is broadcasting.
+    /// Sends UPTODATE to a synced learner. Does nothing if the leader has not started broadcasting.
     ///
-    /// H3: commits made since NEWLEADER are held back until after UPTODATE, because some Apache
-    /// ZooKeeper releases cannot handle them earlier.
+    /// Commits that follow NEWLEADER are held back until UPTODATE has been sent, because some
+    /// Apache ZooKeeper releases cannot handle them earlier (H3).
     pub(super) fn send_up_to_date(
         &mut self,
         core: &mut Core,

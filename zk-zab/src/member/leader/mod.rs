@@ -31,19 +31,20 @@ const MAX_PING_INTERVAL: Duration = Duration::from_millis(300);
 pub(super) struct Leader {
     stage: Stage,
     epoch: u32,
-    /// The `currentEpoch` and last zxid with which this leader was elected.
+    /// The leader's `currentEpoch` and last zxid at the time of its election.
     state_summary: (u32, Zxid),
     learners: BTreeMap<QuorumConnId, LearnerHandler>,
     pending_resyncs: BTreeMap<ServerId, PendingResync>,
-    /// When to step down if broadcasting has not started yet.
+    /// The deadline for reaching the broadcast stage. The leader steps down if it misses this
+    /// deadline.
     deadline: Duration,
     next_ping: Duration,
-    /// The client requests and syncs that have not been ordered relative to the proposals yet.
+    /// Client requests that are waiting to be proposed, and the syncs queued behind them.
     pending_requests: VecDeque<PendingRequest>,
-    /// The syncs from local clients that have been ordered and are waiting for commits or PING
-    /// replies.
+    /// Syncs from local clients that are waiting for earlier proposals to commit or for a quorum to
+    /// reply to a PING.
     local_syncs: VecDeque<PendingSync>,
-    /// The number of the most recent round of PINGs sent.
+    /// The sequence number of the latest round of PINGs.
     ping_round: u64,
     /// The latest PING round that a quorum has replied to.
     confirmed_round: u64,
@@ -55,7 +56,8 @@ pub(super) struct Leader {
 enum Stage {
     /// Waiting for a quorum to report their accepted epochs in FOLLOWERINFO.
     AwaitFollowerInfo,
-    /// Writing the new epoch to `acceptedEpoch` before proposing it.
+    /// Writing the new epoch to `acceptedEpoch`. The leader proposes the epoch once this write is
+    /// durable.
     PersistAcceptedEpoch,
     /// Waiting for a quorum to accept the new epoch.
     AwaitAckEpoch,
@@ -176,15 +178,16 @@ impl Leader {
         }
     }
 
-    /// Returns whether the leader and the learners matching `predicate` form a quorum.
+    /// Returns whether there is a quorum consisting of the leader and the learners that match
+    /// `predicate`.
     ///
-    /// P5: observers never count toward a quorum.
+    /// Observers never count toward a quorum (P5).
     fn has_quorum(&self, core: &Core, predicate: impl Fn(&LearnerHandler) -> bool) -> bool {
         core.quorum
             .is_quorum(|id| id == core.my_id || self.learner_matches(id, &predicate))
     }
 
-    /// Returns whether server `id` has a connection that matches `predicate`.
+    /// Returns whether server `id` is a connected learner that matches `predicate`.
     fn learner_matches(&self, id: ServerId, predicate: impl Fn(&LearnerHandler) -> bool) -> bool {
         let mut learners = self.learners.values();
         learners.any(|learner| learner.id == Some(id) && predicate(learner))
@@ -261,7 +264,8 @@ impl Leader {
         matching.map(|(conn_id, _)| *conn_id).collect()
     }
 
-    /// Advances through the stages as far as durable writes and learner replies allow.
+    /// Advances the leader through its stages until it has to wait for a disk write or a reply from
+    /// a learner.
     pub(super) fn advance(&mut self, core: &mut Core, now: Duration) {
         loop {
             let durable = core.disk.durable();
@@ -322,7 +326,8 @@ impl Leader {
         }
     }
 
-    /// Returns the highest zxid that is durable on a quorum or already committed (B3).
+    /// Returns the highest zxid that a quorum has written to disk (B3). The result is never lower
+    /// than the last committed zxid.
     fn quorum_acked_zxid(&self, core: &Core) -> Zxid {
         let own_durable = core.disk.durable().last_zxid;
         let acked = self.learners.values().map(|learner| learner.last_acked);

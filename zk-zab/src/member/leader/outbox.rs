@@ -1,19 +1,20 @@
-//! The per-learner queue that orders commits and SYNC replies.
+//! A per-learner queue that keeps outgoing commits and SYNC replies in the correct order.
 //!
-//! An Apache ZooKeeper learner matches replies to client requests by order alone. If a SYNC arrives
-//! before the commit of an earlier write, or after the commit of a later write, subsequent client
-//! requests hang forever.
+//! An Apache ZooKeeper learner matches replies to client requests purely by their order. A SYNC
+//! must therefore arrive after the commits of earlier writes and before the commits of later
+//! writes. Otherwise, subsequent client requests hang forever.
 
 use std::collections::VecDeque;
 
 use zk_proto::Zxid;
 use zk_proto::quorum::QuorumMessage;
 
-/// A client's sync request that has been ordered relative to the proposals and is waiting to
-/// complete.
+/// A client's sync request that is waiting for earlier proposals to commit and for a quorum to
+/// reply to a PING.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PendingSync {
-    /// The caller's token. Only meaningful for syncs from the leader's local clients.
+    /// The token that was passed to `Member::sync`. It is used only if the client is connected
+    /// directly to the leader.
     pub(super) token: u64,
     /// The zxid that must be committed before the sync completes.
     pub(super) after: Zxid,
@@ -30,7 +31,7 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    /// Creates an outbox for a learner that has all commits up to `last_sent_commit`.
+    /// Creates an outbox for a learner that has been sent all commits up to `last_sent_commit`.
     pub(super) fn new(last_sent_commit: Zxid, has_extensions: bool) -> Self {
         Self {
             last_sent_commit,
@@ -51,7 +52,9 @@ impl Outbox {
         self.syncs.push_back(sync);
     }
 
-    /// Returns the next packet to send, given the latest PING round that a quorum has replied to.
+    /// Returns the next packet that is ready to send, if any.
+    ///
+    /// `confirmed_round` is the latest PING round that a quorum has replied to.
     pub(super) fn poll_message(&mut self, confirmed_round: u64) -> Option<QuorumMessage> {
         // Q2: a SYNC reply is sent after all earlier commits. It blocks later commits until a
         // quorum has replied to its PING round.

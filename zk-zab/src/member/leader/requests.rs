@@ -1,9 +1,13 @@
 //! Ordering of client requests and syncs on the leader.
 //!
-//! Each request becomes one transaction, in arrival order, and each sync keeps its place among
-//! those transactions. A sync completes once all earlier transactions are committed and a quorum
-//! has replied to PINGs sent after the sync arrived. The replies prove that this member was still
-//! the leader. A single round of PINGs serves all the syncs that were waiting for it.
+//! The leader turns each request into one transaction, and processes requests and syncs in arrival
+//! order. A sync completes once two conditions are met:
+//!
+//! * All earlier transactions are committed.
+//! * A quorum has replied to a round of PINGs that was sent after the sync arrived. This proves
+//!   that the member was still the leader at that time.
+//!
+//! Multiple syncs can share one round of PINGs.
 
 use bytes::Bytes;
 use zk_proto::jute::{Decode, Reader};
@@ -15,7 +19,7 @@ use super::super::{ClientOp, Core, Output, QuorumConnId};
 use super::outbox::PendingSync;
 use super::{Leader, LearnerState};
 
-/// A client request or sync that has not been ordered relative to the proposals yet.
+/// A client request that is waiting to be proposed, or a sync that is queued behind such a request.
 #[derive(Debug)]
 pub(super) enum PendingRequest {
     /// A request that the caller has yet to propose as a transaction.
@@ -60,7 +64,8 @@ impl Leader {
         }
     }
 
-    /// Completes the oldest pending request if `txn` has its session id and cxid.
+    /// Removes the oldest pending request from the queue if its session id and cxid match those of
+    /// `txn`.
     ///
     /// Learners match transactions to their requests in the same way.
     pub(super) fn on_proposed(&mut self, core: &mut Core, txn: &Bytes) {
@@ -82,8 +87,8 @@ impl Leader {
         self.sequence_syncs(core);
     }
 
-    /// Dequeues the syncs at the head of `pending_requests` and orders them after the latest
-    /// proposal.
+    /// Removes the syncs at the front of `pending_requests` and schedules them to complete after
+    /// the latest proposal commits.
     fn sequence_syncs(&mut self, core: &mut Core) {
         if !matches!(
             self.pending_requests.front(),
@@ -124,7 +129,7 @@ impl Leader {
         }
     }
 
-    /// Updates the confirmed PING round, then sends all commits and sync replies that are ready.
+    /// Processes PING replies, then sends all commits and sync replies that are ready.
     pub(super) fn flush_commits_and_syncs(&mut self, core: &mut Core) {
         // Q3: a round is confirmed once a quorum has replied to it.
         while self.confirmed_round < self.ping_round

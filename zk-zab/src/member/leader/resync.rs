@@ -1,12 +1,12 @@
 //! Two-step resync of Apache ZooKeeper learners whose history has diverged from the leader's.
 //!
-//! An Apache learner keeps discarded transactions in its snapshots after a TRUNC, and in its log
-//! after a SNAP. These transactions can reappear when the learner restarts or becomes leader. The
-//! leader therefore syncs such a learner twice, on separate connections: first with TRUNC, then
-//! with SNAP. While the quorum depends on the learner, the resync is deferred and the learner
-//! participates normally.
+//! On an Apache learner, TRUNC does not remove discarded transactions from the snapshots, and SNAP
+//! does not remove them from the log. These transactions can reappear when the learner restarts or
+//! becomes leader. The leader therefore syncs such a learner twice, on separate connections: first
+//! with TRUNC, then with SNAP. If the leader needs the learner to form a quorum, it postpones the
+//! resync and treats the learner normally in the meantime.
 //!
-//! `zk-zab` learners remove diverged transactions in one step and do not need a resync.
+//! `zk-zab` learners discard these transactions in one step and do not need a resync.
 
 use zk_proto::Zxid;
 use zk_proto::quorum::QuorumMessage;
@@ -30,9 +30,10 @@ impl Leader {
         }
     }
 
-    /// Handles a learner whose history diverges after `common_zxid`.
+    /// Handles a learner whose history diverges from the leader's after `common_zxid`.
     ///
-    /// Returns whether the normal sync should proceed.
+    /// Returns `true` if the caller should continue syncing the learner, or `false` if the learner
+    /// was disconnected for a resync.
     pub(super) fn on_learner_diverged(
         &mut self,
         core: &mut Core,
@@ -67,8 +68,9 @@ impl Leader {
         );
     }
 
-    /// Returns whether the members other than this learner form a quorum that has all committed
-    /// transactions.
+    /// Returns whether the leader would still have a quorum without this learner.
+    ///
+    /// Only members that have all committed transactions are counted.
     pub(super) fn has_quorum_without(&self, core: &Core, conn_id: QuorumConnId) -> bool {
         let caught_up_sid = |(other, learner): (&QuorumConnId, &LearnerHandler)| {
             let is_other = *other != conn_id && learner.state == LearnerState::Serving;
@@ -79,7 +81,8 @@ impl Leader {
         self.stage == Stage::Broadcasting && core.quorum.is_quorum(is_caught_up)
     }
 
-    /// Disconnects learners with a pending resync once the quorum no longer depends on them.
+    /// Disconnects each learner that needs a resync, unless the leader needs that learner to keep
+    /// its quorum.
     pub(super) fn disconnect_learners_to_resync(&mut self, core: &mut Core) {
         for conn_id in self.conn_ids_where(|state| state == LearnerState::Serving) {
             let id = self.learners[&conn_id].id;
