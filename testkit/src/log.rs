@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn event_is_captured_even_if_another_thread_logged_it_first() {
+    fn captures_event_when_another_thread_hit_the_callsite_first() {
         let (log, _guard) = LogCapture::start(Level::WARN);
         std::thread::spawn(log_warning).join().unwrap();
         log_warning();

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_loss_reverts_each_sector_to_an_earlier_state() {
+    fn partial_undo_can_leave_a_sector_at_any_of_its_versions() {
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..1000 {
             let (file, changes) = overwritten_file();

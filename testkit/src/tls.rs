@@ -117,10 +117,10 @@ impl Certificates {
         self.file("elsewhere-both.pem")
     }
 
-    /// Returns the path of a PEM file with a server key and a forged certificate. The certificate
-    /// is for `localhost`, but its issuer is not a CA.
+    /// Returns the path of a PEM file with a server key and a forged certificate for `localhost`.
     ///
-    /// The issuer is the [`server_wrong_host`](Self::server_wrong_host) certificate.
+    /// The certificate is signed by the [`server_wrong_host`](Self::server_wrong_host) certificate,
+    /// which is not a CA, so clients must reject it.
     #[must_use]
     pub fn server_forged(&self) -> PathBuf {
         self.file("forged-both.pem")

@@ -22,14 +22,13 @@ const VOTERS: usize = 3;
 const OBSERVERS: usize = 2;
 /// The minimum number of transactions in a leader's epoch before that leader is killed.
 const TXNS_PER_TERM: u32 = 50;
-/// How often a leader is allowed to run for at least [`LONG_TERM`]. A value of 4 means every fourth
-/// leader.
+/// One in this many leaders is left running for at least [`LONG_TERM`].
 ///
 /// Each new leader resets all session timeouts. If every leader were killed quickly, no session
 /// would ever expire.
 const LONG_TERM_EVERY: usize = 4;
-/// How long a long-lived leader runs before it may be killed. It must be longer than the timeout of
-/// every session that is expected to expire.
+/// The minimum time that a long-lived leader is left running. This must exceed the timeout of any
+/// session that a test expects to expire.
 const LONG_TERM: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 

@@ -1,8 +1,9 @@
 //! Blocking and nonblocking connections for the load generator.
 //!
-//! A nonblocking connection reads once and writes once per readiness event. It handles only framing
-//! and the session handshake. Buffers are reused, and received frames are slices of the read
-//! buffer.
+//! Each time its socket becomes ready, a nonblocking connection performs one read and one write.
+//! The connection handles message framing and the session handshake, and leaves the rest of the
+//! protocol to the workload. It reuses its buffers, and returns received frames as slices of the
+//! read buffer.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream as StdStream};
@@ -314,7 +315,7 @@ impl ConnPool {
             })?;
             if !done && Instant::now() > deadline {
                 return Err(BenchError::TimedOut(format!(
-                    "waited {REPLY_TIMEOUT:?} for {what}"
+                    "still waiting for {what} after {REPLY_TIMEOUT:?}"
                 )));
             }
         }

@@ -16,8 +16,8 @@ use zk_client::Client;
 use crate::arguments;
 use crate::failure::Failure;
 
-/// The environment variable that identifies the shell requesting completions. `COMPLETE` is the
-/// default in `clap_complete`.
+/// The environment variable that names the shell requesting completions. This is the variable that
+/// `clap_complete` reads by default.
 const COMPLETE_ENV_VAR: &str = "COMPLETE";
 /// Timeout for listing a node's children. It is short because the prompt is blocked during the
 /// request.

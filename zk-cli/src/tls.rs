@@ -175,7 +175,9 @@ impl TlsSettings {
 }
 
 impl Store {
-    /// Returns the store's location, if set, or an error if the store is not in PEM format.
+    /// Returns the path of the store's PEM file, or `None` if no location is set.
+    ///
+    /// Fails if the store uses a format other than PEM.
     fn into_pem_file(self) -> Result<Option<PathBuf>, String> {
         let Some(file) = self.location else {
             return Ok(None);

@@ -250,11 +250,14 @@ impl Client {
     /// # Assumptions
     ///
     /// * The servers' `tickTime` is at most half the negotiated session timeout. Servers enforce
-    ///   this unless `minSessionTimeout` is lowered.
+    ///   this unless `minSessionTimeout` or `maxSessionTimeout` is below two ticks.
+    /// * An Apache leader that is still committing sends its pings less than 1/32 of the session
+    ///   timeout late.
     /// * Observers connect directly to the leader, not to an `observerMasterPort`.
+    /// * The process is not paused, and the work does not block its thread.
     /// * The client's clock does not run slower than the servers' clocks, and its machine is not
     ///   suspended.
-    /// * No operator or other client closes the session.
+    /// * No operator or other client deletes the lock node or closes the session.
     ///
     /// If an action must never happen twice, also use a fencing token and have the target resource
     /// check it.

@@ -151,7 +151,9 @@ impl StateHistory {
     }
 }
 
-/// A stream that yields the current session state and then every change.
+/// A stream of [`SessionState`] changes.
+///
+/// The first item is the current state. After that, the stream yields each new state.
 ///
 /// Returned by [`Client::state_changes`](crate::Client::state_changes). The stream ends when the
 /// client is closed or dropped.
@@ -434,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn locally_detected_loss_is_reported_once() {
+    fn session_loss_is_not_repeated_when_published_after_stream_reported_it() {
         let (states, history) = watch::channel(StateHistory::new());
         publish(&states, connected(1));
         let mut changes = StateChanges::new(history, || lost(1));

@@ -199,10 +199,10 @@ pub enum ErrorKind {
     /// A [`LeaderSelector`](crate::LeaderSelector) job was canceled by
     /// [`interrupt_leadership`](crate::LeaderSelector::interrupt_leadership).
     Interrupted,
-    /// The node belongs to a leader latch and cannot be revoked. No request was sent.
+    /// The node cannot be revoked because it belongs to a leader latch. No request was sent.
     ///
-    /// Revoking writes to the node, which would trigger the one-shot watches of the waiting
-    /// latches. Those latches would then not be notified when the node is deleted.
+    /// A revocation is a write to the node. That write would use up the one-shot watches of the
+    /// waiting latches, so they would miss the deletion of the node.
     NotRevocable,
     /// The given guard was not acquired from the write lock of this read-write lock. No request was
     /// sent.
@@ -560,9 +560,9 @@ impl fmt::Display for Error {
             ),
             ErrorKind::TakeOutcomeUnknown { data } => write!(
                 f,
-                "{path}: the session ended while taking an item ({} bytes), so this error may \
-                 contain the only copy of the item; process the item, or check whether it is still \
-                 in the queue",
+                "{path}: the session ended while taking an item ({} bytes), so the item may have \
+                 been removed from the queue; process the copy attached to this error, or check \
+                 whether the item is still in the queue",
                 data.len()
             ),
             ErrorKind::TooLarge { bytes, limit } => write!(

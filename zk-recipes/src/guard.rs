@@ -356,8 +356,9 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// [`Lost`](ErrorKind::Lost) if the lock is lost, or [`Request`](ErrorKind::Request) if the
-    /// server rejects the read.
+    /// * [`Lost`](ErrorKind::Lost) if the lock is lost.
+    /// * [`Suspended`](ErrorKind::Suspended) if the lock is suspended when the check completes.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the read.
     ///
     /// # Cancellation
     ///

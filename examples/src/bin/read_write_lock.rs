@@ -11,7 +11,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const LOCK: &str = "/examples/catalog/lock";
 const PARTS: [&str; 2] = ["/examples/catalog/books", "/examples/catalog/prices"];
-const EDITIONS: u32 = 10;
+const VERSIONS: u32 = 10;
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
@@ -24,16 +24,16 @@ async fn main() -> Result<(), BoxError> {
     }
 
     let lock = InterProcessReadWriteLock::new(&writer, LOCK)?;
-    for edition in 1..=EDITIONS {
+    for version in 1..=VERSIONS {
         let guard = lock.write_lock().acquire().await?;
-        guard.run(publish(&writer, edition)).await??;
-        if edition < EDITIONS {
+        guard.run(publish(&writer, version)).await??;
+        if version < VERSIONS {
             guard.release().await?;
             continue;
         }
         // Downgrade to a read lock to check the result before another writer can change it.
         let guard = lock.downgrade(guard).await?;
-        println!("the last edition is {:?}", editions(&writer).await?);
+        println!("the last version is {:?}", versions(&writer).await?);
         guard.release().await?;
     }
 
@@ -44,12 +44,12 @@ async fn main() -> Result<(), BoxError> {
     Ok(writer.close().await?)
 }
 
-/// Writes a new edition to the catalog's two nodes, one after the other.
-async fn publish(client: &Client, edition: u32) -> Result<(), Error> {
+/// Writes a new version to the catalog's two nodes, one after the other.
+async fn publish(client: &Client, version: u32) -> Result<(), Error> {
     for part in PARTS {
-        match client.set_data(part, edition.to_string()).await {
+        match client.set_data(part, version.to_string()).await {
             Err(error) if error.is_no_node() => {
-                let create = client.create(part, edition.to_string());
+                let create = client.create(part, version.to_string());
                 create.with_parents().await?;
             }
             written => drop(written?),
@@ -58,32 +58,32 @@ async fn publish(client: &Client, edition: u32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the edition stored in each of the catalog's two nodes.
-async fn editions(client: &Client) -> Result<[String; 2], Error> {
-    let mut editions = [String::new(), String::new()];
-    for (edition, part) in editions.iter_mut().zip(PARTS) {
+/// Returns the version stored in each of the catalog's two nodes.
+async fn versions(client: &Client) -> Result<[String; 2], Error> {
+    let mut versions = [String::new(), String::new()];
+    for (version, part) in versions.iter_mut().zip(PARTS) {
         let node = client.get_data(part).await?;
-        *edition = String::from_utf8_lossy(&node.data).into_owned();
+        *version = String::from_utf8_lossy(&node.data).into_owned();
     }
-    Ok(editions)
+    Ok(versions)
 }
 
-/// Reads the catalog repeatedly until the final edition has been published.
+/// Reads the catalog repeatedly until the final version has been published.
 async fn read(name: &'static str, client: Client) -> Result<(), BoxError> {
     let lock = InterProcessReadWriteLock::new(&client, LOCK)?;
     loop {
         let guard = lock.read_lock().acquire().await?;
-        let [books, prices] = guard.run(editions(&client)).await??;
+        let [books, prices] = guard.run(versions(&client)).await??;
         guard.release().await?;
         if books != prices {
             return Err(format!(
-                "{name} saw a partial update: books are at edition {books}, but prices are at \
-                 edition {prices}"
+                "{name} saw a partial update: books are at version {books}, but prices are at \
+                 version {prices}"
             )
             .into());
         }
-        println!("{name} reads edition {books}");
-        if books == EDITIONS.to_string() {
+        println!("{name} reads version {books}");
+        if books == VERSIONS.to_string() {
             return Ok(client.close().await?);
         }
     }

@@ -192,7 +192,7 @@ fn peer_example(name: &str) -> Result<PathBuf, String> {
 
 #[tokio::test]
 #[ignore = "needs the programs in zk-bench/peers"]
-async fn all_rust_clients_see_configuration_changes() -> Result<(), BoxError> {
+async fn example_for_each_rust_client_library_sees_config_updates() -> Result<(), BoxError> {
     let names = [
         "follow_zookeeper_client",
         "follow_zookeeper_async",

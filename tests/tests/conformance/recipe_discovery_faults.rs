@@ -236,7 +236,7 @@ async fn curator_452_cache_loads_correctly_while_instances_change() {
 }
 
 #[tokio::test]
-async fn cancelled_operations_leak_no_instance_or_watch() {
+async fn canceled_operations_do_not_leak_instances_or_watches() {
     let fixture = fixture("dropped").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;

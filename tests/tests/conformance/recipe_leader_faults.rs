@@ -181,7 +181,7 @@ async fn curator_468_latch_can_be_closed_while_it_is_leader() {
 }
 
 #[tokio::test]
-async fn curator_537_old_term_keeps_its_token_after_latch_requeues() {
+async fn curator_537_stale_guard_keeps_its_fencing_token_after_reelection() {
     let fixture = fixture("token").await;
     let client = fixture.client().await;
     let latch = start_latch(&client, &fixture, "");

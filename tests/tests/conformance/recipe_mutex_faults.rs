@@ -17,7 +17,8 @@ use zk_recipes::{ErrorKind, HoldState, InterProcessMutex, LossReason};
 /// The opcode used to create a lock node.
 const CREATE: OpCode = OpCode::CREATE2;
 
-/// Regression test for CURATOR-45 and CURATOR-62 (fs C2, R3).
+/// If the reply to the lock node's create is lost, the mutex must find that node instead of leaving
+/// it orphaned (fs C2, R3). Regression test for CURATOR-45 and CURATOR-62.
 #[tokio::test]
 async fn curator_45_lock_node_is_found_after_lost_create_reply() {
     let fixture = RecipeFixture::new("lost-reply").await;

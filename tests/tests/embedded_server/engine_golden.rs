@@ -577,15 +577,14 @@ fn normalize(row: &CapturedFrame, frame: &Bytes) -> Bytes {
                     }
                 }
             }
-            other => panic!("nothing to sort in {other:?}"),
+            other => panic!("expected a response with a list to sort, got {other:?}"),
         }
         response.encode(&mut bytes);
     }
     bytes.freeze()
 }
 
-/// The results of comparing one capture's server frames with ours, as the number of frames with
-/// each outcome.
+/// Counts how many of a capture's server frames matched ours, differed or were skipped.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Counts {
     equal: usize,

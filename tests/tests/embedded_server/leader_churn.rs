@@ -30,14 +30,14 @@ macro_rules! check {
 
 // Each entry gives the test name, the recipe and its maximum number of concurrent holders.
 check! {
-    mutex: InterProcessMutex, 1;
-    write_lock: InterProcessReadWriteLock, 1;
-    semaphore_mutex: InterProcessSemaphoreMutex, 1;
-    multi_lock: InterProcessMultiLock, 1;
-    latch: LatchRecipe, 1;
-    selector: SelectorRecipe, 1;
-    semaphore: InterProcessSemaphoreV2, 3;
-    read_lock: ReadLock, CONTENDERS;
+    mutex_survives_leader_restarts: InterProcessMutex, 1;
+    write_lock_survives_leader_restarts: InterProcessReadWriteLock, 1;
+    semaphore_mutex_survives_leader_restarts: InterProcessSemaphoreMutex, 1;
+    multi_lock_survives_leader_restarts: InterProcessMultiLock, 1;
+    latch_survives_leader_restarts: LatchRecipe, 1;
+    selector_survives_leader_restarts: SelectorRecipe, 1;
+    semaphore_survives_leader_restarts: InterProcessSemaphoreV2, 3;
+    read_lock_survives_leader_restarts: ReadLock, CONTENDERS;
 }
 
 async fn contend_under_leader_churn<R: LockRecipe>(max_holders: usize) {

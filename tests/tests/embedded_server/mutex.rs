@@ -254,7 +254,7 @@ struct History {
 
 /// Clients contend for the lock while sessions expire, connections drop and replies are lost. No
 /// client may acquire the lock until the previous holder has released it or the server has expired
-/// that holder's session (T10).
+/// that holder's session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
     let seed = seed();

@@ -292,8 +292,8 @@ fn handover_never_requeues_curator_latch() {
     });
 }
 
-/// A leader selector from one library must wait until the other library's selector gives up
-/// leadership. Curator must see both participant ids.
+/// A Rust selector and a Curator selector share one election. Each must wait for the other to give
+/// up leadership, and Curator must list the ids of both participants.
 #[test]
 #[ignore = "needs Curator and Apache ZooKeeper"]
 fn leader_selectors_from_both_libraries_take_turns() {

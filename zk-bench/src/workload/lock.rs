@@ -222,7 +222,12 @@ impl SharedState {
                 );
                 contender.send(State::Create, &self.create_request, out);
             }
-            State::Event | State::ExistsAfterEvent => {
+            State::Event => {
+                return Err(BenchError::Validation(
+                    "received an unexpected reply while waiting for a watch event".into(),
+                ));
+            }
+            State::ExistsAfterEvent => {
                 // The node existed when `exists` set the watch, so the reply must precede the
                 // deletion event.
                 return Err(BenchError::Validation(

@@ -88,7 +88,7 @@ pub(super) fn run(
         }
         if last_progress.elapsed() > REPLY_TIMEOUT {
             return Err(BenchError::TimedOut(
-                "no session was closed within 60 s".into(),
+                "still waiting for a session to close after 60 s".into(),
             ));
         }
     }

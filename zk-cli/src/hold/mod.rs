@@ -266,7 +266,7 @@ where
 pub(crate) enum HoldOutcome {
     /// The work finished with this exit status, and the resource was released.
     Completed(u8),
-    /// The resource was lost or was about to be lost, so another client may acquire it.
+    /// The resource is lost or at risk of being lost. Another client may acquire it.
     Lost {
         /// The cause of the loss, or `None` if no server responded in time.
         reason: Option<LossReason>,

@@ -14,7 +14,7 @@ use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 /// spaces.
 pub(super) const SESSIONS_ENV_VAR: &str = "ZK_HOLDING_SESSIONS";
 
-/// The kind of access that a command requests to a lock or semaphore.
+/// How a command wants to hold a lock or semaphore.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Claim {
     Exclusive,

@@ -112,8 +112,8 @@ impl ProcessGroup {
             .unwrap_or(EXIT_FAILURE))
     }
 
-    /// Resumes the command if it was stopped, because other clients may be waiting for it to
-    /// finish.
+    /// Resumes the command if a signal has stopped it. A stopped command would block the clients
+    /// that are waiting for it to finish.
     ///
     /// If the command was stopped for accessing the terminal, it is moved to the foreground first.
     #[cfg(target_os = "linux")]

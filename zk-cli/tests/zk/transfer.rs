@@ -202,7 +202,7 @@ fn export_under_chroot_includes_node_named_zookeeper() {
 
 /// Servers reveal password hashes only to clients with ADMIN permission.
 #[test]
-fn reimport_fails_when_existing_acl_is_masked() {
+fn import_fails_if_server_hides_password_hashes_in_existing_acl() {
     let fixture = Fixture::start();
     let node = r#"{"path":"","data":"x","acl":[{"scheme":"digest","id":"bob:fyVmFCwVbTJYrznoSu1koqYEYF0=","perms":"cdrwa"},{"scheme":"world","id":"anyone","perms":"rw"}]}"#;
     let import = |extra_args: &[&str]| {

@@ -1,9 +1,11 @@
 //! The session task, which connects the core to the request queue, the transport and a timer.
 //!
-//! All protocol logic lives in the core. Each iteration of the task's loop, called a *turn*, passes
-//! the core whatever is ready: received bytes, a batch of requests or an elapsed deadline. The task
-//! then dispatches the core's outputs and writes the outgoing bytes in one batch. Reading continues
+//! All protocol logic lives in the core. On each iteration of its loop, the task passes the core
+//! any input that is ready: received bytes, a batch of requests or an elapsed deadline. It then
+//! dispatches the core's outputs and writes the outgoing bytes in one batch. Reading continues
 //! while a write is pending, so the client and the server cannot deadlock on full buffers.
+//!
+//! The request queue counts these iterations in its `turns` field.
 //!
 //! When the runtime shuts down, it may drop the task at any await point. `Drop` then makes a
 //! best-effort attempt to close the session on the server, and fails all requests with

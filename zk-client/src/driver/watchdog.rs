@@ -124,8 +124,10 @@ impl WatchedClient {
         (self.timeout / CHECKS_PER_TIMEOUT).min(MAX_CHECK_INTERVAL)
     }
 
-    /// Updates how long the session task has been stalled, and returns whether that duration has
-    /// reached the timeout.
+    /// Returns `true` if the session task has been stalled for at least the timeout.
+    ///
+    /// `overdue` is whether the task is currently late in handling its work. The stall timer runs
+    /// while it is `true`, and resets when it is `false` or the timeout is reached.
     fn stall_timed_out(&mut self, now: Instant, overdue: bool) -> bool {
         // Cap the elapsed time so that a pause of the whole process does not count as a stall.
         let elapsed = now

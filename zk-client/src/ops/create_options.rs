@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_acl_overrides_view_acl() {
+    fn acl_option_overrides_default_acl_of_client() {
         let (view, explicit) = ([Acl::read_unsafe()], vec![Acl::creator_all()]);
         let acl = |options: &CreateOptions, view| options.check(view).map(|checked| checked.acl);
         let plain = CreateOptions::default();

@@ -136,6 +136,10 @@ impl<'a> Delete<'a> {
     ///
     /// A missing node is treated as success. The client records the node's [`czxid`](Self::czxid)
     /// before the first attempt, so a retry does not delete a different node at the same path.
+    ///
+    /// With [`with_children`](Self::with_children), the final delete of the node itself is not
+    /// retried if its outcome is unknown. Use [`guaranteed`](Self::guaranteed) to have it finished
+    /// in the background.
     pub fn idempotent(mut self) -> Self {
         self.idempotent = true;
         self.quietly = true;

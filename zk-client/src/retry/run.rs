@@ -79,8 +79,9 @@ impl Retry {
     /// failed attempt is retried only if it was definitely not applied. Use
     /// [`run_idempotent`](Self::run_idempotent) for work that is safe to repeat.
     ///
-    /// Operations inside `attempt` should use a client that has no retry policy set. Otherwise, the
-    /// client's own retries are nested inside this loop.
+    /// Operations inside `attempt` should use a view returned by
+    /// [`Client::without_retries`](crate::Client::without_retries). Otherwise, the client's own
+    /// retries, including the default ones, are nested inside this loop.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -300,7 +300,8 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Asserts that `error` was caused by a stalled runtime, and returns the error's outcome.
+/// Asserts that `error` reports a stalled runtime. Returns its [`Outcome`], which tells whether the
+/// request may have been applied.
 fn assert_stalled(error: &zk_client::Error) -> Outcome {
     assert!(matches!(error.kind(), ErrorKind::Unreachable(_)), "{error}");
     assert!(error.is_transient());

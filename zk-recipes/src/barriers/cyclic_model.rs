@@ -460,6 +460,6 @@ fn barrier_never_opens_early_or_deadlocks() {
 
 #[test]
 #[ignore = "slow: explores a larger model"]
-fn member_loss_is_always_reported_when_a_spare_is_waiting() {
+fn member_loss_is_reported_even_if_a_replacement_is_waiting_to_join() {
     explore(World::new(true, 3, 1, 1));
 }

@@ -102,7 +102,11 @@ impl HoldSet {
         .await
     }
 
-    /// Returns the time until the first lock in the set meets the stop condition `when`.
+    /// Returns how long work may continue before any lock in the set meets the stop condition
+    /// `when`.
+    ///
+    /// Returns `Ok(None)` if there is no deadline, or the reason to stop if the condition is
+    /// already met.
     fn time_until_stop(&self, when: StopWhen) -> CheckResult<StopReason> {
         let mut earliest = None;
         for hold in &*self.0 {

@@ -113,8 +113,8 @@ pub enum LossReason {
     NodeDeleted,
     /// The client was closed.
     ClientClosed,
-    /// The tokio runtime that was used to acquire the lock, lease or leadership was shut down. The
-    /// node can no longer be monitored.
+    /// The tokio runtime on which the lock, lease or leadership was acquired has shut down, so the
+    /// client can no longer monitor the node.
     RuntimeShutdown,
     /// This process handed leadership over to another participant.
     ///

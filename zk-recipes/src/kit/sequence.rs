@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn split_does_not_match_marker_inside_sequence() {
+    fn split_handles_marker_that_also_appears_in_the_sequence_number() {
         for marker in ["0", "00", "5", "10", "1-", "é"] {
             for number in [5, 0, 1_000_000_000, 2_105_500_105, -5, -1_000_000_000] {
                 let name = format!("_c_id-x{marker}{number:010}");

@@ -119,7 +119,7 @@ mod tests {
     /// Simulates a process pause, after which the deadline has passed but the state has not been
     /// updated yet.
     #[test]
-    fn work_stops_after_safety_deadline_even_if_state_is_held() {
+    fn work_stops_at_safety_deadline_without_waiting_for_a_state_change() {
         let unnoticed = times_until_stop(HoldState::Held, Duration::ZERO, Duration::ZERO);
         assert_eq!(
             unnoticed,

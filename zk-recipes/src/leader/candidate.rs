@@ -156,8 +156,8 @@ impl Candidate {
 
 /// A stream of [`LeaderState`] changes, returned by `state_changes()` on a latch or selector.
 ///
-/// The stream yields the current state first, then each change. It ends when the latch is closed or
-/// dropped.
+/// The stream yields the current state first, then each change. It ends when the latch is closed,
+/// or when the latch or selector is dropped.
 ///
 /// If the stream has reported the start of a leadership term, it also reports when and why that
 /// term ends. Terms and intermediate states that start and end between two polls are skipped.

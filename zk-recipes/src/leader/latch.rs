@@ -235,8 +235,9 @@ impl LeaderLatch {
     ///
     /// The latch keeps its place in the queue after a timeout.
     ///
-    /// The timeout applies only to waiting for earlier participants or for a connection. Request
-    /// round trips do not count against it, unless the server is unresponsive for five seconds.
+    /// The timeout starts when the latch first has to wait for an earlier participant or for a
+    /// connection. Waiting for a server reply does not start it. In all cases, the call returns at
+    /// most `timeout` plus five seconds after it starts.
     ///
     /// # Errors
     ///

@@ -22,12 +22,12 @@ use crate::kit::order::{QueueRules, Role};
 use crate::kit::queue::{Queue, QueueOptions};
 use crate::kit::wait_timeout::WaitTimeout;
 
-/// A leader election participant that holds leadership only while a caller-supplied future runs.
+/// Waits to be elected leader, runs a future, and then gives up leadership.
 ///
-/// Participants become leader one at a time, in the order they joined. The leader calls the closure
-/// passed to [`run`](Self::run) and runs the resulting future, which is called the *work*. When the
-/// work finishes, the next participant takes over. The node layout matches Curator's
-/// `LeaderSelector`, so Java and Rust programs can join the same election.
+/// Participants become leader one at a time, in the order they joined. Once elected, the selector
+/// calls the closure passed to [`run`](Self::run) and awaits the future it returns. These docs call
+/// that future the *work*. When the work finishes, the next participant takes over. The node layout
+/// matches Curator's `LeaderSelector`, so Java and Rust programs can join the same election.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -275,9 +275,11 @@ impl LeaderSelector {
     /// # Ok(()) }
     /// ```
     ///
-    /// The timeout applies only to time spent waiting for earlier participants, for a concurrent
-    /// call to `run` on this selector, or for a connection. Time spent waiting for server replies
-    /// is not counted, unless the server is unresponsive for five seconds. With
+    /// The timeout starts when the selector first has to wait for an earlier participant, for a
+    /// concurrent call to `run` on this selector, or for a connection. Waiting for a server reply
+    /// does not start it. Even if the server is unresponsive, the selector waits to be elected for
+    /// at most `timeout` plus five seconds. This limit is measured from the start of the call, or
+    /// from the end of a concurrent call that it had to wait for. With
     /// [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), the timeout applies only until the
     /// selector is first elected.
     ///

@@ -173,7 +173,7 @@ macro_rules! acquiring {
 
             #[doc = concat!($who, ", in queue order.")]
             ///
-            /// Each entry is a point-in-time snapshot.
+            /// The list is a snapshot. It is not updated when participants join or leave.
             ///
             /// # Errors
             ///

@@ -136,11 +136,12 @@ impl MutexBuilder {
         self
     }
 
-    /// Adds another node name that the mutex recognizes as a contender.
+    /// Makes the mutex also wait for lock nodes that use a different name, such as kazoo's.
     ///
-    /// The mutex then also waits for nodes whose names end in `name` followed by a sequence number.
-    /// Without this option, an acquire that finds a kazoo lock ahead of it fails with
-    /// [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
+    /// A node counts as a contender if its name ends in `name` followed by a sequence number.
+    /// Without this option, acquiring the mutex fails with
+    /// [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if a kazoo lock node is ahead of it in
+    /// the queue.
     ///
     /// This option does not make other clients, such as Curator, wait for this mutex.
     ///

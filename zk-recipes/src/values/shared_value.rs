@@ -119,7 +119,8 @@ impl SharedValue {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. If the future is dropped, a missing node may still have been created.
+    /// Cancel safe. This method creates the node if it is missing, and dropping the future does not
+    /// undo that.
     #[doc(alias = "getValue")]
     #[doc(alias = "getVersionedValue")]
     pub async fn get(&self) -> Result<VersionedValue, Error> {

@@ -138,11 +138,11 @@ pub enum StorageError {
         dir: PathBuf,
         /// The name of the epoch that is too low.
         smaller_name: &'static str,
-        /// The value of the epoch that is too low.
+        /// The value of the epoch named by `smaller_name`.
         smaller: u32,
-        /// The name of the epoch that is unexpectedly greater than `smaller`.
+        /// The name of the epoch that `smaller` must not be less than.
         larger_name: &'static str,
-        /// The value of the epoch that is unexpectedly greater than `smaller`.
+        /// The value of the epoch named by `larger_name`.
         larger: u32,
     },
     /// An earlier write or fsync of the log failed, so further appends would be unsafe.

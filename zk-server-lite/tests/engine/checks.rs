@@ -241,7 +241,7 @@ fn ttl_is_validated_before_path() {
 }
 
 #[test]
-fn validation_order_matches_apache_for_delete_set_data_and_set_acl() {
+fn invalid_delete_and_set_requests_fail_with_same_error_as_apache() {
     assert_rejected(
         &[
             (OpCode::DELETE, delete("x", 5), E::BAD_ARGUMENTS),

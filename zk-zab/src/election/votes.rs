@@ -36,8 +36,8 @@ impl Votes {
 
     /// Returns the members whose vote matches the vote in `other`.
     ///
-    /// If either of two votes came from a LOOKING member, they match only if they are identical and
-    /// belong to the same round. Otherwise, they match if they have the same leader and epoch.
+    /// Votes from members that are not LOOKING match if they name the same leader and epoch. If
+    /// either member is LOOKING, the votes must be identical and belong to the same round.
     pub(super) fn supporters_of(&self, other: &Notification) -> BTreeSet<ServerId> {
         let agrees = |received: &ReceivedVote| {
             if received.state == PeerState::Looking || other.state == PeerState::Looking {

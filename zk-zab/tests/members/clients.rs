@@ -88,10 +88,11 @@ impl World {
         SessionId(index as i64 + 1)
     }
 
-    /// Marks each unresolved write as lost unless it is among the member's uncommitted proposals.
+    /// Marks unresolved writes as lost, except those that the member has logged but not yet
+    /// committed.
     ///
-    /// When a member starts serving, any previously forwarded write that is neither delivered nor
-    /// in its log will never commit (Q7).
+    /// Once a member starts serving, a write that it forwarded earlier can still commit only if the
+    /// write is in its log (Q7).
     pub(crate) fn mark_lost_writes(&mut self, index: usize) {
         let server = &mut self.servers[index];
         let uncommitted = server.member.as_ref().unwrap().uncommitted();

@@ -28,7 +28,7 @@ mod store;
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const PATH: &str = "/examples/shop";
-/// The environment variable that tells a service at which step to crash.
+/// The environment variable that names the step at which a service simulates a crash.
 const CRASH_AT: &str = "CRASH_AT";
 /// The timeout for each step of the scenario.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);

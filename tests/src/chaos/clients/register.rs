@@ -120,7 +120,7 @@ fn check_linearizable<T: Ord + Copy + std::fmt::Debug>(
             && other != zxid
         {
             return Err(format!(
-                "{op:?} has a value that was also written at zxid {other}"
+                "one value has two zxids: {op:?} conflicts with zxid {other}"
             ));
         }
     }

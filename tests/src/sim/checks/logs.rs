@@ -130,7 +130,7 @@ impl LogChecker {
             && !possible.any(|state| state == normalize(recovered))
         {
             return Err(format!(
-                "I6: member {index} recovered {recovered:?}, but its disk had acknowledged {:?}",
+                "I6: member {index} recovered {recovered:?}, but its last durable state was {:?}",
                 member.durable
             ));
         }

@@ -22,7 +22,8 @@ pub struct Watches {
     pub exist: BTreeSet<String>,
     /// One-shot watches on a node's children.
     pub child: BTreeSet<String>,
-    /// Persistent watches on a node and its list of children.
+    /// Persistent, non-recursive watches. Each fires when its node is created, changed or deleted,
+    /// and when a child is added or removed.
     pub persistent: BTreeSet<String>,
     /// Persistent recursive watches on a subtree.
     pub recursive: BTreeSet<String>,

@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interim_acl_keeps_read_permission_only_if_both_acls_grant_it() {
+    fn temporary_acl_allows_reads_only_if_old_and_new_acls_do() {
         let entry = |perms, id: &'static str| Acl {
             perms,
             id: Id::new("digest", id),

@@ -18,7 +18,7 @@ impl fmt::Display for Timestamp {
             humantime::format_rfc3339_millis(time).fmt(f)
         } else {
             // Out of range for RFC 3339, which happens only if the server's clock is wrong.
-            write!(f, "{} ms since 1970", self.0)
+            write!(f, "{} ms since the Unix epoch", self.0)
         }
     }
 }
@@ -31,9 +31,9 @@ mod tests {
     fn timestamp_is_formatted_as_iso_8601_utc() {
         for (ms, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
-            (-1, "-1 ms since 1970"),
+            (-1, "-1 ms since the Unix epoch"),
             (YEAR_10000_MS - 1, "9999-12-31T23:59:59.999Z"),
-            (YEAR_10000_MS, "253402300800000 ms since 1970"),
+            (YEAR_10000_MS, "253402300800000 ms since the Unix epoch"),
             (951_782_400_000, "2000-02-29T00:00:00.000Z"),
             (1_709_251_199_999, "2024-02-29T23:59:59.999Z"),
             (1_709_251_200_000, "2024-03-01T00:00:00.000Z"),

@@ -230,8 +230,9 @@ struct Model {
     served: usize,
     delivered_replies: usize,
     delivered_events: BTreeSet<usize>,
-    /// The sync requests that have not completed yet. Each entry holds the planner's mark, followed
-    /// by the server's readable nodes and zxid at the time of the request.
+    /// The pending sync requests, as `(mark, nodes, zxid)`. `mark` is the value returned by the
+    /// planner. `nodes` and `zxid` record what was visible on the server when the sync was
+    /// requested.
     marks: Vec<(u64, Nodes, i64)>,
     /// A snapshot of the tree, along with a list of the nodes that it contained when it was taken.
     snapshot: Option<(Tree, Vec<NodeVersion>)>,
@@ -274,8 +275,8 @@ impl Model {
 
     /// Delivers the next watch event. Returns `false` if no event can be delivered.
     ///
-    /// An event can be delivered only if its index is less than `before` and the client has
-    /// registered its watch.
+    /// Only the server's first `before` events are considered. An event is held back until the
+    /// client has received the reply that registers its watch.
     fn deliver_event(&mut self, before: usize) -> bool {
         let events = self.server.events[..before].iter().enumerate();
         let mut events = events.filter(|(index, (_, reply_index))| {

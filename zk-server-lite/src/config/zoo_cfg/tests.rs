@@ -557,7 +557,7 @@ fn cve_2018_8012_quorum_auth_settings_prevent_startup() {
 }
 
 #[test]
-fn access_restriction_in_dynamic_config_file_prevents_startup() {
+fn quorum_tls_or_required_sasl_in_dynamic_config_file_is_rejected() {
     let dynamic = tempfile::NamedTempFile::new().unwrap();
     for key in ["sslQuorum", "sessionRequireClientSASLAuth"] {
         let text = format!("server.1=a:1:2;5\nserver.2=b:1:2;6\n{key}=true");

@@ -27,8 +27,8 @@ pub(crate) struct SessionMoves {
     /// Only leaders that support the `zk-zab` protocol extensions log moves. With any other leader,
     /// every transaction must be treated as a possible move of its session.
     pub(crate) logged_epoch: Option<u32>,
-    /// The last zxid of the state that was loaded from a snapshot or from disk. Session moves at or
-    /// before this zxid are not known.
+    /// The zxid at which move tracking starts, which is the last zxid loaded from a snapshot or
+    /// from disk. Only moves after this zxid are recorded.
     floor: Zxid,
     latest: BTreeMap<SessionId, [Zxid; 2]>,
 }
