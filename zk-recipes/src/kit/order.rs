@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_markers_are_invalid() {
+    fn lock_names_that_make_node_names_ambiguous_are_rejected() {
         for marker in ["lock-", "__lock__", "0", "1-", "é", "-latch"] {
             assert!(
                 QueueRules::new(Role::exclusive(marker)).has_valid_marker(),

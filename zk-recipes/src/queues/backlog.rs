@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn items_are_reserved_once_and_in_order_without_contention() {
+    fn uncontended_consumer_reserves_each_item_once_in_queue_order() {
         let mut backlog = Backlog::new(Kind::Plain);
         let non_item = backlog.on_listed(&[name(2), name(1), "stray".to_owned()]);
         assert_eq!(non_item.as_deref(), Some("stray"));
