@@ -246,7 +246,7 @@ mod tests {
     /// started writing to it.
     #[test]
     fn spare_segment_is_not_overwritten_by_concurrent_request() {
-        for _ in 0..2_000 {
+        for _ in 0..testkit::scaled(200, 2_000) {
             let (disk, dir) = (Arc::new(MemoryDisk::new()), Path::new("/log"));
             disk.create_dir(dir).unwrap();
             let preallocator = Preallocator::start(disk, dir, 64).unwrap();
