@@ -285,7 +285,12 @@ impl RawConnection {
     /// If the read timeout cannot be set.
     pub fn is_silent(&self) -> io::Result<bool> {
         self.stream.set_read_timeout(Some(QUIET_PERIOD))?;
-        let peeked = self.stream.peek(&mut [0]);
+        let peeked = loop {
+            match self.stream.peek(&mut [0]) {
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                result => break result,
+            }
+        };
         self.stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         Ok(peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock))
     }
@@ -306,6 +311,7 @@ impl RawConnection {
                 Ok(0) => return,
                 Ok(_) => {}
                 Err(error) if is_disconnect(&error) => return,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => panic!("server did not close the connection: {error}"),
             }
         }

@@ -87,6 +87,7 @@ fn connect_from(last_octet: u8, to: SocketAddr) -> TcpStream {
 fn is_closed(stream: &mut TcpStream) -> bool {
     match stream.read(&mut [0; 64]) {
         Ok(read) => read == 0,
+        Err(error) if error.kind() == std::io::ErrorKind::Interrupted => is_closed(stream),
         Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
     }
 }

@@ -153,11 +153,13 @@ fn fs_m9_connections_without_full_handshake_are_limited_and_time_out() {
     bystander.assert_served();
     for mut stream in flood {
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-        let mut byte = [0];
-        let read = stream.read(&mut byte);
+        let error = stream.read_exact(&mut [0]).unwrap_err();
         assert!(
-            matches!(read, Ok(0))
-                || read.is_err_and(|e| e.kind() == std::io::ErrorKind::ConnectionReset)
+            matches!(
+                error.kind(),
+                std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::ConnectionReset
+            ),
+            "{error}"
         );
     }
     bystander.assert_served();
