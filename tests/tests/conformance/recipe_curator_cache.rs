@@ -248,6 +248,8 @@ async fn slow_reader_receives_coalesced_changes() {
     let path = |name: &str| format!("{root}/{name}");
     writer.create(path("a"), "").with_parents().await.unwrap();
     writer.create(path("b"), "").await.unwrap();
+    // In an ensemble, the cache's server may lag behind the writer's.
+    client.sync(root).await.unwrap();
     let cache = CuratorCache::start(&client, root).unwrap();
     let (mut fast, mut slow) = (
         ChangeReplayer::new(cache.changes()),
