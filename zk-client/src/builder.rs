@@ -15,6 +15,7 @@ use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 use zk_proto::session::Secret;
 use zk_proto::{OpCode, ZPath};
 
+use crate::background::ErrorListeners;
 use crate::client::{Client, Shared, WeakClient};
 use crate::core::{Config, SessionCore, Time, check_credentials};
 use crate::driver::dedicated_thread::DedicatedThread;
@@ -25,16 +26,15 @@ use crate::driver::request_queue::request_channel;
 use crate::driver::tls::Tls;
 use crate::driver::transport::{Connector, Transport, time_is_paused};
 use crate::driver::{Driver, DriverChannels, watchdog};
-use crate::ensemble;
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
+use crate::hosts::ensemble;
+use crate::hosts::list::ServerList;
 use crate::hosts::{ConnectString, Host};
-use crate::listeners::ErrorListeners;
 use crate::liveness::Liveness;
 use crate::reaper::queue::Reaper;
 use crate::reaper::worker;
 use crate::retry::{Retry, RetryMode};
-use crate::servers::ServerList;
 use crate::session::{SessionState, StateHistory};
 use crate::view::View;
 

@@ -15,17 +15,17 @@ use tokio::time::Instant;
 use zk_proto::session::{Password, Secret};
 use zk_proto::{OpCode, SessionId};
 
+use crate::background::ErrorListeners;
 use crate::core::stall_reason;
 use crate::driver::mailbox::Control;
 use crate::driver::request_queue::RequestSender;
 use crate::driver::shutdown::{GuardRegistry, SessionGuard};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
-use crate::listeners::ErrorListeners;
+use crate::hosts::list::ServerList;
 use crate::liveness::{Liveness, read_consistent};
 use crate::reaper::queue::Reaper;
 use crate::retry::RetryBudget;
-use crate::servers::ServerList;
 use crate::session::{SessionState, StateChanges, StateHistory};
 use crate::view::View;
 

@@ -71,13 +71,11 @@ mod core;
 #[cfg(feature = "digest")]
 mod digest;
 mod driver;
-mod ensemble;
 mod error;
 mod error_context;
 #[cfg(feature = "gzip")]
 mod gzip;
 mod hosts;
-mod listeners;
 mod liveness;
 mod local_address;
 mod namespace;
@@ -86,12 +84,12 @@ mod reaper;
 pub mod retry;
 mod safety;
 mod schema;
-mod servers;
 mod session;
 mod sync;
 mod view;
 pub mod watch;
 
+pub use background::{BackgroundError, BackgroundErrors};
 pub use builder::{ClientBuilder, ExpiryPolicy};
 pub use client::Client;
 #[cfg(feature = "digest")]
@@ -100,7 +98,6 @@ pub use driver::shutdown::SessionGuard;
 pub use driver::transport::Transport;
 pub use error::{Error, ErrorKind, Outcome};
 pub use hosts::{DEFAULT_PORT, Host, HostsError};
-pub use listeners::{BackgroundError, BackgroundErrors};
 pub use ops::*;
 pub use safety::QuorumHeartbeat;
 pub use schema::{Allowance, Schema, SchemaSet, SchemaViolation};

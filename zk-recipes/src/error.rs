@@ -10,10 +10,10 @@ use bytes::Bytes;
 use zk_client::{Client, ErrorCode, Outcome};
 use zk_proto::{PathError, SessionId};
 
-use crate::contenders::RecipeKind;
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::hold_state::LossReason;
-use crate::kit::stop::StopReason;
+use crate::inspect::contenders::RecipeKind;
+use crate::kit::hold::state::LossReason;
+use crate::kit::hold::stop::StopReason;
+use crate::kit::session::attempt_error::AttemptError;
 
 /// An error from a recipe.
 ///

@@ -13,12 +13,12 @@ use zk_client::{Client, Multi};
 use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
 use crate::error::{Error, ErrorKind};
-use crate::kit::attempt_error::AttemptError;
+use crate::kit::hold::set::HoldSet;
+use crate::kit::hold::state::{HoldState, LossReason};
+use crate::kit::hold::stop::StopWhen;
 use crate::kit::hold::{Hold, HoldWatcher};
-use crate::kit::hold_set::HoldSet;
-use crate::kit::hold_state::{HoldState, LossReason};
 use crate::kit::node::ANY_VERSION;
-use crate::kit::stop::StopWhen;
+use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::stream::{Unfold, stream};
 use crate::revocation::Revocations;
 

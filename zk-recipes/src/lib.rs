@@ -193,16 +193,15 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod barriers;
-mod contenders;
 #[cfg(feature = "discovery")]
 mod discovery;
 mod error;
 mod guard;
+mod inspect;
 mod kit;
 mod leader;
 mod locks;
 mod nodes;
-mod participant;
 mod pending_acquire;
 mod queues;
 mod revocation;
@@ -216,7 +215,6 @@ pub use barriers::{
     CyclicBarrier, CyclicBarrierBuilder, CyclicMember, DistributedBarrier,
     DistributedDoubleBarrier, DoubleBarrierGuard, PassedGeneration,
 };
-pub use contenders::{Contenders, RecipeKind};
 #[cfg(feature = "discovery")]
 pub use discovery::{
     DownInstancePolicy, ProviderStrategy, RandomStrategy, RoundRobinStrategy, ServiceCache,
@@ -226,11 +224,13 @@ pub use discovery::{
 };
 pub use error::{Error, ErrorKind};
 pub use guard::{FencingToken, Guard, GuardWatcher, HoldStateChanges};
-pub use kit::hold_state::{HoldState, LossReason};
+pub use inspect::contenders::{Contenders, RecipeKind};
+pub use inspect::participant::{Explanation, Participant};
+pub use kit::cache::tree_cache::CacheState;
+pub use kit::cache::tree_cache::node::CachedNode;
+pub use kit::hold::state::{HoldState, LossReason};
+pub use kit::hold::stop::StopWhen;
 pub use kit::managed_node::NodeState;
-pub use kit::stop::StopWhen;
-pub use kit::tree_cache::CacheState;
-pub use kit::tree_cache::node::CachedNode;
 pub use leader::{
     LeaderChanges, LeaderLatch, LeaderLatchBuilder, LeaderObserver, LeaderSelector,
     LeaderSelectorBuilder, LeaderState, LeaderStateChanges,
@@ -245,7 +245,6 @@ pub use nodes::{
     GroupChange, GroupChanges, GroupMember, Member, NodeStateChanges, PersistentNode,
     PersistentNodeBuilder, PersistentTtlNode, PersistentWatcher, PersistentWatcherBuilder,
 };
-pub use participant::{Explanation, Participant};
 pub use pending_acquire::PendingAcquire;
 pub use queues::{
     Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,

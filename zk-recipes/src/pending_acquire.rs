@@ -7,13 +7,13 @@ use zk_proto::ZPath;
 
 use crate::error::Error;
 use crate::guard::Guard;
-use crate::kit::acquisition::Acquisition;
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::connection::ConnectionMonitor;
-use crate::kit::contender::Contender;
+use crate::kit::contention::acquisition::Acquisition;
+use crate::kit::contention::contender::Contender;
+use crate::kit::contention::queue::Queue;
 use crate::kit::hold::Hold;
-use crate::kit::queue::Queue;
-use crate::kit::wait_timeout::WaitTimeout;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::ConnectionMonitor;
+use crate::kit::session::wait_timeout::WaitTimeout;
 
 /// A lock acquisition that has joined the wait queue but has not completed yet.
 ///

@@ -9,9 +9,9 @@ use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
 
 use crate::error::{Error, ErrorKind};
-use crate::kit::hold_state::HoldState;
-use crate::kit::names::LATCH_NAME;
-use crate::kit::sequence;
+use crate::kit::contention::names::LATCH_NAME;
+use crate::kit::contention::sequence;
+use crate::kit::hold::state::HoldState;
 use crate::kit::stream::{Unfold, stream};
 
 /// The message that is written to a lock holder's node to ask the holder to release the lock.

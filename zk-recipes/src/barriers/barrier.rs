@@ -6,10 +6,10 @@ use tokio::sync::Notify;
 use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind};
-use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
-use crate::kit::connection::ConnectionMonitor;
-use crate::kit::wait_timeout::WaitTimeout;
-use crate::kit::wait_until;
+use crate::kit::cache::wait_until;
+use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::connection::ConnectionMonitor;
+use crate::kit::session::wait_timeout::WaitTimeout;
 
 /// A barrier that blocks clients for as long as its node exists.
 ///

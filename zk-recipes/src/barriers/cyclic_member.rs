@@ -19,11 +19,11 @@ use super::cyclic_rules::{
     member_index,
 };
 use crate::error::{Error, ErrorKind};
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::children::child_path;
-use crate::kit::connection::ConnectionMonitor;
+use crate::kit::cache::children::child_path;
 use crate::kit::node::OwnedNode;
-use crate::kit::wait_timeout::WaitTimeout;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::ConnectionMonitor;
+use crate::kit::session::wait_timeout::WaitTimeout;
 
 /// The result of a successful [`CyclicMember::wait`], returned once all members have reached the
 /// barrier.

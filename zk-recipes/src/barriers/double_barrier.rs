@@ -31,15 +31,15 @@ use zk_client::{Client, EventKind, IntoPath, PersistentWatch, WatchedEvent, ZPat
 
 use super::{NO_MEMBERS_MESSAGE, check_committed, should_retry};
 use crate::error::{Error, ErrorKind};
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::children::{ChildMap, child_path, read_children};
-use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
-use crate::kit::connection::{ConnectionMonitor, ConnectionState};
-use crate::kit::hold_state::LossReason;
+use crate::inspect::participant::Participant;
+use crate::kit::cache::children::{ChildMap, child_path, read_children};
+use crate::kit::cache::wait_until;
+use crate::kit::hold::state::LossReason;
 use crate::kit::node::OwnedNode;
-use crate::kit::wait_timeout::WaitTimeout;
-use crate::kit::wait_until;
-use crate::participant::Participant;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::session::wait_timeout::WaitTimeout;
 
 const READY_NODE: &str = "ready";
 

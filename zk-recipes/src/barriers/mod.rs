@@ -8,8 +8,8 @@ mod double_barrier;
 
 use zk_client::{Client, ErrorCode, MultiError};
 
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
 pub use barrier::DistributedBarrier;
 pub use cyclic_barrier::{CyclicBarrier, CyclicBarrierBuilder};

@@ -11,11 +11,11 @@ use zk_client::{Client, ZPathBuf};
 use super::Instances;
 use super::instance::{self, ServiceInstance};
 use crate::error::Error;
+use crate::kit::cache::tree_cache::diff::TreeDiff;
+use crate::kit::cache::tree_cache::node::CachedNode;
+use crate::kit::cache::tree_cache::tree::Tree;
+use crate::kit::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 use crate::kit::stream::{Unfold, stream};
-use crate::kit::tree_cache::diff::TreeDiff;
-use crate::kit::tree_cache::node::CachedNode;
-use crate::kit::tree_cache::tree::Tree;
-use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 use crate::sync::Mutex;
 
 /// An in-memory cache of a service's instances.

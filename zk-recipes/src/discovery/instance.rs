@@ -11,7 +11,7 @@ use zk_client::protected::random_id;
 
 use super::uri_spec::UriSpec;
 use crate::error::{Error, ErrorKind};
-use crate::kit::children::child_path;
+use crate::kit::cache::children::child_path;
 
 /// A single instance of a service.
 ///

@@ -14,7 +14,7 @@
 //! * [`registration`] keeps an instance registered, using a
 //!   [`managed_node`](crate::kit::managed_node).
 //! * [`cache`] keeps a service's instances in memory, using a
-//!   [`tree_cache`](crate::kit::tree_cache). [`ServiceDiscovery`] queries the server directly
+//!   [`tree_cache`](crate::kit::cache::tree_cache). [`ServiceDiscovery`] queries the server directly
 //!   instead.
 //! * [`provider`] selects an instance using a [`strategy`], and [`down`] temporarily excludes
 //!   failing instances.
@@ -52,8 +52,8 @@ pub use self::registration::ServiceRegistration;
 pub use self::strategy::{ProviderStrategy, RandomStrategy, RoundRobinStrategy, StickyStrategy};
 pub use self::uri_spec::UriSpec;
 use crate::error::Error;
-use crate::kit::children::read_readable_children;
-use crate::kit::client_views::with_bounded_retry;
+use crate::kit::cache::children::read_readable_children;
+use crate::kit::session::client_views::with_bounded_retry;
 use crate::nodes::{validate_child_path, validate_path};
 
 /// A service registry, in which servers register their instances and clients look them up.

@@ -14,10 +14,10 @@ use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, Error, ErrorCode, Multi, MultiError, Outcome};
 use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
-use super::attempt_error::AttemptError;
-use super::children::child_path;
-use super::connection::{ConnectionMonitor, ConnectionState};
-use super::node::OwnedNode;
+use crate::kit::cache::children::child_path;
+use crate::kit::node::OwnedNode;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::sync::Mutex;
 
 /// The name prefix of commit marker nodes.

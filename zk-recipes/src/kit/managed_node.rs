@@ -30,13 +30,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use zk_client::{Client, CreateMode, ErrorCode, OneshotWatch, SessionId, Stat, ZPathBuf, Zxid};
 
-use super::attempt_error::AttemptError;
-use super::background_result::BackgroundResult;
-use super::backoff::Backoff;
-use super::client_views::{with_bounded_retry, with_unlimited_retry};
-use super::connection::{ConnectionMonitor, ConnectionState};
-use super::node::MAX_DATA_BYTES;
 use crate::error::{Error, ErrorKind};
+use crate::kit::node::MAX_DATA_BYTES;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::background_result::BackgroundResult;
+use crate::kit::session::backoff::Backoff;
+use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
 /// The name of the child node that is written periodically to keep a TTL node from expiring.
 const TOUCH_CHILD_NAME: &str = "touch";

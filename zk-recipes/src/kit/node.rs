@@ -20,9 +20,9 @@ use zk_client::{Client, Error};
 use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 use zk_proto::{CreateMode, SessionId, Stat, ZPath, ZPathBuf};
 
-use super::attempt_error::AttemptError;
-use super::children::child_path;
-use super::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::cache::children::child_path;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
 /// The maximum total size of the node data in a single request.
 ///

@@ -11,14 +11,14 @@ use super::state::{CandidateEvent, CandidateState, LeaderState, ReportedState, T
 use super::succession::set_successor;
 use crate::error::{Error, ErrorKind};
 use crate::guard::{FencingToken, Guard, GuardWatcher};
-use crate::kit::acquisition::Acquisition;
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::contender::Contender;
-use crate::kit::hold_state::HoldState;
-use crate::kit::queue::Queue;
+use crate::inspect::participant::Participant;
+use crate::kit::contention::acquisition::Acquisition;
+use crate::kit::contention::contender::Contender;
+use crate::kit::contention::queue::Queue;
+use crate::kit::hold::state::HoldState;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::kit::stream::{Unfold, stream};
-use crate::kit::wait_timeout::WaitTimeout;
-use crate::participant::Participant;
 
 #[derive(Debug)]
 pub(super) struct Candidate {

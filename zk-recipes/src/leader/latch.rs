@@ -14,14 +14,14 @@ use super::candidate::{Candidate, candidate};
 use super::state::{CandidateEvent, CandidateState};
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
-use crate::kit::acquisition::Acquisition;
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::connection::ConnectionMonitor;
-use crate::kit::hold_state::{HoldState, LossReason};
-use crate::kit::names::LATCH_NAME;
-use crate::kit::order::{QueueRules, Role};
-use crate::kit::queue::{Queue, QueueOptions};
-use crate::kit::wait_timeout::WaitTimeout;
+use crate::kit::contention::acquisition::Acquisition;
+use crate::kit::contention::names::LATCH_NAME;
+use crate::kit::contention::order::{QueueRules, Role};
+use crate::kit::contention::queue::{Queue, QueueOptions};
+use crate::kit::hold::state::{HoldState, LossReason};
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::ConnectionMonitor;
+use crate::kit::session::wait_timeout::WaitTimeout;
 
 /// A leader election participant that stays in the election until it is closed or dropped.
 ///

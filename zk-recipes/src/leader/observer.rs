@@ -10,14 +10,14 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use super::succession::set_successor;
 use crate::error::Error;
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::connection::{ConnectionMonitor, ConnectionState};
-use crate::kit::names::{LATCH_NAME, LOCK_NAME};
-use crate::kit::order::{QueueRules, Role};
-use crate::kit::queue::{Queue, QueueOptions};
+use crate::inspect::participant::Participant;
+use crate::kit::cache::wait_until;
+use crate::kit::contention::names::{LATCH_NAME, LOCK_NAME};
+use crate::kit::contention::order::{QueueRules, Role};
+use crate::kit::contention::queue::{Queue, QueueOptions};
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::stream::{Unfold, stream};
-use crate::kit::wait_until;
-use crate::participant::Participant;
 
 /// An observer that tracks the leader of an election without participating in it.
 ///

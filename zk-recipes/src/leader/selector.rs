@@ -14,13 +14,13 @@ use super::candidate::{Candidate, candidate};
 use super::state::{CandidateEvent, CandidateState};
 use crate::error::{Error, ErrorKind};
 use crate::guard::{FencingToken, Guard, GuardWatcher};
-use crate::kit::acquisition::Acquisition;
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::connection::ConnectionMonitor;
-use crate::kit::names::LOCK_NAME;
-use crate::kit::order::{QueueRules, Role};
-use crate::kit::queue::{Queue, QueueOptions};
-use crate::kit::wait_timeout::WaitTimeout;
+use crate::kit::contention::acquisition::Acquisition;
+use crate::kit::contention::names::LOCK_NAME;
+use crate::kit::contention::order::{QueueRules, Role};
+use crate::kit::contention::queue::{Queue, QueueOptions};
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::ConnectionMonitor;
+use crate::kit::session::wait_timeout::WaitTimeout;
 
 /// Waits to be elected leader, runs a future, and then gives up leadership.
 ///

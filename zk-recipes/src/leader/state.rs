@@ -11,7 +11,7 @@
 
 use crate::error::Error;
 use crate::guard::FencingToken;
-use crate::kit::hold_state::{HoldState, LossReason};
+use crate::kit::hold::state::{HoldState, LossReason};
 
 /// The leadership state of a [`LeaderLatch`](crate::LeaderLatch) or
 /// [`LeaderSelector`](crate::LeaderSelector).

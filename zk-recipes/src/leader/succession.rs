@@ -13,18 +13,18 @@
 //! * The transaction is atomic. Every retry reads the participant list and makes a new plan. A
 //!   retry therefore notices if an earlier attempt committed despite returning an error.
 //! * Participants after the successor are unaffected.
-//! * A participant is moved only if its node name marks it as [movable](crate::kit::movable),
+//! * A participant is moved only if its node name marks it as [movable](crate::kit::contention::movable),
 //!   meaning that it rejoins the queue when its node is deleted.
 
 use zk_client::{ErrorCode, Multi};
 use zk_proto::ZPath;
 
 use crate::error::{Error, ErrorKind};
-use crate::kit::connection::{ConnectionMonitor, ConnectionState};
-use crate::kit::movable::is_movable;
-use crate::kit::queue::Queue;
-use crate::kit::wait_timeout::REPLY_TIMEOUT;
-use crate::participant::Participant;
+use crate::inspect::participant::Participant;
+use crate::kit::contention::movable::is_movable;
+use crate::kit::contention::queue::Queue;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::session::wait_timeout::REPLY_TIMEOUT;
 
 /// The action needed to make a participant next in line.
 #[derive(Debug, PartialEq, Eq)]
@@ -170,7 +170,7 @@ mod tests {
 
     use super::*;
     use crate::guard::FencingToken;
-    use crate::kit::movable::new_id;
+    use crate::kit::contention::movable::new_id;
 
     /// The index of the client that starts as the leader and hands over leadership.
     const LEADER: usize = 0;

@@ -16,18 +16,18 @@ use zk_proto::{SessionId, ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
-use crate::kit::acquisition::Acquisition;
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::connection::ConnectionMonitor;
-use crate::kit::contender::LastRead;
+use crate::inspect::participant::Explanation;
+use crate::kit::cache::wait_until;
+use crate::kit::contention::acquisition::Acquisition;
+use crate::kit::contention::contender::LastRead;
+use crate::kit::contention::names::{LEASE_NAME, LOCK_NAME, SEMAPHORE_CHILDREN};
+use crate::kit::contention::order::{QueueRules, Role};
+use crate::kit::contention::queue::{Queue, QueueOptions};
 use crate::kit::hold::Hold;
-use crate::kit::names::{LEASE_NAME, LOCK_NAME, SEMAPHORE_CHILDREN};
 use crate::kit::node::OwnedNode;
-use crate::kit::order::{QueueRules, Role};
-use crate::kit::queue::{Queue, QueueOptions};
-use crate::kit::wait_timeout::WaitTimeout;
-use crate::kit::wait_until;
-use crate::participant::Explanation;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::ConnectionMonitor;
+use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::values::SharedCount;
 
 /// The maximum number of leases that a semaphore grants at a time.

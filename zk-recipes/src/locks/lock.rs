@@ -15,9 +15,9 @@ use zk_proto::ZPath;
 use super::owner::{Owner, OwnerHold, OwnerState, Owners};
 use crate::error::Error;
 use crate::guard::Guard;
-use crate::kit::acquisition;
-use crate::kit::queue::Queue;
-use crate::participant::Explanation;
+use crate::inspect::participant::Explanation;
+use crate::kit::contention::acquisition;
+use crate::kit::contention::queue::Queue;
 use crate::pending_acquire::into_guard;
 
 /// A mutex, or the read or write half of a read-write lock.

@@ -16,10 +16,10 @@ use super::read_write::{ReadLock, WriteLock};
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
-use crate::kit::connection::ConnectionMonitor;
-use crate::kit::queue::Queue;
-use crate::kit::wait_timeout::WaitTimeout;
-use crate::participant::Participant;
+use crate::inspect::participant::Participant;
+use crate::kit::contention::queue::Queue;
+use crate::kit::session::connection::ConnectionMonitor;
+use crate::kit::session::wait_timeout::WaitTimeout;
 
 /// A lock or semaphore that is part of an [`InterProcessMultiLock`].
 #[derive(Clone, Debug)]

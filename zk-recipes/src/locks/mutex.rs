@@ -9,9 +9,9 @@ use super::lock::{QueueLock, queueing_lock, queueing_options};
 use super::owner::Owner;
 use crate::error::Error;
 use crate::guard::Guard;
-use crate::kit::names::LOCK_NAME;
-use crate::kit::order::{QueueRules, Role};
-use crate::kit::queue::{Queue, QueueOptions};
+use crate::kit::contention::names::LOCK_NAME;
+use crate::kit::contention::order::{QueueRules, Role};
+use crate::kit::contention::queue::{Queue, QueueOptions};
 
 fn mutex_rules(name: impl Into<String>) -> QueueRules {
     QueueRules::new(Role::exclusive(name)).reject_other_recipes()

@@ -13,10 +13,10 @@ use super::lock::{QueueLock, queueing_lock, queueing_options};
 use super::owner::Owner;
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
-use crate::kit::acquisition;
-use crate::kit::names::{READER_NAME, WRITER_NAME};
-use crate::kit::order::{QueueRules, Role};
-use crate::kit::queue::{Queue, QueueOptions};
+use crate::kit::contention::acquisition;
+use crate::kit::contention::names::{READER_NAME, WRITER_NAME};
+use crate::kit::contention::order::{QueueRules, Role};
+use crate::kit::contention::queue::{Queue, QueueOptions};
 
 /// A fair distributed lock that is held by either many readers or one writer.
 ///

@@ -10,7 +10,7 @@ use super::leases::{LeaseCount, Semaphore};
 use super::lock::{acquiring, queueing_options};
 use crate::error::Error;
 use crate::guard::Guard;
-use crate::kit::queue::QueueOptions;
+use crate::kit::contention::queue::QueueOptions;
 
 /// A fair distributed semaphore with a limited number of leases.
 ///

@@ -7,11 +7,11 @@ use zk_client::{Client, IntoPath, ZPath};
 
 use super::persistent_node::validate_path;
 use crate::error::Error;
+use crate::kit::cache::tree_cache::diff::TreeDiff;
+use crate::kit::cache::tree_cache::node::CachedNode;
+use crate::kit::cache::tree_cache::tree::{Entry, Tree};
+use crate::kit::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 use crate::kit::stream::{Unfold, stream};
-use crate::kit::tree_cache::diff::TreeDiff;
-use crate::kit::tree_cache::node::CachedNode;
-use crate::kit::tree_cache::tree::{Entry, Tree};
-use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 
 /// An in-memory copy of a subtree that is kept in sync with the server.
 ///

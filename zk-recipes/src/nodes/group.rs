@@ -7,9 +7,9 @@ use zk_client::{Client, IntoData, IntoPath, NodeData, SessionId, ZPath, ZPathBuf
 
 use super::persistent_node::{NodeStateChanges, validate_child_path, validate_path};
 use crate::error::Error;
-use crate::kit::children::{ChildrenCache, ChildrenDiff, read_children};
-use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::cache::children::{ChildrenCache, ChildrenDiff, read_children};
 use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
+use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
 use crate::kit::stream::{Unfold, stream};
 
 /// A read-only view of a group's members, such as the live workers of a service.

@@ -3,7 +3,7 @@
 use zk_client::{Client, IntoData, IntoPath, ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind};
-use crate::kit::children::child_path;
+use crate::kit::cache::children::child_path;
 use crate::kit::managed_node::{ManagedNode, ManagedNodeWatcher, NodeKind, NodeState};
 use crate::kit::stream::{Unfold, stream};
 

@@ -8,8 +8,8 @@ use zk_client::{Client, IntoPath, WatchedEvent, ZPath};
 
 use super::persistent_node::validate_path;
 use crate::error::Error;
-use crate::kit::client_views::with_unlimited_retry;
-use crate::kit::persistent_watch::{DEFAULT_BUFFER_EVENTS, ManagedWatch, WatchScope};
+use crate::kit::cache::persistent_watch::{DEFAULT_BUFFER_EVENTS, ManagedWatch, WatchScope};
+use crate::kit::session::client_views::with_unlimited_retry;
 
 /// A stream of watch events for a node or subtree.
 ///

@@ -11,8 +11,8 @@ use super::names::Kind;
 use super::put::Shared;
 use super::store::ItemStore;
 use crate::error::{Error, ErrorKind};
-use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
 use crate::kit::commit_marker::CommitMarkers;
+use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
 
 /// A queue type that [`QueueBuilder`] can build.
 pub(super) trait Queue: Clone + Send + Sync + 'static {

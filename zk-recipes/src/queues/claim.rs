@@ -21,13 +21,13 @@ use super::prefetch_buffer::PrefetchBuffer;
 use super::store::{ItemStore, NewItem, create_path};
 use crate::error::{Error, ErrorKind};
 use crate::guard::GuardWatcher;
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::children::child_path;
+use crate::kit::cache::children::child_path;
 use crate::kit::commit_marker::{CommitProof, commit};
-use crate::kit::connection::ConnectionMonitor;
 use crate::kit::hold::HoldWatcher;
-use crate::kit::hold_state::{HoldState, LossReason};
+use crate::kit::hold::state::{HoldState, LossReason};
 use crate::kit::node::ANY_VERSION;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::ConnectionMonitor;
 
 /// The hint attached to the error when a claim is lost. The default hint suggests acquiring the
 /// lock again, which does not apply to queue items.

@@ -17,10 +17,10 @@ use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, ErrorCode, Multi, MultiError, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
-use crate::kit::children::child_path;
+use crate::kit::cache::children::child_path;
 use crate::kit::commit_marker::{CommitProof, commit};
-use crate::kit::connection::ConnectionMonitor;
 use crate::kit::node::ANY_VERSION;
+use crate::kit::session::connection::ConnectionMonitor;
 
 const CLAIM_VERSION: i32 = 1;
 

@@ -23,10 +23,10 @@ use super::prefetch_buffer::{PrefetchBuffer, TaskExitGuard};
 use super::reorder::ReorderBuffer;
 use super::store::ItemStore;
 use crate::error::Error;
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::children::child_path;
-use crate::kit::connection::{ConnectionMonitor, ConnectionState};
-use crate::kit::persistent_watch::{ManagedWatch, WatchScope};
+use crate::kit::cache::children::child_path;
+use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
 /// How often to check for claims that other consumers have released or have lost in a crash.
 ///

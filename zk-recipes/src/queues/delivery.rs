@@ -13,7 +13,7 @@ use super::consumer::join_output;
 use super::names::ItemKey;
 use crate::error::{Error, ErrorKind};
 use crate::guard::GuardWatcher;
-use crate::kit::background_result::BackgroundResult;
+use crate::kit::session::background_result::BackgroundResult;
 
 const MOVE_FAILED_MESSAGE: &str =
     "failed to requeue an item that was already removed from its queue";

@@ -20,7 +20,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::kit::sequence::Sequence;
+use crate::kit::contention::sequence::Sequence;
 
 /// The type of a queue, which determines the format of its item names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use super::delivery::Delivery;
 use super::names::ItemKey;
 use super::prefetch::PrefetchEstimator;
 use crate::error::Error;
-use crate::kit::attempt_error::AttemptError;
+use crate::kit::session::attempt_error::AttemptError;
 use crate::sync::Mutex;
 
 /// How long the consumer can be idle before its prefetched items are released to other consumers.

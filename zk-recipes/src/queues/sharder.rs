@@ -21,9 +21,9 @@ use super::consumer::QueueConsumer;
 use super::delivery::Delivery;
 use super::store::create_path;
 use crate::error::{Error, ErrorKind};
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::children::child_path;
-use crate::kit::client_views::with_unlimited_retry;
+use crate::kit::cache::children::child_path;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::leader::LeaderLatch;
 
 /// A queue that spreads its items across several underlying queues (shards) of the same type.

@@ -19,9 +19,9 @@ use super::put::{Put, Shared};
 use super::removal::Removals;
 use super::store::{NewItem, QueuedItem};
 use crate::error::Error;
-use crate::kit::connection::ConnectionMonitor;
-use crate::kit::wait_timeout::WaitTimeout;
-use crate::kit::wait_until;
+use crate::kit::cache::wait_until;
+use crate::kit::session::connection::ConnectionMonitor;
+use crate::kit::session::wait_timeout::WaitTimeout;
 
 /// A queue with at-most-once delivery.
 ///

@@ -19,10 +19,10 @@ use super::envelope;
 use super::failures::Failures;
 use super::names::{self, ItemKey, Kind};
 use crate::error::{Error, ErrorKind};
-use crate::kit::children::child_path;
+use crate::kit::cache::children::child_path;
+use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
 use crate::kit::commit_marker::CommitMarkers;
 use crate::kit::node::MAX_DATA_BYTES;
-use crate::kit::persistent_watch::{ManagedWatch, WatchScope};
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;

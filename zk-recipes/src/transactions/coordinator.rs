@@ -14,8 +14,8 @@ use super::record::{MAX_TIMEOUT, Record, TransactionDecision, Vote};
 use super::rules::Event;
 use super::store::{TransactionKey, TransactionStore};
 use crate::error::{Error, ErrorKind};
-use crate::kit::children::read_children;
-use crate::kit::wait_until;
+use crate::kit::cache::children::read_children;
+use crate::kit::cache::wait_until;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 

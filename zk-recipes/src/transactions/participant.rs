@@ -14,7 +14,7 @@ use super::record::{AbortReason, Record, TransactionDecision};
 use super::rules::{Event, ParticipantAction};
 use super::store::{TransactionKey, TransactionStore};
 use crate::error::{Error, ErrorKind};
-use crate::kit::children::ChildrenCache;
+use crate::kit::cache::children::ChildrenCache;
 use crate::kit::stream::{Unfold, stream};
 
 /// A participant in two-phase commit transactions.

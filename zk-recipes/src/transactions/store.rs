@@ -11,10 +11,10 @@ use zk_proto::{ZPath, ZPathBuf};
 use super::record::{MAX_REASON_BYTES, Record};
 use super::rules::{Event, Transition};
 use crate::error::{Error, ErrorKind};
-use crate::kit::children::child_path;
-use crate::kit::client_views::with_unlimited_retry;
-use crate::kit::connection::ConnectionMonitor;
+use crate::kit::cache::children::child_path;
 use crate::kit::node::MAX_DATA_BYTES;
+use crate::kit::session::client_views::with_unlimited_retry;
+use crate::kit::session::connection::ConnectionMonitor;
 
 /// The estimated size that each node adds to a multi request, excluding the node's path and data.
 /// The ACL accounts for most of this size.

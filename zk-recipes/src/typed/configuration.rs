@@ -18,13 +18,13 @@ use zk_proto::{ZPath, ZPathBuf};
 use super::deserializer::{Content, from_tree};
 use super::plan::{Op, plan, simulate};
 use crate::error::{Error, ErrorKind};
-use crate::kit::client_views::with_unlimited_retry;
+use crate::kit::cache::tree_cache::diff::TreeDiff;
+use crate::kit::cache::tree_cache::tree::Tree;
+use crate::kit::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 use crate::kit::commit_marker::CommitMarkers;
 use crate::kit::node::MAX_DATA_BYTES;
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::stream::{Unfold, stream};
-use crate::kit::tree_cache::diff::TreeDiff;
-use crate::kit::tree_cache::tree::Tree;
-use crate::kit::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
 const MAX_DEPTH: usize = 127;

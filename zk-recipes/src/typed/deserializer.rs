@@ -17,7 +17,7 @@ use serde::{Deserializer, de, forward_to_deserialize_any};
 use serde_json::de::SliceRead;
 
 use crate::error::{Error, ErrorKind};
-use crate::kit::tree_cache::tree::{Dir, Entry, Tree};
+use crate::kit::cache::tree_cache::tree::{Dir, Entry, Tree};
 
 /// The deserializer's view of a node's content.
 #[derive(Clone, Copy)]
@@ -341,7 +341,7 @@ pub(super) mod tests {
     use zk_client::{SessionId, Stat, ZPath, Zxid};
 
     use super::*;
-    use crate::kit::tree_cache::record::Record;
+    use crate::kit::cache::tree_cache::record::Record;
 
     /// Builds a tree rooted at `/app` from `(path, data)` pairs. Nodes whose names start with
     /// `receipt` are ephemeral.

@@ -13,9 +13,9 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use super::format::{Format, Json};
 use crate::error::{Error, ErrorKind};
-use crate::kit::client_views::with_unlimited_retry;
+use crate::kit::cache::wait_until;
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::stream::{Unfold, stream};
-use crate::kit::wait_until;
 use crate::values::DistributedAtomicValue;
 
 /// A node that holds a value of type `T`, encoded as JSON or in another [`Format`].

@@ -15,8 +15,8 @@ use zk_client::{Multi, ZPathBuf};
 
 use super::deserializer::{Content, is_key};
 use crate::error::{Error, ErrorKind};
-use crate::kit::tree_cache::record::Record;
-use crate::kit::tree_cache::tree::{Entry, Tree, child_path};
+use crate::kit::cache::tree_cache::record::Record;
+use crate::kit::cache::tree_cache::tree::{Entry, Tree, child_path};
 
 /// The wildcard version, which matches any node version.
 const ANY_VERSION: i32 = -1;

@@ -15,10 +15,10 @@ use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::{ANY_VERSION, check_size, parse_path};
 use crate::error::{Error, ErrorKind};
-use crate::kit::children::child_path;
-use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::cache::children::child_path;
 use crate::kit::commit_marker::{CommitMarkers, is_commit_marker};
-use crate::kit::connection::ConnectionMonitor;
+use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::connection::ConnectionMonitor;
 use crate::locks::InterProcessMutex;
 
 /// The number of conflicts after which an update acquires the lock set by `promote_to`.

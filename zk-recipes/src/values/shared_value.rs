@@ -8,9 +8,9 @@ use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::{ANY_VERSION, check_size, parse_path};
 use crate::error::{Error, ErrorKind};
-use crate::kit::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::cache::wait_until;
+use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
 use crate::kit::stream::{Unfold, stream};
-use crate::kit::wait_until;
 
 /// A byte string that multiple clients can read, set and watch.
 ///

@@ -9,8 +9,8 @@
 use zk_client::{Client, EventKind, NodeData, OneshotWatch};
 use zk_proto::ZPath;
 
-use super::attempt_error::AttemptError;
-use super::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
 /// Waits until `predicate` returns `Some` for the child names of `path`.
 ///

@@ -1,4 +1,7 @@
-//! Connect string parsing. Host names are not resolved here.
+//! Connect string parsing and the server list. Host names are not resolved here.
+
+pub(crate) mod ensemble;
+pub(crate) mod list;
 
 use std::fmt;
 use std::net::Ipv6Addr;

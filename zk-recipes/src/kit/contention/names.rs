@@ -3,7 +3,7 @@
 //! A contender's node name ends with a fixed string, such as `lock-`, followed by a sequence
 //! number. The fixed string is called the *marker*. Recipes use the known markers to detect that an
 //! incompatible recipe is using the same path. See
-//! [`QueueRules::reject_other_recipes`](super::order::QueueRules::reject_other_recipes).
+//! [`QueueRules::reject_other_recipes`](crate::kit::contention::order::QueueRules::reject_other_recipes).
 
 /// The node name used by Curator's mutex. `LeaderSelector` and the semaphore's internal lock use
 /// the same name.

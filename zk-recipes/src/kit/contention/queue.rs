@@ -1,7 +1,7 @@
 //! The queue of contenders for a lock, lease or leadership, stored as the children of a path.
 //!
-//! This module reads the queue from the server. [`order`](super::order) determines the order, and
-//! [`contender`](super::contender) implements waiting.
+//! This module reads the queue from the server. [`order`](crate::kit::contention::order) determines the order, and
+//! [`contender`](crate::kit::contention::contender) implements waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use uuid::Uuid;
 use zk_client::{Client, NodeData};
 use zk_proto::{ErrorCode, ZPath, ZPathBuf};
 
-use super::attempt_error::AttemptError;
-use super::client_views::{with_bounded_retry, with_unlimited_retry};
-use super::connection::ConnectionMonitor;
-use super::hold_state::HoldState;
-use super::movable::new_id;
-use super::names::{LEASE_NAME, SEMAPHORE_CHILDREN};
-use super::node::MAX_DATA_BYTES;
-use super::order::{Czxids, MissingCzxids, QueueRules};
-use super::sequence;
-use super::wait_timeout::REPLY_TIMEOUT;
 use crate::error::{Error, ErrorKind};
-use crate::participant::{Explanation, Participant};
+use crate::inspect::participant::{Explanation, Participant};
+use crate::kit::contention::movable::new_id;
+use crate::kit::contention::names::{LEASE_NAME, SEMAPHORE_CHILDREN};
+use crate::kit::contention::order::{Czxids, MissingCzxids, QueueRules};
+use crate::kit::contention::sequence;
+use crate::kit::hold::state::HoldState;
+use crate::kit::node::MAX_DATA_BYTES;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::connection::ConnectionMonitor;
+use crate::kit::session::wait_timeout::REPLY_TIMEOUT;
 use crate::sync::Mutex;
 
 /// The maximum number of pipelined node reads.
@@ -52,7 +52,7 @@ pub(crate) struct Queue {
 pub(crate) struct QueueOptions {
     pub(crate) data: Option<Bytes>,
     pub(crate) fail_on_session_loss: bool,
-    /// Whether other clients may [move](super::movable) our node to the back of the queue.
+    /// Whether other clients may [move](crate::kit::contention::movable) our node to the back of the queue.
     pub(crate) movable: bool,
 }
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::hold_state::{HoldState, LossReason};
+use crate::kit::hold::state::{HoldState, LossReason};
 
 /// Specifies when to cancel work that runs under a lock if there is a connection problem.
 ///

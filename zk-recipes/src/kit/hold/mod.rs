@@ -1,7 +1,7 @@
 //! Tracking of an acquired lock, lease or leadership until it is released or lost.
 //!
 //! A [`Hold`] owns the underlying node. A background [`HoldTask`] watches the node and its session,
-//! and publishes the state computed by [`hold_state`](super::hold_state). A [`HoldWatcher`]
+//! and publishes the state computed by [`hold_state`](crate::kit::hold::state). A [`HoldWatcher`]
 //! observes that state without owning the node. This module is independent of any particular
 //! recipe.
 //!
@@ -10,6 +10,16 @@
 //! * A read confirms ownership only if the connection did not change between request and reply.
 //! * The task exits when the node is gone. The state channel closes once the task has exited and
 //!   the `Hold` has been dropped.
+//!
+//! | Module | Responsibility | Pure |
+//! |---|---|---|
+//! | [`state`] | State machine of a held lock, lease or leadership | yes |
+//! | [`stop`] | Deciding when to cancel work because its lock may be lost | yes |
+//! | [`set`] | Canceling work and waking waiters when a lock's state changes | |
+
+pub(crate) mod set;
+pub(crate) mod state;
+pub(crate) mod stop;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,11 +29,11 @@ use tokio::sync::watch;
 use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch, QuorumHeartbeat};
 use zk_proto::{ErrorCode, SessionId, Stat, ZPath, ZPathBuf, Zxid};
 
-use super::attempt_error::AttemptError;
-use super::connection::{ConnectionMonitor, ConnectionState};
-use super::contender::LastRead;
-use super::hold_state::{HoldEvent, HoldState, LossReason};
-use super::node::{OwnedNode, is_same_node};
+use crate::kit::contention::contender::LastRead;
+use crate::kit::hold::state::{HoldEvent, HoldState, LossReason};
+use crate::kit::node::{OwnedNode, is_same_node};
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
 /// An acquired lock, lease or leadership. Dropping it deletes the node in the background.
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
 /// How long an attempt may wait for server replies, in addition to the caller's timeout.
 ///

@@ -4,7 +4,7 @@
 //! it rejoins the queue. An [`Acquisition`] has at most one node in the queue at a time.
 //!
 //! All queue-based recipes use the functions at the end of this file. This module decides which
-//! errors are recoverable, and [`wait_timeout`](super::wait_timeout) decides how long to wait for
+//! errors are recoverable, and [`wait_timeout`](crate::kit::session::wait_timeout) decides how long to wait for
 //! other clients.
 
 use std::fmt;
@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use zk_client::CreateMode;
 
-use super::attempt_error::AttemptError;
-use super::connection::{ConnectionMonitor, ConnectionState};
-use super::contender::{Contender, LastRead};
-use super::hold::Hold;
-use super::hold_state::{HoldState, LossReason};
-use super::node::OwnedNode;
-use super::queue::Queue;
-use super::wait_timeout::WaitTimeout;
+use crate::kit::contention::contender::{Contender, LastRead};
+use crate::kit::contention::queue::Queue;
+use crate::kit::hold::Hold;
+use crate::kit::hold::state::{HoldState, LossReason};
+use crate::kit::node::OwnedNode;
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::sync::Mutex;
 
 /// The state of an attempt to acquire a lock, lease or leadership. The attempt may rejoin the queue

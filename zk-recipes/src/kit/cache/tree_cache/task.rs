@@ -20,10 +20,10 @@ use super::oneshot_watches::OneshotWatches;
 use super::planner::{ReadPlanner, ReadReply, ReadRequest, WatchMode};
 use super::{CacheScope, CacheStatus, Shared, SyncWaiter};
 use crate::error::Error;
-use crate::kit::attempt_error::AttemptError;
-use crate::kit::backoff::Backoff;
-use crate::kit::connection::{ConnectionMonitor, ConnectionState};
-use crate::kit::persistent_watch::{self, ManagedWatch};
+use crate::kit::cache::persistent_watch::{self, ManagedWatch};
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::backoff::Backoff;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
 /// The maximum number of nodes to read in one request.
 ///

@@ -14,7 +14,7 @@ use futures_core::Stream as _;
 use zk_client::{Client, EventKind, PersistentWatch, WatchedEvent};
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::attempt_error::AttemptError;
+use crate::kit::session::attempt_error::AttemptError;
 
 /// The default capacity of the event buffer. A full buffer uses a few megabytes of memory.
 pub(crate) const DEFAULT_BUFFER_EVENTS: usize = 10_000;

@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 
 use zk_proto::Zxid;
 
-use super::names::CONTENDER_NAMES;
-use super::sequence::{self, Sequence};
+use crate::kit::contention::names::CONTENDER_NAMES;
+use crate::kit::contention::sequence::{self, Sequence};
 
 /// A type of contender, such as a reader or a writer.
 ///

@@ -1,7 +1,7 @@
 //! Lists the contenders at a path, for tools that do not know which recipe uses that path.
 //!
 //! The recipe is inferred from the node names. As in the recipes themselves,
-//! [`order`](crate::kit::order) determines which contender waits for which.
+//! [`order`](crate::kit::contention::order) determines which contender waits for which.
 
 use std::fmt;
 
@@ -9,13 +9,13 @@ use zk_client::{Client, IntoPath};
 use zk_proto::ZPathBuf;
 
 use crate::error::Error;
-use crate::kit::names::{
+use crate::inspect::participant::Participant;
+use crate::kit::contention::names::{
     KAZOO_LOCK_NAME, KAZOO_READER_NAME, LATCH_NAME, LEASE_NAME, LOCK_NAME, READER_NAME,
     SEMAPHORE_CHILDREN, WRITER_NAME,
 };
-use crate::kit::order::{QueueRules, Role};
-use crate::kit::queue::{Queue, QueueOptions};
-use crate::participant::Participant;
+use crate::kit::contention::order::{QueueRules, Role};
+use crate::kit::contention::queue::{Queue, QueueOptions};
 
 /// The kind of recipe that created a contender node.
 ///

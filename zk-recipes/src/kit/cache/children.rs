@@ -10,8 +10,8 @@ use std::task::{Context, Poll, Waker};
 use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, WatchedEvent};
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::attempt_error::AttemptError;
-use super::persistent_watch::{ManagedWatch, WatchScope};
+use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
+use crate::kit::session::attempt_error::AttemptError;
 
 /// The maximum number of children to read in one multi-read request.
 ///

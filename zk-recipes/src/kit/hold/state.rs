@@ -12,7 +12,7 @@ use std::fmt;
 
 use zk_proto::SessionId;
 
-use super::connection::ConnectionState;
+use crate::kit::session::connection::ConnectionState;
 
 /// The state of a held lock, lease or leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //! state.
 //!
 //! A [`HoldSet`] groups nodes that are held together, such as several leases. The set counts as
-//! lost as soon as any of its nodes is lost. [`stop`](super::stop) decides when to cancel the work,
+//! lost as soon as any of its nodes is lost. [`stop`](crate::kit::hold::stop) decides when to cancel the work,
 //! and this module provides the timer and wakers.
 //!
 //! Invariants:
@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::connection::{ConnectionMonitor, ConnectionState};
-use super::hold::HoldWatcher;
-use super::hold_state::HoldState;
-use super::stop::{StopReason, StopWhen};
+use crate::kit::hold::HoldWatcher;
+use crate::kit::hold::state::HoldState;
+use crate::kit::hold::stop::{StopReason, StopWhen};
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
 /// How often to recheck a suspended lock. Polling is needed because no event is emitted when an
 /// unresponsive server starts responding again.

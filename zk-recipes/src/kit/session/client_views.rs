@@ -9,7 +9,7 @@ use std::time::Duration;
 use zk_client::Client;
 use zk_client::retry::{Retry, RetryForever, RetryUntilElapsed};
 
-use super::wait_timeout::REPLY_TIMEOUT;
+use crate::kit::session::wait_timeout::REPLY_TIMEOUT;
 
 /// The delay before retrying a request that failed with connection loss.
 ///

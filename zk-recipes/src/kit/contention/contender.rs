@@ -2,7 +2,7 @@
 //!
 //! A *contender* is a participant in such a queue. It creates its node and lists the other nodes in
 //! the queue. It then watches its predecessor and its own node until it acquires the lock or the
-//! attempt fails. [`order`](super::order) determines the queue order. The caller decides whether
+//! attempt fails. [`order`](crate::kit::contention::order) determines the queue order. The caller decides whether
 //! the node represents a lock, a lease or leadership, and whether to rejoin the queue after an
 //! error.
 //!
@@ -25,12 +25,12 @@ use bytes::Bytes;
 use zk_client::{CreateMode, EventKind, NodeData, OneshotWatch, WatchedEvent};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
-use super::attempt_error::AttemptError;
-use super::connection::ConnectionMonitor;
-use super::node::{OwnedNode, is_same_node};
-use super::order::{Czxids, Turn};
-use super::queue::Queue;
-use super::wait_timeout::WaitTimeout;
+use crate::kit::contention::order::{Czxids, Turn};
+use crate::kit::contention::queue::Queue;
+use crate::kit::node::{OwnedNode, is_same_node};
+use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::ConnectionMonitor;
+use crate::kit::session::wait_timeout::WaitTimeout;
 
 /// How long to wait for a lock held by the same client before logging a deadlock warning.
 ///

@@ -23,9 +23,9 @@ use zk_client::{Client, ZPathBuf};
 
 use self::task::CacheTask;
 use self::tree::Tree;
-use super::client_views::with_unlimited_retry;
-use super::connection::{ConnectionMonitor, ConnectionState};
 use crate::error::{Error, ErrorKind};
+use crate::kit::session::client_views::with_unlimited_retry;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::sync::RwLock;
 
 pub(crate) mod diff;

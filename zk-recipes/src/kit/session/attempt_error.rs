@@ -6,7 +6,7 @@
 use zk_client::{Error, ErrorKind};
 use zk_proto::ErrorCode;
 
-use super::connection::ConnectionState;
+use crate::kit::session::connection::ConnectionState;
 
 #[derive(Clone, Debug)]
 pub(crate) enum AttemptError {

@@ -1,0 +1,4 @@
+//! Read-only views of who holds and who waits for a lock or an election.
+
+pub(crate) mod contenders;
+pub(crate) mod participant;
