@@ -222,7 +222,10 @@ pub use discovery::{
     ServiceProvider, ServiceProviderBuilder, ServiceRegistration, ServiceType, StickyStrategy,
     UriSpec,
 };
-pub use error::{Error, ErrorKind};
+pub use error::{
+    BarrierError, ElectionError, Error, ErrorKind, LockError, QueueError, TransactionError,
+    ValueError,
+};
 pub use guard::{FencingToken, Guard, GuardWatcher, HoldStateChanges};
 pub use inspect::contenders::{Contenders, RecipeKind};
 pub use inspect::participant::{Explanation, Participant};

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
 
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, LockError};
 use crate::kit::contention::names::LATCH_NAME;
 use crate::kit::contention::sequence;
 use crate::kit::hold::state::HoldState;
@@ -50,7 +50,7 @@ impl Revoker {
     ///
     /// # Errors
     ///
-    /// * [`NotRevocable`](ErrorKind::NotRevocable) if the node belongs to a
+    /// * [`NotRevocable`](crate::LockError::NotRevocable) if the node belongs to a
     ///   [`LeaderLatch`](crate::LeaderLatch). No request is sent.
     /// * [`Request`](ErrorKind::Request) if the write fails.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
@@ -65,7 +65,7 @@ impl Revoker {
         // Curator's latches wait on this node with a one-shot watch. A write would consume the
         // watch, and no successor would be elected.
         if name.is_some_and(|name| sequence::split(name, LATCH_NAME).is_some()) {
-            return Err(Error::new(&*path, ErrorKind::NotRevocable));
+            return Err(Error::new(&*path, ErrorKind::Lock(LockError::NotRevocable)));
         }
         match client.set_data(&*path, REVOKE_MESSAGE).send().await {
             Err(error) if error.is_no_node() => Ok(()),

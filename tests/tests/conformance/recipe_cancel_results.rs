@@ -12,8 +12,8 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, stable_request_count};
 use tokio::time::timeout;
 use zk_client::{Acl, Client, ErrorCode, Id, OpCode, Perms};
 use zk_recipes::{
-    DistributedIdQueue, DistributedQueue, ErrorKind, PersistentNode, SimpleDistributedQueue,
-    TransactionCoordinator,
+    DistributedIdQueue, DistributedQueue, ErrorKind, PersistentNode, QueueError,
+    SimpleDistributedQueue, TransactionCoordinator,
 };
 
 use super::recipe_queue::{drain, next_delivery};
@@ -181,7 +181,9 @@ async fn close_error_contains_item_if_removal_outcome_is_unknown() {
     let [Err(error)] = &left[..] else {
         panic!("{left:?}");
     };
-    assert!(matches!(error.kind(), ErrorKind::TakeOutcomeUnknown { data } if data == "1"));
+    assert!(
+        matches!(error.kind(), ErrorKind::Queue(QueueError::TakeOutcomeUnknown { data }) if data == "1")
+    );
 }
 
 #[tokio::test]

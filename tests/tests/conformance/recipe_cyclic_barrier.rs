@@ -10,7 +10,9 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 use zk_client::{Client, OpCode};
-use zk_recipes::{CyclicBarrier, CyclicMember, Error, ErrorKind, Participant, PassedGeneration};
+use zk_recipes::{
+    BarrierError, CyclicBarrier, CyclicMember, Error, ErrorKind, Participant, PassedGeneration,
+};
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
 
@@ -202,9 +204,9 @@ async fn member_is_replaced_after_its_session_expires() {
     wait_empty(&fixture, &client).await;
 }
 
-/// When the barrier breaks, `wait` must fail with `BarrierBroken` for members that are already
-/// waiting and for those that arrive later. The next generation starts once a replacement member
-/// joins.
+/// When the barrier breaks, `wait` must fail with `BarrierError::Broken` for members that are
+/// already waiting and for those that arrive later. The next generation starts once a replacement
+/// member joins.
 #[tokio::test]
 async fn all_members_fail_if_one_is_lost_and_break_on_loss_is_set() {
     let fixture = fixture("broken").await;
@@ -214,8 +216,12 @@ async fn all_members_fail_if_one_is_lost_and_break_on_loss_is_set() {
         barrier.break_on_loss().build().unwrap()
     };
     let (barrier, victim_barrier) = (barrier(&client), barrier(&victim_client));
-    let is_broken =
-        |error: &Error| matches!(error.kind(), ErrorKind::BarrierBroken { generation: 1 });
+    let is_broken = |error: &Error| {
+        matches!(
+            error.kind(),
+            ErrorKind::Barrier(BarrierError::Broken { generation: 1 })
+        )
+    };
     let first = spawn_wait(join(&barrier).await);
     wait_arrivals(&barrier, 1).await;
     // A member that leaves before the barrier has ever been full does not break it.
@@ -267,7 +273,10 @@ async fn invalid_or_mismatched_config_is_rejected() {
         let error = with_timeout(other.join()).await.unwrap_err();
         let kind = error.kind();
         assert!(
-            matches!(kind, ErrorKind::BarrierConfigMismatch { members: 2, .. }),
+            matches!(
+                kind,
+                ErrorKind::Barrier(BarrierError::ConfigMismatch { members: 2, .. })
+            ),
             "{error}"
         );
     }

@@ -7,8 +7,8 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Client, CreateMode};
 use zk_proto::OpCode;
 use zk_recipes::{
-    Error, ErrorKind, FencingToken, InterProcessMutex, LeaderLatch, LeaderObserver, LeaderSelector,
-    LeaderState, LossReason, Participant,
+    ElectionError, Error, ErrorKind, FencingToken, InterProcessMutex, LeaderLatch, LeaderObserver,
+    LeaderSelector, LeaderState, LossReason, Participant,
 };
 
 /// Starts a latch for each id, in order, and waits until the first one is the leader. Each latch
@@ -236,17 +236,17 @@ async fn rejected_hand_over_leaves_queue_unchanged() {
     let before = fixture.children(&client).await;
     assert!(fails_with(
         with_timeout(first.hand_over("third")).await,
-        |kind| matches!(kind, ErrorKind::NotMovable { node } if curator_node.name() == Some(node))
+        |kind| matches!(kind, ErrorKind::Election(ElectionError::NotMovable { node }) if curator_node.name() == Some(node))
     ));
     for bad_id in ["first", "fourth"] {
         assert!(fails_with(
             with_timeout(first.hand_over(bad_id)).await,
-            |kind| matches!(kind, ErrorKind::ParticipantNotFound { id } if id == bad_id)
+            |kind| matches!(kind, ErrorKind::Election(ElectionError::ParticipantNotFound { id }) if id == bad_id)
         ));
     }
     assert!(fails_with(
         with_timeout(second.hand_over("third")).await,
-        |kind| matches!(kind, ErrorKind::NotLeader)
+        |kind| matches!(kind, ErrorKind::Election(ElectionError::NotLeader))
     ));
     assert!(first.is_leading());
     assert_eq!(fixture.children(&client).await, before);
@@ -286,7 +286,7 @@ async fn set_successor_fails_if_it_would_skip_a_waiting_mutex() {
         let result = observer.set_successor("selector").await;
         assert!(fails_with(result, |kind| matches!(
             kind,
-            ErrorKind::NotMovable { .. }
+            ErrorKind::Election(ElectionError::NotMovable { .. })
         )));
         observer.set_successor("mutex").await.unwrap();
         drop((guard, waiting));
@@ -367,7 +367,7 @@ async fn only_one_of_two_concurrent_hand_overs_succeeds() {
     assert_eq!(one.unwrap().id(), "fourth");
     assert!(fails_with(other, |kind| matches!(
         kind,
-        ErrorKind::NotLeader
+        ErrorKind::Election(ElectionError::NotLeader)
     )));
     let term = with_timeout(fourth.leadership()).await.unwrap();
     assert!(term.fencing_token() > token);

@@ -11,7 +11,7 @@ use zk_client::{Client, SessionState};
 use zk_proto::OpCode;
 use zk_recipes::{
     ErrorKind, InterProcessMutex, InterProcessReadWriteLock, LeaderLatch, LeaderState,
-    LeaderStateChanges, LossReason, Revoker,
+    LeaderStateChanges, LockError, LossReason, Revoker,
 };
 
 fn start_latch(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderLatch {
@@ -351,7 +351,10 @@ async fn revoke_does_not_write_to_latch_node() {
     let term = with_timeout(latch.leadership()).await.unwrap();
     let result = Revoker::attempt_revoke(&client, term.path()).await;
     let error = result.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::NotRevocable), "{error}");
+    assert!(
+        matches!(error.kind(), ErrorKind::Lock(LockError::NotRevocable)),
+        "{error}"
+    );
     assert_eq!(client.get_data(term.path()).await.unwrap().stat.version, 0);
 }
 

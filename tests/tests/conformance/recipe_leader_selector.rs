@@ -13,8 +13,8 @@ use tests::recipe_fixture::{RecipeFixture, SHORT_SESSION};
 use tokio::sync::{Notify, mpsc};
 use zk_client::Client;
 use zk_recipes::{
-    ErrorKind, GuardWatcher, HoldState, LeaderLatch, LeaderObserver, LeaderSelector, LeaderState,
-    LossReason,
+    ElectionError, ErrorKind, GuardWatcher, HoldState, LeaderLatch, LeaderObserver, LeaderSelector,
+    LeaderState, LossReason,
 };
 
 fn selector(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderSelector {
@@ -117,7 +117,13 @@ async fn curator_518_interrupt_ends_only_current_term() {
     };
     let (result, ()) = tokio::join!(with_timeout(run), interrupt);
     let error = result.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Interrupted), "{error}");
+    assert!(
+        matches!(
+            error.kind(),
+            ErrorKind::Election(ElectionError::Interrupted)
+        ),
+        "{error}"
+    );
     fixture.wait_clean(&client).await;
 }
 

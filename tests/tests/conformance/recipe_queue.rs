@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use zk_client::Client;
 use zk_recipes::{
     Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,
-    DistributedQueue, Error, ErrorKind, QueueConsumer,
+    DistributedQueue, Error, ErrorKind, QueueConsumer, QueueError,
 };
 
 /// How long to wait before concluding that no item will arrive.
@@ -406,7 +406,7 @@ async fn malformed_item_does_not_block_queue() {
         with_timeout(queue.put("good").send()).await.unwrap();
         let mut consumer = consume(&queue);
         let error = next_error(&mut consumer).await;
-        let ErrorKind::InvalidItem { node, .. } = error.kind() else {
+        let ErrorKind::Queue(QueueError::InvalidItem { node, .. }) = error.kind() else {
             panic!("{error}");
         };
         assert_eq!(node, "queue-0");
@@ -562,7 +562,10 @@ async fn full_queue_applies_backpressure_to_producers() {
         .unwrap();
     let error = small.put_all(["1", "2"]).await.unwrap_err();
     assert!(
-        matches!(error.kind(), ErrorKind::TooManyItems { items: 2, limit: 1 }),
+        matches!(
+            error.kind(),
+            ErrorKind::Queue(QueueError::TooManyItems { items: 2, limit: 1 })
+        ),
         "{error}"
     );
 }

@@ -9,7 +9,7 @@ use tests::queue_workload::item_text;
 use tests::recipe_fixture::LONG_SESSION;
 use zk_client::{Acl, ErrorCode, Id, OpCode, Perms};
 use zk_recipes::{
-    DistributedIdQueue, DistributedQueue, ErrorKind, QueueConsumer, QueueSharder,
+    DistributedIdQueue, DistributedQueue, ErrorKind, QueueConsumer, QueueError, QueueSharder,
     SimpleDistributedQueue,
 };
 
@@ -163,7 +163,7 @@ async fn take_reports_unknown_outcome_if_session_expires() {
     proxy.heal();
     let (error, mut consumer): (_, QueueConsumer) = with_timeout(waiting).await.unwrap();
     match error.kind() {
-        ErrorKind::TakeOutcomeUnknown { data } => assert_eq!(data, "precious"),
+        ErrorKind::Queue(QueueError::TakeOutcomeUnknown { data }) => assert_eq!(data, "precious"),
         _ => panic!("{error}"),
     }
     with_timeout(other_queue.put("next").send()).await.unwrap();

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use zk_client::{Client, OpCode};
 use zk_recipes::{
     Error, ErrorKind, Guard, InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    Owner, Participant,
+    LockError, Owner, Participant,
 };
 
 async fn fixture(test: &str) -> RecipeFixture {
@@ -255,7 +255,7 @@ async fn downgrade_rejects_read_guard_and_unrelated_guard() {
     for guard in [reader, mutex_guard] {
         let error = lock.downgrade(guard).await.unwrap_err();
         assert!(
-            matches!(error.kind(), ErrorKind::WriteLockNotHeld),
+            matches!(error.kind(), ErrorKind::Lock(LockError::WriteLockNotHeld)),
             "{error}"
         );
     }
@@ -354,7 +354,10 @@ async fn writer_can_acquire_read_lock_but_reader_cannot_upgrade() {
         .await
         .unwrap_err();
     assert!(
-        matches!(error.kind(), ErrorKind::UpgradeWouldDeadlock),
+        matches!(
+            error.kind(),
+            ErrorKind::Lock(LockError::UpgradeWouldDeadlock)
+        ),
         "{error}"
     );
     drop((reader, reentered));
@@ -477,7 +480,7 @@ async fn downgrade_rejects_multi_lock_guard() {
     assert!(next.is_held());
     let error = reader.unwrap_err();
     assert!(
-        matches!(error.kind(), ErrorKind::WriteLockNotHeld),
+        matches!(error.kind(), ErrorKind::Lock(LockError::WriteLockNotHeld)),
         "{error}"
     );
 }
@@ -492,7 +495,7 @@ async fn downgrade_rejects_guard_from_another_client() {
         .unwrap();
     let error = lock(&fixture, &client).downgrade(guard).await.unwrap_err();
     assert!(
-        matches!(error.kind(), ErrorKind::WriteLockNotHeld),
+        matches!(error.kind(), ErrorKind::Lock(LockError::WriteLockNotHeld)),
         "{error}"
     );
     fixture.wait_clean(&client).await;

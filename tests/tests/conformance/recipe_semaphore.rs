@@ -14,8 +14,8 @@ use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Client, OpCode, Outcome};
 use zk_recipes::{
-    ErrorKind, Guard, InterProcessSemaphoreMutex, InterProcessSemaphoreV2, LossReason, Participant,
-    SharedCount,
+    ErrorKind, Guard, InterProcessSemaphoreMutex, InterProcessSemaphoreV2, LockError, LossReason,
+    Participant, SharedCount, ValueError,
 };
 
 async fn fixture(test: &str) -> RecipeFixture {
@@ -121,10 +121,10 @@ async fn acquire_many_rejects_out_of_range_lease_count() {
     let semaphore = semaphore(&fixture, &client, 2);
     for requested in [0, 3] {
         let error = semaphore.acquire_many(requested).await.unwrap_err();
-        let expected = ErrorKind::InvalidLeaseCount {
+        let expected = ErrorKind::Lock(LockError::InvalidLeaseCount {
             requested,
             max_leases: 2,
-        };
+        });
         assert_eq!(format!("{:?}", error.kind()), format!("{expected:?}"));
     }
 }
@@ -414,10 +414,10 @@ async fn shared_count_encoding_matches_curator() {
     assert!(
         matches!(
             error.kind(),
-            ErrorKind::InvalidCounter {
+            ErrorKind::Value(ValueError::InvalidCounter {
                 bytes: 2,
                 needed: 4
-            }
+            })
         ),
         "{error}"
     );

@@ -7,7 +7,7 @@ use testkit::proxy::RequestFate;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Client, OpCode};
-use zk_recipes::{DistributedQueue, ErrorKind, QueueSharder, SimpleDistributedQueue};
+use zk_recipes::{DistributedQueue, ErrorKind, QueueError, QueueSharder, SimpleDistributedQueue};
 
 fn simple_queue(fixture: &RecipeFixture, client: &Client) -> SimpleDistributedQueue {
     SimpleDistributedQueue::new(client, &fixture.path).unwrap()
@@ -146,7 +146,7 @@ async fn take_error_contains_item_data_if_session_expires() {
     proxy.heal();
     let error = with_timeout(taking).await.unwrap().unwrap_err();
     match error.kind() {
-        ErrorKind::TakeOutcomeUnknown { data } => assert_eq!(data, "precious"),
+        ErrorKind::Queue(QueueError::TakeOutcomeUnknown { data }) => assert_eq!(data, "precious"),
         _ => panic!("{error}"),
     }
 }

@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 use zk_client::{Client, OpCode};
 use zk_recipes::{
     AbortReason, DecidedTransaction, ErrorKind, Transaction, TransactionBuilder,
-    TransactionCoordinator, TransactionDecision, TransactionParticipant, TransactionTask,
-    VoteRequest,
+    TransactionCoordinator, TransactionDecision, TransactionError, TransactionParticipant,
+    TransactionTask, VoteRequest,
 };
 
 const SHORT_WAIT: Duration = Duration::from_millis(100);
@@ -279,7 +279,10 @@ async fn coordinator_and_participants_resume_after_restart() {
     found.finish().await.unwrap();
     let not_found = found.decision().await.unwrap_err();
     assert!(
-        matches!(not_found.kind(), ErrorKind::TransactionNotFound),
+        matches!(
+            not_found.kind(),
+            ErrorKind::Transaction(TransactionError::NotFound)
+        ),
         "{not_found}"
     );
     assert!(coordinator.resume("1").await.unwrap().is_none());
@@ -345,7 +348,10 @@ async fn cancelled_operations_can_be_retried() {
             Ok(transaction) => transaction,
             Err(error) => {
                 assert!(
-                    matches!(error.kind(), ErrorKind::TransactionExists),
+                    matches!(
+                        error.kind(),
+                        ErrorKind::Transaction(TransactionError::Exists)
+                    ),
                     "{error}"
                 );
                 coordinator.resume(&id).await.unwrap().unwrap()
@@ -515,7 +521,10 @@ async fn externally_deleted_nodes_do_not_block_transaction() {
     decided.mark_applied().await.unwrap();
     let not_found = with_timeout(first.decision()).await.unwrap_err();
     assert!(
-        matches!(not_found.kind(), ErrorKind::TransactionNotFound),
+        matches!(
+            not_found.kind(),
+            ErrorKind::Transaction(TransactionError::NotFound)
+        ),
         "{not_found}"
     );
 
@@ -545,7 +554,10 @@ async fn fs_r1_stale_coordinator_cannot_start_transaction() {
         .await
         .unwrap_err();
     assert!(
-        matches!(rejected.kind(), ErrorKind::NotCoordinator),
+        matches!(
+            rejected.kind(),
+            ErrorKind::Transaction(TransactionError::NotCoordinator)
+        ),
         "{rejected}"
     );
     let second = with_timeout(begin_order(&current, "2").start())
@@ -596,7 +608,7 @@ async fn invalid_transactions_and_conflicting_votes_are_rejected() {
         .unwrap();
     refused!(
         begin_order(&coordinator, "1").start(),
-        ErrorKind::TransactionExists
+        ErrorKind::Transaction(TransactionError::Exists)
     );
 
     // Two processes use the same participant name.
@@ -606,14 +618,23 @@ async fn invalid_transactions_and_conflicting_votes_are_rejected() {
         next_vote_request(&mut other).await,
     );
     one.yes().await.unwrap();
-    refused!(other.no("none left"), ErrorKind::ConflictingVote);
+    refused!(
+        other.no("none left"),
+        ErrorKind::Transaction(TransactionError::ConflictingVote)
+    );
 
     client
         .set_data(format!("{}/transactions/1", fixture.path), "mine")
         .await
         .unwrap();
-    refused!(transaction.decision(), ErrorKind::InvalidTransaction);
-    refused!(coordinator.unfinished(), ErrorKind::InvalidTransaction);
+    refused!(
+        transaction.decision(),
+        ErrorKind::Transaction(TransactionError::InvalidRecord)
+    );
+    refused!(
+        coordinator.unfinished(),
+        ErrorKind::Transaction(TransactionError::InvalidRecord)
+    );
 }
 
 /// `Duration::MAX` means no timeout, and must be stored in a form that participants can parse.

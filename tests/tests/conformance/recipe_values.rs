@@ -16,6 +16,7 @@ use zk_client::{Client, OpCode, Outcome};
 use zk_recipes::{
     CachedAtomicInteger, CachedAtomicLong, DistributedAtomicInteger, DistributedAtomicLong,
     DistributedAtomicValue, Error, ErrorKind, InterProcessMutex, SharedCount, SharedValue,
+    ValueError,
 };
 
 async fn fixture(test: &str) -> RecipeFixture {
@@ -96,10 +97,10 @@ async fn atomic_number_encoding_matches_curator() {
     let error = long.increment().await.unwrap_err();
     let is_short = matches!(
         error.kind(),
-        ErrorKind::InvalidCounter {
+        ErrorKind::Value(ValueError::InvalidCounter {
             bytes: 4,
             needed: 8
-        }
+        })
     );
     assert!(is_short, "{error}");
     client
@@ -110,7 +111,10 @@ async fn atomic_number_encoding_matches_curator() {
 
     integer.set(i32::MIN).await.unwrap();
     let error = integer.decrement().await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::OutOfRange), "{error}");
+    assert!(
+        matches!(error.kind(), ErrorKind::Value(ValueError::OutOfRange)),
+        "{error}"
+    );
     assert_eq!(integer.get().await.unwrap(), i32::MIN);
 }
 
@@ -345,7 +349,10 @@ async fn curator_688_updates_stay_safe_across_version_overflow() {
         count.try_set(seen, 8).await.unwrap_err(),
         counter.increment().await.unwrap_err(),
     ] {
-        assert!(matches!(error.kind(), ErrorKind::VersionWrapped), "{error}");
+        assert!(
+            matches!(error.kind(), ErrorKind::Value(ValueError::VersionWrapped)),
+            "{error}"
+        );
     }
     counter.set(8).await.unwrap();
     assert_eq!(counter.increment().await.unwrap(), 9);
@@ -392,5 +399,8 @@ async fn cached_atomic_fails_when_next_block_would_overflow() {
         assert_eq!(cached.next().await.unwrap(), i32::MAX - last);
     }
     let error = cached.next().await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::OutOfRange), "{error}");
+    assert!(
+        matches!(error.kind(), ErrorKind::Value(ValueError::OutOfRange)),
+        "{error}"
+    );
 }

@@ -16,7 +16,7 @@ use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::Client;
-use zk_recipes::{CyclicBarrier, DistributedDoubleBarrier, Error, ErrorKind};
+use zk_recipes::{BarrierError, CyclicBarrier, DistributedDoubleBarrier, Error, ErrorKind};
 
 use super::mutex_chaos::run_time;
 
@@ -96,7 +96,12 @@ async fn run_member(
                     );
                     generations.passed.insert(generation);
                 }
-                Err(error) if matches!(error.kind(), ErrorKind::BarrierBroken { .. }) => {
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::Barrier(BarrierError::Broken { .. })
+                    ) =>
+                {
                     generations.broken.insert(generation);
                 }
                 Err(error) => {

@@ -17,7 +17,7 @@ use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::{Client, ErrorCode};
-use zk_recipes::{Error, ErrorKind, Guard, LeaderLatch, LeaderObserver, LossReason};
+use zk_recipes::{ElectionError, Error, ErrorKind, Guard, LeaderLatch, LeaderObserver, LossReason};
 
 use super::mutex_chaos::{
     CriticalSection, History, PATH, STEP_TIMEOUT, TIMEOUT, network_faults, random_millis, run_time,
@@ -47,7 +47,8 @@ fn check_handover(result: Result<(), Error>, seed: u64) {
             .is_some_and(zk_client::Error::is_transient);
         let is_rejected = matches!(
             error.kind(),
-            ErrorKind::NotLeader | ErrorKind::ParticipantNotFound { .. }
+            ErrorKind::Election(ElectionError::NotLeader)
+                | ErrorKind::Election(ElectionError::ParticipantNotFound { .. })
         );
         assert!(
             is_read_only || is_transient || is_rejected,

@@ -8,8 +8,8 @@ use testkit::curator::Recipe;
 use testkit::raw::kill_session;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use zk_recipes::{
-    ErrorKind, InterProcessReadWriteLock, InterProcessSemaphoreV2, LeaderLatch, LeaderObserver,
-    LeaderSelector, SharedCount,
+    ElectionError, ErrorKind, InterProcessReadWriteLock, InterProcessSemaphoreV2, LeaderLatch,
+    LeaderObserver, LeaderSelector, SharedCount,
 };
 
 use super::curator::{client, on_both_servers};
@@ -262,7 +262,7 @@ fn handover_never_requeues_curator_latch() {
             .fencing_token();
         let error = with_timeout(first.hand_over("last")).await.unwrap_err();
         assert!(
-            matches!(error.kind(), ErrorKind::NotMovable { node } if node.contains("latch-")),
+            matches!(error.kind(), ErrorKind::Election(ElectionError::NotMovable { node }) if node.contains("latch-")),
             "{error}"
         );
         assert!(first.is_leading());

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use zk_client::Outcome;
-use zk_recipes::{DistributedAtomicLong, ErrorKind, SharedCount};
+use zk_recipes::{DistributedAtomicLong, ErrorKind, SharedCount, ValueError};
 
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::output::{Output, view};
@@ -122,7 +122,7 @@ impl AtomicLong {
         client.exists(path).await?;
         let atomic = DistributedAtomicLong::new(client, path)?;
         let to_failure = |error: zk_recipes::Error| {
-            if let ErrorKind::OutOfRange = error.kind() {
+            if let ErrorKind::Value(ValueError::OutOfRange) = error.kind() {
                 let message =
                     "the sum would overflow a 64-bit integer; the counter was not changed";
                 return Failure::new(format!("{path}: {message}"));

@@ -15,7 +15,7 @@ use super::cyclic_rules::{
     BarrierConfig, JoinDecision, Progress, arrived_member, is_member, member_index,
 };
 use super::{NO_MEMBERS_MESSAGE, check_committed, should_retry};
-use crate::error::{Error, ErrorKind};
+use crate::error::{BarrierError, Error, ErrorKind};
 use crate::inspect::participant::Participant;
 use crate::kit::cache::children::{child_path, read_children};
 use crate::kit::cache::wait_until;
@@ -63,7 +63,7 @@ const MEMBERS_NODE: &str = "members";
 ///   slot, and the current generation completes only after that client has arrived too. Any
 ///   additional clients wait in `join` until a slot is free.
 /// * With [`break_on_loss`](CyclicBarrierBuilder::break_on_loss), the generation is *broken*.
-///   [`wait`](CyclicMember::wait) returns [`BarrierBroken`](ErrorKind::BarrierBroken) to every
+///   [`wait`](CyclicMember::wait) returns [`Broken`](crate::BarrierError::Broken) to every
 ///   member, whether it is already waiting or arrives later, so that all members know to repeat the
 ///   step. Calling `wait` again waits for the next generation, which cannot complete until a
 ///   replacement has joined.
@@ -140,12 +140,12 @@ impl CyclicBarrierBuilder {
 ///
 /// `Attempt` wraps the failures that all recipes share. `Rejected` holds a barrier-specific error
 /// to return to the caller.
-pub(super) enum BarrierError {
+pub(super) enum JoinError {
     Attempt(AttemptError),
     Rejected(ErrorKind),
 }
 
-impl<E: Into<AttemptError>> From<E> for BarrierError {
+impl<E: Into<AttemptError>> From<E> for JoinError {
     fn from(error: E) -> Self {
         Self::Attempt(error.into())
     }
@@ -186,7 +186,7 @@ impl CyclicBarrier {
     ///
     /// # Errors
     ///
-    /// * [`BarrierConfigMismatch`](ErrorKind::BarrierConfigMismatch) if the current members use a
+    /// * [`ConfigMismatch`](crate::BarrierError::ConfigMismatch) if the current members use a
     ///   different size or `break_on_loss` setting.
     /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if the node at the barrier's path
     ///   contains unrelated data.
@@ -225,11 +225,10 @@ impl CyclicBarrier {
         let joining = async {
             loop {
                 match self.try_join(deadline).await {
-                    Err(BarrierError::Attempt(
+                    Err(JoinError::Attempt(
                         AttemptError::SessionEnded | AttemptError::NodeGone,
                     )) => {}
-                    Err(BarrierError::Attempt(error))
-                        if should_retry(&self.client, &error).await => {}
+                    Err(JoinError::Attempt(error)) if should_retry(&self.client, &error).await => {}
                     joined => return joined,
                 }
             }
@@ -241,15 +240,15 @@ impl CyclicBarrier {
             .map_err(|e| self.to_error(e))
     }
 
-    pub(super) fn to_error(&self, error: BarrierError) -> Error {
+    pub(super) fn to_error(&self, error: JoinError) -> Error {
         match error {
-            BarrierError::Attempt(error) => Error::from_attempt(self.path(), error),
-            BarrierError::Rejected(kind) => Error::new(self.path().as_str(), kind),
+            JoinError::Attempt(error) => Error::from_attempt(self.path(), error),
+            JoinError::Rejected(kind) => Error::new(self.path().as_str(), kind),
         }
     }
 
     /// Attempts to join the barrier using the current session. Fails if that session ends.
-    async fn try_join(&self, deadline: &WaitTimeout) -> Result<Option<CyclicMember>, BarrierError> {
+    async fn try_join(&self, deadline: &WaitTimeout) -> Result<Option<CyclicMember>, JoinError> {
         let mut connection = ConnectionMonitor::new(&self.client);
         let Some(session) = connection.wait_connected().await.session() else {
             return Err(AttemptError::Closed.into());
@@ -282,10 +281,12 @@ impl CyclicBarrier {
                     breaks_generation,
                 } => (index, config, breaks_generation),
                 JoinDecision::ConfigMismatch(other) => {
-                    return Err(BarrierError::Rejected(ErrorKind::BarrierConfigMismatch {
-                        members: other.members,
-                        break_on_loss: other.break_on_loss,
-                    }));
+                    return Err(JoinError::Rejected(ErrorKind::Barrier(
+                        BarrierError::ConfigMismatch {
+                            members: other.members,
+                            break_on_loss: other.break_on_loss,
+                        },
+                    )));
                 }
                 JoinDecision::Full => {
                     let count = self.config.members;
@@ -363,7 +364,7 @@ impl CyclicBarrier {
     pub(super) async fn read_members(
         &self,
         client: &Client,
-    ) -> Result<Option<MemberList>, BarrierError> {
+    ) -> Result<Option<MemberList>, JoinError> {
         let mut reads = client.multi_read();
         let config_node = reads.get_data(&self.members_path);
         let names = reads.get_children(&self.members_path);
@@ -402,7 +403,7 @@ impl CyclicBarrier {
         self.read_participants().await.map_err(|e| self.to_error(e))
     }
 
-    async fn read_participants(&self) -> Result<Vec<Participant>, BarrierError> {
+    async fn read_participants(&self) -> Result<Vec<Participant>, JoinError> {
         let client = with_bounded_retry(&self.client);
         let mut reads = client.multi_read();
         let (progress, arrivals) = (reads.get_data(self.path()), reads.get_children(self.path()));
@@ -448,8 +449,8 @@ impl CyclicBarrier {
 /// The contents of the `members` node: the stored config, the node's `Stat`, and the member names.
 pub(super) type MemberList = (Option<BarrierConfig>, Stat, Vec<String>);
 
-pub(super) fn require_valid<T>(data: Option<T>) -> Result<T, BarrierError> {
-    data.ok_or(BarrierError::Rejected(ErrorKind::NodeKindConflict {
+pub(super) fn require_valid<T>(data: Option<T>) -> Result<T, JoinError> {
+    data.ok_or(JoinError::Rejected(ErrorKind::NodeKindConflict {
         ephemeral: false,
     }))
 }

@@ -13,12 +13,12 @@ use std::time::Duration;
 use zk_client::{Client, CreateMode, Error as ClientError, OneshotWatch};
 
 use super::check_committed;
-use super::cyclic_barrier::{BarrierError, CyclicBarrier, require_valid};
+use super::cyclic_barrier::{CyclicBarrier, JoinError, require_valid};
 use super::cyclic_rules::{
     BarrierConfig, GenerationOutcome, Progress, arrival_name, arrivals_if_complete, is_member,
     member_index,
 };
-use crate::error::{Error, ErrorKind};
+use crate::error::{BarrierError, Error, ErrorKind};
 use crate::kit::cache::children::child_path;
 use crate::kit::node::OwnedNode;
 use crate::kit::session::attempt_error::AttemptError;
@@ -97,7 +97,7 @@ impl CyclicMember {
     ///
     /// # Errors
     ///
-    /// * [`BarrierBroken`](ErrorKind::BarrierBroken) if
+    /// * [`Broken`](crate::BarrierError::Broken) if
     ///   [`break_on_loss`](crate::CyclicBarrierBuilder::break_on_loss) is set and a member was lost
     ///   before all members arrived. This member advances to the next generation.
     /// * [`Lost`](ErrorKind::Lost) if this member's session ended or its node was deleted. The
@@ -163,16 +163,13 @@ impl CyclicMember {
                 is_leader,
             })),
             GenerationOutcome::Broken => {
-                let broken = ErrorKind::BarrierBroken { generation };
+                let broken = ErrorKind::Barrier(BarrierError::Broken { generation });
                 Err(Error::new(self.barrier.path().as_str(), broken))
             }
         }
     }
 
-    async fn arrive(
-        &mut self,
-        deadline: &WaitTimeout,
-    ) -> Result<Option<GenerationEnd>, BarrierError> {
+    async fn arrive(&mut self, deadline: &WaitTimeout) -> Result<Option<GenerationEnd>, JoinError> {
         let arrival = loop {
             let name = arrival_name(self.node.name(), self.generation, self.attempts);
             self.attempts += 1;
@@ -241,7 +238,7 @@ impl CyclicMember {
     ///
     /// Members never decrease the generation, so an older value is invalid. Accepting it would make
     /// this member wait forever.
-    fn parse_progress(&self, data: &[u8]) -> Result<Progress, BarrierError> {
+    fn parse_progress(&self, data: &[u8]) -> Result<Progress, JoinError> {
         let progress = Progress::parse(data);
         require_valid(progress.filter(|progress| progress.generation >= self.generation))
     }
@@ -251,7 +248,7 @@ impl CyclicMember {
     ///
     /// Fails if this member has lost its slot, because the generation may then have completed
     /// without it.
-    async fn read_generation_end(&self) -> Result<Option<GenerationEnd>, BarrierError> {
+    async fn read_generation_end(&self) -> Result<Option<GenerationEnd>, JoinError> {
         let mut reads = self.client.multi_read();
         let barrier_node = reads.get_data(self.barrier.path());
         let member_node = reads.get_data(self.node.path());
@@ -279,7 +276,7 @@ impl CyclicMember {
     }
 
     /// Records that this member's node was deleted externally, and returns the error to report.
-    fn on_node_deleted(&self) -> BarrierError {
+    fn on_node_deleted(&self) -> JoinError {
         self.node.mark_gone();
         AttemptError::NodeGone.into()
     }
@@ -292,7 +289,7 @@ impl CyclicMember {
         &self,
         progress: &Progress,
         progress_version: i32,
-    ) -> Result<(bool, Option<OneshotWatch>), BarrierError> {
+    ) -> Result<(bool, Option<OneshotWatch>), JoinError> {
         let (barrier, client) = (&self.barrier, &self.client);
         if !barrier.config.break_on_loss {
             return Ok((false, None));
@@ -340,7 +337,7 @@ impl CyclicMember {
         &self,
         progress: &Progress,
         progress_version: i32,
-    ) -> Result<bool, BarrierError> {
+    ) -> Result<bool, JoinError> {
         let (barrier, client) = (&self.barrier, &self.client);
         let mut reads = client.multi_read();
         let members = reads.get_children(&barrier.members_path);

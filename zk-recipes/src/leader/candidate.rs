@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::state::{CandidateEvent, CandidateState, LeaderState, ReportedState, Term};
 use super::succession::set_successor;
-use crate::error::{Error, ErrorKind};
+use crate::error::{ElectionError, Error, ErrorKind};
 use crate::guard::{FencingToken, Guard, GuardWatcher};
 use crate::inspect::participant::Participant;
 use crate::kit::contention::acquisition::Acquisition;
@@ -129,7 +129,12 @@ impl Candidate {
             _ => None,
         };
         let term = current_term(&self.state.borrow());
-        let not_leader = || Error::new(self.queue.path().as_str(), ErrorKind::NotLeader);
+        let not_leader = || {
+            Error::new(
+                self.queue.path().as_str(),
+                ErrorKind::Election(ElectionError::NotLeader),
+            )
+        };
         let term = term.ok_or_else(not_leader)?;
         let successor = set_successor(&self.queue, Some(term.path()), id).await?;
         // Mark the term as lost, so that the latch or selector releases leadership. If the term has
@@ -303,12 +308,12 @@ macro_rules! candidate {
             ///
             /// These errors leave the current term and the queue unchanged:
             ///
-            /// * [`NotLeader`](crate::ErrorKind::NotLeader) if this participant is not the leader.
-            ///   The second of two concurrent handovers also fails this way.
-            /// * [`ParticipantNotFound`](crate::ErrorKind::ParticipantNotFound) if no waiting
+            /// * [`NotLeader`](crate::ElectionError::NotLeader) if this participant is not the
+            ///   leader. The second of two concurrent handovers also fails this way.
+            /// * [`ParticipantNotFound`](crate::ElectionError::ParticipantNotFound) if no waiting
             ///   participant has this id.
-            /// * [`NotMovable`](crate::ErrorKind::NotMovable) if a Java client, a mutex or an older
-            ///   version of this crate is waiting ahead of the successor.
+            /// * [`NotMovable`](crate::ElectionError::NotMovable) if a Java client, a mutex or an
+            ///   older version of this crate is waiting ahead of the successor.
             ///
             /// After the following errors, the current term continues, but the successor may
             /// already be next in the queue:

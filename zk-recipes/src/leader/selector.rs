@@ -12,7 +12,7 @@ use zk_client::{Client, IntoPath};
 
 use super::candidate::{Candidate, candidate};
 use super::state::{CandidateEvent, CandidateState};
-use crate::error::{Error, ErrorKind};
+use crate::error::{ElectionError, Error, ErrorKind};
 use crate::guard::{FencingToken, Guard, GuardWatcher};
 use crate::kit::contention::acquisition::Acquisition;
 use crate::kit::contention::names::LOCK_NAME;
@@ -213,7 +213,7 @@ impl LeaderSelector {
     /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) or [`Lost`](ErrorKind::Lost) if the work was
     ///   canceled because another participant may be the leader, or because of
     ///   [`hand_over`](Self::hand_over). Not returned if the selector requeues.
-    /// * [`Interrupted`](ErrorKind::Interrupted) if
+    /// * [`Interrupted`](crate::ElectionError::Interrupted) if
     ///   [`interrupt_leadership`](Self::interrupt_leadership) was called. Not returned if the
     ///   selector requeues.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
@@ -413,7 +413,7 @@ impl LeaderSelector {
         };
         tokio::select! {
             biased;
-            () = interrupted => Err(Error::new(self.path().as_str(), ErrorKind::Interrupted)),
+            () = interrupted => Err(Error::new(self.path().as_str(), ErrorKind::Election(ElectionError::Interrupted))),
             outcome = term.run(work(term.clone())) => outcome,
         }
     }

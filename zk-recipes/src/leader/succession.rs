@@ -13,13 +13,14 @@
 //! * The transaction is atomic. Every retry reads the participant list and makes a new plan. A
 //!   retry therefore notices if an earlier attempt committed despite returning an error.
 //! * Participants after the successor are unaffected.
-//! * A participant is moved only if its node name marks it as [movable](crate::kit::contention::movable),
-//!   meaning that it rejoins the queue when its node is deleted.
+//! * A participant is moved only if its node name marks it as
+//!   [movable](crate::kit::contention::movable), meaning that it rejoins the queue when its node is
+//!   deleted.
 
 use zk_client::{ErrorCode, Multi};
 use zk_proto::ZPath;
 
-use crate::error::{Error, ErrorKind};
+use crate::error::{ElectionError, Error, ErrorKind};
 use crate::inspect::participant::Participant;
 use crate::kit::contention::movable::is_movable;
 use crate::kit::contention::queue::Queue;
@@ -49,7 +50,8 @@ fn next_step<'p>(
     leader: Option<ZPath<'_>>,
     id: &str,
 ) -> Result<Step<'p>, ErrorKind> {
-    let not_found = || ErrorKind::ParticipantNotFound { id: id.to_owned() };
+    let not_found =
+        || ErrorKind::Election(ElectionError::ParticipantNotFound { id: id.to_owned() });
     let (first, waiting) = match (participants.split_first(), leader) {
         (Some((first, waiting)), leader)
             if leader.is_none_or(|leader| leader == first.path.as_path()) =>
@@ -57,7 +59,7 @@ fn next_step<'p>(
             (first, waiting)
         }
         (None, None) => return Err(not_found()),
-        _ => return Err(ErrorKind::NotLeader),
+        _ => return Err(ErrorKind::Election(ElectionError::NotLeader)),
     };
     let index = waiting
         .iter()
@@ -69,7 +71,7 @@ fn next_step<'p>(
         .filter_map(|participant| participant.path.name());
     if let Some(unmovable) = names.find(|name| !is_movable(name)) {
         let node = unmovable.to_owned();
-        return Err(ErrorKind::NotMovable { node });
+        return Err(ErrorKind::Election(ElectionError::NotMovable { node }));
     }
     Ok(match between {
         [] => Step::Done(successor),
@@ -411,10 +413,14 @@ mod tests {
             assert_eq!(moved_count(Some(java), "2").unwrap(), 1);
         }
         let error = moved_count(Some(1), "2").unwrap_err();
-        assert!(matches!(error, ErrorKind::NotMovable { node } if node.ends_with("0000000001")));
+        assert!(
+            matches!(error, ErrorKind::Election(ElectionError::NotMovable { node }) if node.ends_with("0000000001"))
+        );
         for unknown_id in ["0", "7", ""] {
             let error = moved_count(None, unknown_id).unwrap_err();
-            assert!(matches!(error, ErrorKind::ParticipantNotFound { id } if id == unknown_id));
+            assert!(
+                matches!(error, ErrorKind::Election(ElectionError::ParticipantNotFound { id }) if id == unknown_id)
+            );
         }
     }
 
@@ -422,8 +428,14 @@ mod tests {
     fn former_leader_cannot_hand_over() {
         let mut model = Model::new(None);
         assert!(model.step(Event::Leaves(LEADER)));
-        assert!(matches!(model.decide(0), Err(ErrorKind::NotLeader)));
+        assert!(matches!(
+            model.decide(0),
+            Err(ErrorKind::Election(ElectionError::NotLeader))
+        ));
         let not_found = next_step(&[], None, "1").unwrap_err();
-        assert!(matches!(not_found, ErrorKind::ParticipantNotFound { .. }));
+        assert!(matches!(
+            not_found,
+            ErrorKind::Election(ElectionError::ParticipantNotFound { .. })
+        ));
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use zk_client::{Client, CreateMode};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::inspect::participant::Explanation;
 use crate::kit::cache::wait_until;
@@ -209,10 +209,10 @@ impl Semaphore {
         if (1..=max_leases).contains(&requested) {
             return Ok(());
         }
-        let kind = ErrorKind::InvalidLeaseCount {
+        let kind = ErrorKind::Lock(LockError::InvalidLeaseCount {
             requested,
             max_leases,
-        };
+        });
         Err(Error::new(self.path().as_str(), kind))
     }
 

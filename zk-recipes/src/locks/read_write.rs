@@ -11,7 +11,7 @@ use zk_proto::ZPath;
 
 use super::lock::{QueueLock, queueing_lock, queueing_options};
 use super::owner::Owner;
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::kit::contention::acquisition;
 use crate::kit::contention::names::{READER_NAME, WRITER_NAME};
@@ -56,9 +56,9 @@ use crate::kit::contention::queue::{Queue, QueueOptions};
 ///
 /// A reader cannot upgrade to a writer, because two readers that tried to upgrade at the same time
 /// would deadlock. Release the read lock first. If the locks are acquired with an `Owner`, an
-/// attempt to upgrade fails with [`UpgradeWouldDeadlock`](ErrorKind::UpgradeWouldDeadlock). Without
-/// an `Owner`, the attempt cannot be detected, so a task deadlocks if it waits for the write lock
-/// while holding the read lock.
+/// attempt to upgrade fails with [`UpgradeWouldDeadlock`](crate::LockError::UpgradeWouldDeadlock).
+/// Without an `Owner`, the attempt cannot be detected, so a task deadlocks if it waits for the
+/// write lock while holding the read lock.
 ///
 /// # Fencing tokens
 ///
@@ -186,8 +186,8 @@ impl InterProcessReadWriteLock {
     ///
     /// On error, `writer` is dropped, which releases the lock if it is still held.
     ///
-    /// * [`WriteLockNotHeld`](ErrorKind::WriteLockNotHeld) if `writer` is not a write guard of this
-    ///   lock, belongs to a multi-lock, or was acquired by another client.
+    /// * [`WriteLockNotHeld`](crate::LockError::WriteLockNotHeld) if `writer` is not a write guard
+    ///   of this lock, belongs to a multi-lock, or was acquired by another client.
     /// * [`Lost`](ErrorKind::Lost) if the lock was lost.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if the server rejects a request.
@@ -211,7 +211,7 @@ impl InterProcessReadWriteLock {
         if !is_ours || is_other_session {
             return Err(Error::new(
                 self.path().as_str(),
-                ErrorKind::WriteLockNotHeld,
+                ErrorKind::Lock(LockError::WriteLockNotHeld),
             ));
         }
         let Some(reader) = self.read.downgrade_from(&writer).await? else {
@@ -275,8 +275,8 @@ impl WriteLock {
     ///
     /// # Errors
     ///
-    /// Returns [`UpgradeWouldDeadlock`](ErrorKind::UpgradeWouldDeadlock) if `owner` holds only the
-    /// read lock. See [`acquire`](Self::acquire) for the other errors.
+    /// Returns [`UpgradeWouldDeadlock`](crate::LockError::UpgradeWouldDeadlock) if `owner` holds
+    /// only the read lock. See [`acquire`](Self::acquire) for the other errors.
     ///
     /// # Cancellation
     ///
@@ -289,7 +289,10 @@ impl WriteLock {
         }
         if state.shared.reenter().is_some() {
             let path = self.path().as_str();
-            return Err(Error::new(path, ErrorKind::UpgradeWouldDeadlock));
+            return Err(Error::new(
+                path,
+                ErrorKind::Lock(LockError::UpgradeWouldDeadlock),
+            ));
         }
         let guard = self.acquire().await?;
         state.exclusive.set(&guard);

@@ -126,7 +126,7 @@ impl InterProcessSemaphoreV2 {
     ///
     /// # Errors
     ///
-    /// Returns [`InvalidLeaseCount`](crate::ErrorKind::InvalidLeaseCount) if `leases` is zero or
+    /// Returns [`InvalidLeaseCount`](crate::LockError::InvalidLeaseCount) if `leases` is zero or
     /// exceeds the semaphore's fixed limit. See [`acquire`](Self::acquire) for the other errors.
     ///
     /// # Cancellation

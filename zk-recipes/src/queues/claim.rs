@@ -19,7 +19,7 @@ use super::envelope;
 use super::names::ItemKey;
 use super::prefetch_buffer::PrefetchBuffer;
 use super::store::{ItemStore, NewItem, create_path};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, QueueError};
 use crate::guard::GuardWatcher;
 use crate::kit::cache::children::child_path;
 use crate::kit::commit_marker::{CommitProof, commit};
@@ -164,7 +164,7 @@ impl Claimer {
             TakeResult::InDoubt(error) => {
                 let errors = match self.store.decode(data) {
                     Ok(items) => items.into_iter().map(|data| {
-                        let kind = ErrorKind::TakeOutcomeUnknown { data };
+                        let kind = ErrorKind::Queue(QueueError::TakeOutcomeUnknown { data });
                         Error::new(item_path.as_str(), kind)
                     }),
                     // The data is malformed, so there are no individual items to report.
@@ -256,7 +256,7 @@ pub(super) async fn take_item(
             let data = data.clone();
             return Ok(TakeResult::InDoubt(Error::new(
                 item_path,
-                ErrorKind::TakeOutcomeUnknown { data },
+                ErrorKind::Queue(QueueError::TakeOutcomeUnknown { data }),
             )));
         }
         if !error.is_no_node() {
@@ -324,7 +324,10 @@ impl Claim {
                 let node = self.key.name.to_string();
                 let path = self.claimer.store.path.as_str();
                 let error = match moved {
-                    Ok(()) => Error::new(path, ErrorKind::InvalidItem { node, reason }),
+                    Ok(()) => Error::new(
+                        path,
+                        ErrorKind::Queue(QueueError::InvalidItem { node, reason }),
+                    ),
                     // The claim was lost. The node is either still in the queue or was moved by
                     // another consumer.
                     Err(error) if error.is_lost() => return Err(AttemptError::SessionEnded),

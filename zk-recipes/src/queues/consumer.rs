@@ -59,8 +59,8 @@ const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// The following errors affect only a single item, and the stream continues after yielding them:
 ///
-/// * [`InvalidItem`](crate::ErrorKind::InvalidItem) if an item cannot be decoded.
-/// * [`TakeOutcomeUnknown`](crate::ErrorKind::TakeOutcomeUnknown) if an item may or may not have
+/// * [`InvalidItem`](crate::QueueError::InvalidItem) if an item cannot be decoded.
+/// * [`TakeOutcomeUnknown`](crate::QueueError::TakeOutcomeUnknown) if an item may or may not have
 ///   been taken.
 /// * [`Request`](crate::ErrorKind::Request) if the client has no permission to read an item.
 ///

@@ -60,8 +60,8 @@ impl<'q> Put<'q> {
     ///
     /// # Errors
     ///
-    /// * [`TooLarge`](ErrorKind::TooLarge) or [`TooManyItems`](ErrorKind::TooManyItems) if the
-    ///   items exceed the size limit or the queue's capacity. No request was sent.
+    /// * [`TooLarge`](ErrorKind::TooLarge) or [`TooManyItems`](crate::QueueError::TooManyItems) if
+    ///   the items exceed the size limit or the queue's capacity. No request was sent.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if the server rejects the items, or if the session ended
     ///   while the request was in flight. If the session ended, the items may or may not have been
@@ -84,8 +84,9 @@ impl<'q> Put<'q> {
     ///
     /// # Errors
     ///
-    /// Returns [`TooLarge`](ErrorKind::TooLarge) or [`TooManyItems`](ErrorKind::TooManyItems) if
-    /// the items exceed the size limit or the queue's capacity.
+    /// Returns [`TooLarge`](ErrorKind::TooLarge) or
+    /// [`TooManyItems`](crate::QueueError::TooManyItems) if the items exceed the size limit or the
+    /// queue's capacity.
     ///
     /// # Cancellation
     ///

@@ -110,8 +110,8 @@ impl SimpleDistributedQueue {
     ///
     /// # Errors
     ///
-    /// * [`TakeOutcomeUnknown`](crate::ErrorKind::TakeOutcomeUnknown) if the session ended while an
-    ///   item was being removed. The error carries the item.
+    /// * [`TakeOutcomeUnknown`](crate::QueueError::TakeOutcomeUnknown) if the session ended while
+    ///   an item was being removed. The error carries the item.
     /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
     /// * [`Request`](crate::ErrorKind::Request) if a request fails.
     ///

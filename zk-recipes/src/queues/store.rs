@@ -18,7 +18,7 @@ use super::acks::BackgroundAcks;
 use super::envelope;
 use super::failures::Failures;
 use super::names::{self, ItemKey, Kind};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, QueueError};
 use crate::kit::cache::children::child_path;
 use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
 use crate::kit::commit_marker::CommitMarkers;
@@ -123,10 +123,10 @@ impl ItemStore {
         if u32::try_from(items.len()).is_ok_and(|items| items <= limit) {
             return Ok(());
         }
-        let kind = ErrorKind::TooManyItems {
+        let kind = ErrorKind::Queue(QueueError::TooManyItems {
             items: items.len(),
             limit,
-        };
+        });
         Err(Error::new(self.path.as_str(), kind))
     }
 

@@ -13,7 +13,7 @@ use zk_client::{Client, IntoData, IntoPath, ZPath};
 use super::record::{MAX_TIMEOUT, Record, TransactionDecision, Vote};
 use super::rules::Event;
 use super::store::{TransactionKey, TransactionStore};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, TransactionError};
 use crate::kit::cache::children::read_children;
 use crate::kit::cache::wait_until;
 
@@ -146,8 +146,8 @@ impl TransactionCoordinator {
     ///
     /// # Errors
     ///
-    /// * [`InvalidTransaction`](ErrorKind::InvalidTransaction) if the node does not hold a valid
-    ///   transaction record.
+    /// * [`InvalidRecord`](crate::TransactionError::InvalidRecord) if the node does not hold a
+    ///   valid transaction record.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
@@ -218,10 +218,10 @@ impl TransactionBuilder {
     ///
     /// # Errors
     ///
-    /// * [`TransactionExists`](ErrorKind::TransactionExists) if an unfinished transaction has the
+    /// * [`Exists`](crate::TransactionError::Exists) if an unfinished transaction has the
     ///   same id.
-    /// * [`NotCoordinator`](ErrorKind::NotCoordinator) if a newer coordinator has taken over the
-    ///   path.
+    /// * [`NotCoordinator`](crate::TransactionError::NotCoordinator) if a newer coordinator has
+    ///   taken over the path.
     /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if there are no participants, or one was
     ///   added twice.
     /// * [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if the id or a
@@ -273,8 +273,10 @@ impl TransactionBuilder {
                 Ok(_) if *current == Some(term) => *current = None,
                 Ok(_) => {}
                 Err(error)
-                    if matches!(error.kind(), ErrorKind::NotCoordinator)
-                        && *current != Some(term) => {}
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::Transaction(TransactionError::NotCoordinator)
+                    ) && *current != Some(term) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -312,10 +314,10 @@ impl Transaction {
     ///
     /// # Errors
     ///
-    /// * [`TransactionNotFound`](ErrorKind::TransactionNotFound) if the transaction was already
+    /// * [`NotFound`](crate::TransactionError::NotFound) if the transaction was already
     ///   finished or its node was deleted.
-    /// * [`InvalidTransaction`](ErrorKind::InvalidTransaction) if the node does not hold a valid
-    ///   transaction record.
+    /// * [`InvalidRecord`](crate::TransactionError::InvalidRecord) if the node does not hold a
+    ///   valid transaction record.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
@@ -324,7 +326,7 @@ impl Transaction {
     /// Cancel safe. Call it again to continue waiting.
     pub async fn decision(&self) -> Result<TransactionDecision, Error> {
         let path = self.store.record_path(&self.key.id);
-        let not_found = || Error::new(&path, ErrorKind::TransactionNotFound);
+        let not_found = || Error::new(&path, ErrorKind::Transaction(TransactionError::NotFound));
         let record = zk_client::ZPathBuf::new(&*path)
             .expect("the path is valid because the record was read or created");
         let decided = wait_until::node(&self.store.client, record.as_path(), |node| {
@@ -396,7 +398,14 @@ impl Transaction {
     pub async fn finish(&self) -> Result<(), Error> {
         match self.decision().await {
             Ok(_) => self.store.delete_record(&self.key).await,
-            Err(error) if matches!(error.kind(), ErrorKind::TransactionNotFound) => Ok(()),
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::Transaction(TransactionError::NotFound)
+                ) =>
+            {
+                Ok(())
+            }
             Err(error) => Err(error),
         }
     }

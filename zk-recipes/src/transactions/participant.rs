@@ -180,8 +180,8 @@ impl VoteRequest {
     ///
     /// # Errors
     ///
-    /// * [`ConflictingVote`](ErrorKind::ConflictingVote) if another process has already voted yes
-    ///   on behalf of this participant. Only [`no`](Self::no) returns this error.
+    /// * [`ConflictingVote`](crate::TransactionError::ConflictingVote) if another process has
+    ///   already voted yes on behalf of this participant. Only [`no`](Self::no) returns this error.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails.
     ///

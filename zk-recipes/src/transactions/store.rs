@@ -10,7 +10,7 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use super::record::{MAX_REASON_BYTES, Record};
 use super::rules::{Event, Transition};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, TransactionError};
 use crate::kit::cache::children::child_path;
 use crate::kit::node::MAX_DATA_BYTES;
 use crate::kit::session::client_views::with_unlimited_retry;
@@ -195,10 +195,18 @@ impl TransactionStore {
             }
             match self.read(id).await? {
                 Some((existing, _)) if existing.nonce == record.nonce => break,
-                Some(_) => return Err(Error::new(record_path, ErrorKind::TransactionExists)),
+                Some(_) => {
+                    return Err(Error::new(
+                        record_path,
+                        ErrorKind::Transaction(TransactionError::Exists),
+                    ));
+                }
                 None if is_stale_term => {
                     let path = self.path().as_str();
-                    return Err(Error::new(path, ErrorKind::NotCoordinator));
+                    return Err(Error::new(
+                        path,
+                        ErrorKind::Transaction(TransactionError::NotCoordinator),
+                    ));
                 }
                 None if is_missing && attempt == MAX_BEGIN_ATTEMPTS => {
                     return Err(Error::from_client(record_path, error));
@@ -240,7 +248,12 @@ impl TransactionStore {
     /// Parses the data of the record node for transaction `id`.
     pub(super) fn parse(&self, id: &str, data: &Bytes) -> Result<Record, Error> {
         let record = Record::parse(data).map(|(record, _)| record);
-        record.ok_or_else(|| Error::new(self.record_path(id), ErrorKind::InvalidTransaction))
+        record.ok_or_else(|| {
+            Error::new(
+                self.record_path(id),
+                ErrorKind::Transaction(TransactionError::InvalidRecord),
+            )
+        })
     }
 
     /// Reads the record for transaction `id`, along with its node version.
@@ -275,7 +288,10 @@ impl TransactionStore {
                 Transition::Unchanged => return Ok(Some(record)),
                 Transition::Reject => {
                     let path = self.record_path(&key.id);
-                    return Err(Error::new(path, ErrorKind::ConflictingVote));
+                    return Err(Error::new(
+                        path,
+                        ErrorKind::Transaction(TransactionError::ConflictingVote),
+                    ));
                 }
             };
             match self.write(key, &next, version, event).await {

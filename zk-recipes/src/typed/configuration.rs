@@ -301,8 +301,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     /// * [`TooLarge`](ErrorKind::TooLarge) if the changes do not fit into one multi.
     /// * [`NodeKindConflict`](ErrorKind::NodeKindConflict) if a new key has the same name as an
     ///   ephemeral node.
-    /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if a node's version has wrapped to -1, which
-    ///   happens once every 2^32 writes.
+    /// * [`VersionWrapped`](crate::ValueError::VersionWrapped) if a node's version has wrapped to
+    ///   -1, which happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails. The error's outcome indicates whether
     ///   the update may have been applied.

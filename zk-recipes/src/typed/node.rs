@@ -179,8 +179,8 @@ impl<T, F: Format<T>> Node<T, F> {
     /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized, or if the
     ///   serialized data cannot be deserialized back into a `T`.
     /// * [`TooLarge`](ErrorKind::TooLarge) if the new value exceeds the node size limit.
-    /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if the node's version has wrapped to -1,
-    ///   which happens once every 2^32 writes.
+    /// * [`VersionWrapped`](crate::ValueError::VersionWrapped) if the node's version has wrapped to
+    ///   -1, which happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails. The error's
     ///   [outcome](DistributedAtomicValue#lost-replies) indicates whether the update may have been

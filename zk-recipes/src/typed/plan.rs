@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 use zk_client::{Multi, ZPathBuf};
 
 use super::deserializer::{Content, is_key};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, ValueError};
 use crate::kit::cache::tree_cache::record::Record;
 use crate::kit::cache::tree_cache::tree::{Entry, Tree, child_path};
 
@@ -67,7 +67,7 @@ impl Op {
 /// # Errors
 ///
 /// Fails if a key is not a valid node name or has the same name as an ephemeral node. Returns
-/// [`VersionWrapped`](ErrorKind::VersionWrapped) if a node to be written has version -1.
+/// [`VersionWrapped`](crate::ValueError::VersionWrapped) if a node to be written has version -1.
 pub(super) fn plan(tree: &Tree, old: Option<&Value>, new: &Value) -> Result<Vec<Op>, Error> {
     let mut planner = Planner(Vec::new());
     let path = tree.path();
@@ -179,7 +179,10 @@ impl Planner {
 
     fn set(&mut self, path: &str, version: i32, value: &Value) -> Result<(), Error> {
         if version == ANY_VERSION {
-            return Err(Error::new(path, ErrorKind::VersionWrapped));
+            return Err(Error::new(
+                path,
+                ErrorKind::Value(ValueError::VersionWrapped),
+            ));
         }
         self.add(path, OpKind::Set(version, value.to_string()));
         Ok(())

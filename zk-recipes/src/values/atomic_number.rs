@@ -7,7 +7,7 @@ use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
 
 use super::atomic_value::DistributedAtomicValue;
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, ValueError};
 use crate::locks::InterProcessMutex;
 
 macro_rules! atomic_number {
@@ -49,8 +49,8 @@ macro_rules! atomic_number {
             ///
             /// # Errors
             ///
-            /// * [`InvalidCounter`](ErrorKind::InvalidCounter) if the node's data is too short to
-            ///   be a counter.
+            /// * [`InvalidCounter`](crate::ValueError::InvalidCounter) if the node's data is too
+            ///   short to be a counter.
             /// * [`Closed`](ErrorKind::Closed) if the client is closed.
             /// * [`Request`](ErrorKind::Request) if the request fails.
             ///
@@ -68,7 +68,7 @@ macro_rules! atomic_number {
                     None if data.is_empty() => Ok(0),
                     None => {
                         let (bytes, needed) = (data.len(), size_of::<$number>());
-                        let kind = ErrorKind::InvalidCounter { bytes, needed };
+                        let kind = ErrorKind::Value(ValueError::InvalidCounter { bytes, needed });
                         Err(Error::new(self.path().as_str(), kind))
                     }
                 }
@@ -81,12 +81,12 @@ macro_rules! atomic_number {
             ///
             /// # Errors
             ///
-            /// * [`OutOfRange`](ErrorKind::OutOfRange) if the result would overflow. The counter is
-            ///   unchanged.
-            /// * [`InvalidCounter`](ErrorKind::InvalidCounter) if the node's data is too short to
-            ///   be a counter. The node is unchanged.
-            /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if the node's version has wrapped to
-            ///   -1, which happens once every 2^32 writes.
+            /// * [`OutOfRange`](crate::ValueError::OutOfRange) if the result would overflow. The
+            ///   counter is unchanged.
+            /// * [`InvalidCounter`](crate::ValueError::InvalidCounter) if the node's data is too
+            ///   short to be a counter. The node is unchanged.
+            /// * [`VersionWrapped`](crate::ValueError::VersionWrapped) if the node's version has
+            ///   wrapped to -1, which happens once every 2^32 writes.
             /// * [`Closed`](ErrorKind::Closed) if the client is closed.
             /// * [`Request`](ErrorKind::Request) if a request fails. The error's
             ///   [outcome](DistributedAtomicValue#lost-replies) indicates whether the update may
@@ -98,7 +98,7 @@ macro_rules! atomic_number {
             #[doc(alias("subtract", "AtomicValue", "postValue"))]
             pub async fn add(&self, delta: $number) -> Result<$number, Error> {
                 let sum = self.update(|current| {
-                    let overflow = || Error::new(self.path().as_str(), ErrorKind::OutOfRange);
+                    let overflow = || Error::new(self.path().as_str(), ErrorKind::Value(ValueError::OutOfRange));
                     current.checked_add(delta).map(Some).ok_or_else(overflow)
                 });
                 Ok(sum.await?.expect("the closure never returns `Ok(None)`"))

@@ -14,7 +14,7 @@ use zk_client::{Client, CreateMode, ErrorCode, IntoData, IntoPath, NodeData, Out
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::{ANY_VERSION, check_size, parse_path};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, ValueError};
 use crate::kit::cache::children::child_path;
 use crate::kit::commit_marker::{CommitMarkers, is_commit_marker};
 use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
@@ -174,8 +174,8 @@ impl DistributedAtomicValue {
     /// # Errors
     ///
     /// * [`TooLarge`](ErrorKind::TooLarge) if the new value exceeds the node size limit.
-    /// * [`VersionWrapped`](ErrorKind::VersionWrapped) if the node's version has wrapped to -1,
-    ///   which happens once every 2^32 writes.
+    /// * [`VersionWrapped`](crate::ValueError::VersionWrapped) if the node's version has wrapped to
+    ///   -1, which happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails. The error's
     ///   [outcome](Self#lost-replies) indicates whether the update may have been applied.
@@ -208,7 +208,10 @@ impl DistributedAtomicValue {
                 Precondition::Version(node.stat.version, node.stat.czxid)
             });
             if let Precondition::Version(ANY_VERSION, _) = precondition {
-                return Err(Error::new(self.path().as_str(), ErrorKind::VersionWrapped));
+                return Err(Error::new(
+                    self.path().as_str(),
+                    ErrorKind::Value(ValueError::VersionWrapped),
+                ));
             }
             if self.write(precondition, &new).await? {
                 return Ok(Some(new));

@@ -6,7 +6,7 @@ use zk_client::{Client, IntoPath, NodeData};
 use zk_proto::{ZPath, Zxid};
 
 use super::shared_value::{SharedValue, VersionedValue};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, ValueError};
 use crate::kit::stream::{Unfold, stream};
 
 /// An integer that multiple clients can read, set and watch.
@@ -75,7 +75,8 @@ impl SharedCount {
     ///
     /// # Errors
     ///
-    /// * [`InvalidCounter`](ErrorKind::InvalidCounter) if the node holds fewer than four bytes.
+    /// * [`InvalidCounter`](crate::ValueError::InvalidCounter) if the node holds fewer than four
+    ///   bytes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails.
     ///
@@ -104,7 +105,7 @@ impl SharedCount {
         let number = data.first_chunk().copied().map(i32::from_be_bytes);
         number.ok_or_else(|| {
             let (bytes, needed) = (data.len(), size_of::<i32>());
-            let kind = ErrorKind::InvalidCounter { bytes, needed };
+            let kind = ErrorKind::Value(ValueError::InvalidCounter { bytes, needed });
             Error::new(self.path().as_str(), kind)
         })
     }
@@ -133,8 +134,9 @@ impl SharedCount {
     ///
     /// # Errors
     ///
-    /// Same as [`set`](Self::set). Also returns [`VersionWrapped`](ErrorKind::VersionWrapped) if
-    /// the version has wrapped to -1, which happens once every 2^32 writes.
+    /// Same as [`set`](Self::set). Also returns
+    /// [`VersionWrapped`](crate::ValueError::VersionWrapped) if the version has wrapped to -1,
+    /// which happens once every 2^32 writes.
     ///
     /// # Cancellation
     ///

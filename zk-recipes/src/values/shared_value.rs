@@ -7,7 +7,7 @@ use zk_client::{Client, IntoData, IntoPath, NodeData};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::{ANY_VERSION, check_size, parse_path};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, ValueError};
 use crate::kit::cache::wait_until;
 use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
 use crate::kit::stream::{Unfold, stream};
@@ -196,8 +196,9 @@ impl SharedValue {
     ///
     /// # Errors
     ///
-    /// Same as [`set`](Self::set). Also returns [`VersionWrapped`](ErrorKind::VersionWrapped) if
-    /// the version has wrapped to -1, which happens once every 2^32 writes.
+    /// Same as [`set`](Self::set). Also returns
+    /// [`VersionWrapped`](crate::ValueError::VersionWrapped) if the version has wrapped to -1,
+    /// which happens once every 2^32 writes.
     ///
     /// # Cancellation
     ///
@@ -219,7 +220,10 @@ impl SharedValue {
         data: Bytes,
     ) -> Result<Option<VersionedValue>, Error> {
         if version == ANY_VERSION {
-            return Err(Error::new(self.path().as_str(), ErrorKind::VersionWrapped));
+            return Err(Error::new(
+                self.path().as_str(),
+                ErrorKind::Value(ValueError::VersionWrapped),
+            ));
         }
         let data = check_size(self.path(), data)?;
         // Compare zxids, because the version resets when the node is re-created.

@@ -6,7 +6,6 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use zk_client::{Client, ErrorCode, Outcome};
 use zk_proto::{PathError, SessionId};
 
@@ -14,6 +13,20 @@ use crate::inspect::contenders::RecipeKind;
 use crate::kit::hold::state::LossReason;
 use crate::kit::hold::stop::StopReason;
 use crate::kit::session::attempt_error::AttemptError;
+
+mod barrier;
+mod election;
+mod lock;
+mod queue;
+mod transaction;
+mod value;
+
+pub use barrier::BarrierError;
+pub use election::ElectionError;
+pub use lock::LockError;
+pub use queue::QueueError;
+pub use transaction::TransactionError;
+pub use value::ValueError;
 
 /// An error from a recipe.
 ///
@@ -88,23 +101,6 @@ pub enum ErrorKind {
     /// If the request was part of acquiring a lock, the lock is not held. Any node that the attempt
     /// created is deleted in the background.
     Request(zk_client::Error),
-    /// The node of a [`SharedCount`](crate::SharedCount) or
-    /// [`DistributedAtomicLong`](crate::DistributedAtomicLong) has too few bytes to decode as a
-    /// number.
-    InvalidCounter {
-        /// The length of the node's data, in bytes.
-        bytes: usize,
-        /// The size of the counter's integer type, in bytes.
-        needed: usize,
-    },
-    /// The result would overflow the counter's integer type. The counter is unchanged.
-    OutOfRange,
-    /// The node's version has wrapped around to -1 after 2^32 - 1 writes.
-    ///
-    /// The server treats -1 as "any version", so a conditional write could overwrite another
-    /// client's update. The write was not sent. An unconditional write advances the version and
-    /// clears this error.
-    VersionWrapped,
     /// The data in a node or subtree could not be deserialized into the requested type.
     ///
     /// The string gives the reason and a suggested fix. For a `Configuration`, [`Error::path`]
@@ -112,54 +108,11 @@ pub enum ErrorKind {
     Deserialize(Arc<str>),
     /// The value could not be serialized. The string gives the reason. No request was sent.
     Serialize(Arc<str>),
-    /// The number of leases requested is zero or exceeds the semaphore's limit. No request was
-    /// sent.
-    InvalidLeaseCount {
-        /// The number of leases requested.
-        requested: u32,
-        /// The semaphore's lease limit.
-        max_leases: u32,
-    },
     /// An argument is invalid. The string gives the reason. No request was sent.
     ///
     /// Examples include incompatible locks in a multi-lock, conflicting queue paths, and a barrier
     /// with zero members.
     InvalidArgument(&'static str),
-    /// A [`CyclicBarrier`](crate::CyclicBarrier) lost a member before all members had arrived.
-    ///
-    /// Every remaining member gets this error. Calling `wait` again waits for the next generation.
-    #[doc(alias = "BrokenBarrierException")]
-    BarrierBroken {
-        /// The generation that was broken.
-        generation: u64,
-    },
-    /// The client could not join the [`CyclicBarrier`](crate::CyclicBarrier), because the barrier
-    /// already exists with a different size or `break_on_loss` setting.
-    BarrierConfigMismatch {
-        /// The size of the existing barrier.
-        members: usize,
-        /// The `break_on_loss` setting of the existing barrier.
-        break_on_loss: bool,
-    },
-    /// An unfinished transaction already has this id. No new transaction was started.
-    TransactionExists,
-    /// The transaction no longer exists, because its coordinator finished it or its node was
-    /// deleted.
-    TransactionNotFound,
-    /// The participant voted no, but another process had already voted yes under the same
-    /// participant name. The earlier vote remains in effect.
-    ConflictingVote,
-    /// Another process has taken over as the coordinator for this path. No transaction was started.
-    NotCoordinator,
-    /// The transaction node contains unrelated data, or was written by a newer version of this
-    /// crate.
-    InvalidTransaction,
-    /// The [`Owner`](crate::Owner) requested the write lock while holding the read lock, which
-    /// would deadlock.
-    ///
-    /// No request was sent. Release the read lock first.
-    #[doc(alias = "upgrade")]
-    UpgradeWouldDeadlock,
     /// A node already exists at the path, but it is not the kind of node that the recipe expects.
     ///
     /// The existing node is left untouched, because it may contain data that another client needs.
@@ -179,34 +132,6 @@ pub enum ErrorKind {
         /// `leases/<name>` for a semaphore.
         node: String,
     },
-    /// The handover failed because this participant is not the current leader. The election queue
-    /// is unchanged.
-    NotLeader,
-    /// None of the waiting election candidates has the given id. The election queue is unchanged.
-    ParticipantNotFound {
-        /// The requested id.
-        id: String,
-    },
-    /// The chosen successor cannot become the next leader, because a participant ahead of it cannot
-    /// be moved to the back of the election queue.
-    ///
-    /// Participants cannot be moved if they belong to a Java program, a mutex or an older version
-    /// of this crate, because they might not rejoin the queue. The election queue is unchanged.
-    NotMovable {
-        /// The node name of the participant that cannot be moved.
-        node: String,
-    },
-    /// A [`LeaderSelector`](crate::LeaderSelector) job was canceled by
-    /// [`interrupt_leadership`](crate::LeaderSelector::interrupt_leadership).
-    Interrupted,
-    /// The node cannot be revoked because it belongs to a leader latch. No request was sent.
-    ///
-    /// A revocation is a write to the node. That write would use up the one-shot watches of the
-    /// waiting latches, so they would miss the deletion of the node.
-    NotRevocable,
-    /// The given guard was not acquired from the write lock of this read-write lock. No request was
-    /// sent.
-    WriteLockNotHeld,
     /// The recipe's path, or a node path derived from it, is malformed. No request was sent.
     BadPath(PathError),
     /// The name is not a valid node name. No request was sent.
@@ -214,31 +139,6 @@ pub enum ErrorKind {
     /// A name must not be empty or contain a slash. A lock name also must not consist only of
     /// dashes, which would make its sequence number ambiguous.
     BadName(String),
-    /// The batch has more items than the queue's capacity. No request was sent.
-    TooManyItems {
-        /// The number of items in the batch.
-        items: usize,
-        /// The maximum number of items in the queue.
-        limit: u32,
-    },
-    /// A node in the queue does not contain a valid item.
-    ///
-    /// The node was moved to the dead-letter path, and the consumer remains usable.
-    InvalidItem {
-        /// The name of the node.
-        node: String,
-        /// The reason the item is invalid.
-        reason: &'static str,
-    },
-    /// The session ended while an item was being taken from a queue, so it is unknown whether the
-    /// item was removed.
-    ///
-    /// If the item was removed, this error contains the only remaining copy of its data. If you
-    /// cannot afford to lose the item, process this copy, at the risk of processing the item twice.
-    TakeOutcomeUnknown {
-        /// The item's data.
-        data: Bytes,
-    },
     /// The data exceeds the server's default request size limit. No request was sent.
     ///
     /// A server closes the connection when it receives an oversized request, so sending the data
@@ -249,6 +149,18 @@ pub enum ErrorKind {
         /// The maximum size, in bytes.
         limit: usize,
     },
+    /// A failure that is specific to locks and semaphores.
+    Lock(LockError),
+    /// A failure that is specific to leader elections.
+    Election(ElectionError),
+    /// A failure that is specific to barriers.
+    Barrier(BarrierError),
+    /// A failure that is specific to two-phase commit.
+    Transaction(TransactionError),
+    /// A failure that is specific to shared values and counters.
+    Value(ValueError),
+    /// A failure that is specific to queues.
+    Queue(QueueError),
 }
 
 impl Error {
@@ -410,21 +322,6 @@ impl fmt::Display for Error {
             ),
             ErrorKind::Closed => write!(f, "{path}: the client is closed; use a new client"),
             ErrorKind::Request(error) => write!(f, "{path}: {error}"),
-            ErrorKind::InvalidCounter { bytes, needed } => write!(
-                f,
-                "{path}: invalid counter: expected {needed} bytes, found {bytes}; overwrite it \
-                 with set(), or choose another path"
-            ),
-            ErrorKind::OutOfRange => write!(
-                f,
-                "{path}: the counter would overflow and was not changed; use try_update() to \
-                 handle overflow yourself"
-            ),
-            ErrorKind::VersionWrapped => write!(
-                f,
-                "{path}: conditional write not sent: the node's version has wrapped to -1, which \
-                 matches any version; call set() once, then read the value again"
-            ),
             ErrorKind::Deserialize(reason) => {
                 write!(f, "{path}: failed to deserialize the value: {reason}")
             }
@@ -432,58 +329,7 @@ impl fmt::Display for Error {
                 f,
                 "{path}: failed to serialize the value, so nothing was written: {reason}"
             ),
-            ErrorKind::InvalidLeaseCount {
-                requested,
-                max_leases,
-            } => write!(
-                f,
-                "{path}: invalid lease count {requested}; request between 1 and {max_leases} leases"
-            ),
             ErrorKind::InvalidArgument(reason) => write!(f, "{path}: {reason}"),
-            ErrorKind::BarrierBroken { generation } => write!(
-                f,
-                "{path}: barrier generation {generation} is broken: a member was lost before all \
-                 members arrived; repeat the step and wait again"
-            ),
-            ErrorKind::BarrierConfigMismatch {
-                members,
-                break_on_loss,
-            } => write!(
-                f,
-                "{path}: failed to join the barrier: it already exists with different settings \
-                 (members = {members}, break_on_loss = {break_on_loss}); use the same settings, or \
-                 choose another path"
-            ),
-            ErrorKind::TransactionExists => write!(
-                f,
-                "{path}: an unfinished transaction with this id already exists; call resume() to \
-                 continue it, or use another id"
-            ),
-            ErrorKind::TransactionNotFound => write!(
-                f,
-                "{path}: the transaction no longer exists: it has finished, or its node was deleted"
-            ),
-            ErrorKind::ConflictingVote => write!(
-                f,
-                "{path}: conflicting vote: another process already voted yes for this participant, \
-                 and the vote cannot be changed; run only one process per participant at a time"
-            ),
-            ErrorKind::NotCoordinator => write!(
-                f,
-                "{path}: transaction not started: another process has taken over as coordinator; \
-                 run only one coordinator at a time (to become the coordinator again, create a new \
-                 TransactionCoordinator)"
-            ),
-            ErrorKind::InvalidTransaction => write!(
-                f,
-                "{path}: the node is not a transaction record that this version of zk-recipes can \
-                 read; use the version that wrote it, or choose another path"
-            ),
-            ErrorKind::UpgradeWouldDeadlock => write!(
-                f,
-                "{path}: acquiring the write lock would deadlock because this owner holds the read \
-                 lock; release the read lock first"
-            ),
             ErrorKind::NodeKindConflict { ephemeral } => {
                 let kind = if *ephemeral {
                     "an ephemeral"
@@ -514,56 +360,17 @@ impl fmt::Display for Error {
                 }
                 Ok(())
             }
-            ErrorKind::NotLeader => write!(
-                f,
-                "{path}: cannot hand over leadership: this participant is not the leader; call \
-                 hand_over() on the current leader"
-            ),
-            ErrorKind::ParticipantNotFound { id } => write!(
-                f,
-                "{path}: no waiting candidate has the id {id:?}; see participants()"
-            ),
-            ErrorKind::NotMovable { node } => write!(
-                f,
-                "{path}: cannot move {node} behind the chosen successor: the node belongs to Java \
-                 Curator, a mutex or an older version of zk-recipes, so its owner might not rejoin \
-                 the queue; stop that participant first, or make it the successor"
-            ),
-            ErrorKind::Interrupted => write!(
-                f,
-                "{path}: the job was canceled by interrupt_leadership(); call run() to rejoin the \
-                 election"
-            ),
-            ErrorKind::NotRevocable => write!(
-                f,
-                "{path}: a leader latch cannot be revoked; to end its leadership, close the latch \
-                 or delete this node"
-            ),
-            ErrorKind::WriteLockNotHeld => write!(
-                f,
-                "{path}: the guard was not acquired from this lock's write_lock()"
-            ),
             ErrorKind::BadPath(error) => write!(f, "{error}"),
+            ErrorKind::Lock(error) => write!(f, "{path}: {error}"),
+            ErrorKind::Election(error) => write!(f, "{path}: {error}"),
+            ErrorKind::Barrier(error) => write!(f, "{path}: {error}"),
+            ErrorKind::Transaction(error) => write!(f, "{path}: {error}"),
+            ErrorKind::Value(error) => write!(f, "{path}: {error}"),
+            ErrorKind::Queue(error) => write!(f, "{path}: {error}"),
             ErrorKind::BadName(name) => write!(
                 f,
                 "{path}: invalid node name {name:?}: a name must not be empty or contain a slash, \
                  and a lock name must not be all dashes"
-            ),
-            ErrorKind::TooManyItems { items, limit } => write!(
-                f,
-                "{path}: cannot put {items} items at once: the queue's capacity is {limit}"
-            ),
-            ErrorKind::InvalidItem { node, reason } => write!(
-                f,
-                "{path}: invalid queue item {node}: {reason}; the item was moved to the \
-                 dead-letter path for inspection"
-            ),
-            ErrorKind::TakeOutcomeUnknown { data } => write!(
-                f,
-                "{path}: the session ended while taking an item ({} bytes), so the item may have \
-                 been removed from the queue; process the copy attached to this error, or check \
-                 whether the item is still in the queue",
-                data.len()
             ),
             ErrorKind::TooLarge { bytes, limit } => write!(
                 f,
@@ -619,9 +426,9 @@ mod tests {
                 "path \"locks\" does not start with '/' (byte 0)".to_owned(),
             ),
             (
-                ErrorKind::ParticipantNotFound {
+                ErrorKind::Election(ElectionError::ParticipantNotFound {
                     id: "web-5".to_owned(),
-                },
+                }),
                 "/locks/a: no waiting candidate has the id \"web-5\"; see participants()"
                     .to_owned(),
             ),

@@ -1,0 +1,60 @@
+//! Errors that are specific to locks and semaphores.
+
+use std::fmt;
+
+/// A failure that is specific to locks and semaphores. See
+/// [`ErrorKind::Lock`](crate::ErrorKind::Lock).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LockError {
+    /// The number of leases requested is zero or exceeds the semaphore's limit. No request was
+    /// sent.
+    InvalidLeaseCount {
+        /// The number of leases requested.
+        requested: u32,
+        /// The semaphore's lease limit.
+        max_leases: u32,
+    },
+    /// The [`Owner`](crate::Owner) requested the write lock while holding the read lock, which
+    /// would deadlock.
+    ///
+    /// No request was sent. Release the read lock first.
+    #[doc(alias = "upgrade")]
+    UpgradeWouldDeadlock,
+    /// The given guard was not acquired from the write lock of this read-write lock. No request was
+    /// sent.
+    WriteLockNotHeld,
+    /// The node cannot be revoked because it belongs to a leader latch. No request was sent.
+    ///
+    /// A revocation is a write to the node. That write would use up the one-shot watches of the
+    /// waiting latches, so they would miss the deletion of the node.
+    NotRevocable,
+}
+
+impl fmt::Display for LockError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InvalidLeaseCount {
+                requested,
+                max_leases,
+            } => write!(
+                f,
+                "invalid lease count {requested}; request between 1 and {max_leases} leases"
+            ),
+            Self::UpgradeWouldDeadlock => write!(
+                f,
+                "acquiring the write lock would deadlock because this owner holds the read lock; \
+                 release the read lock first"
+            ),
+            Self::WriteLockNotHeld => write!(
+                f,
+                "the guard was not acquired from this lock's write_lock()"
+            ),
+            Self::NotRevocable => write!(
+                f,
+                "a leader latch cannot be revoked; to end its leadership, close the latch or \
+                 delete this node"
+            ),
+        }
+    }
+}

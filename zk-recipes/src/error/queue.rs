@@ -1,0 +1,59 @@
+//! Errors that are specific to queues.
+
+use std::fmt;
+
+use bytes::Bytes;
+
+/// A failure that is specific to queues. See [`ErrorKind::Queue`](crate::ErrorKind::Queue).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum QueueError {
+    /// The batch has more items than the queue's capacity. No request was sent.
+    TooManyItems {
+        /// The number of items in the batch.
+        items: usize,
+        /// The maximum number of items in the queue.
+        limit: u32,
+    },
+    /// A node in the queue does not contain a valid item.
+    ///
+    /// The node was moved to the dead-letter path, and the consumer remains usable.
+    InvalidItem {
+        /// The name of the node.
+        node: String,
+        /// The reason the item is invalid.
+        reason: &'static str,
+    },
+    /// The session ended while an item was being taken from a queue, so it is unknown whether the
+    /// item was removed.
+    ///
+    /// If the item was removed, this error contains the only remaining copy of its data. If you
+    /// cannot afford to lose the item, process this copy, at the risk of processing the item twice.
+    TakeOutcomeUnknown {
+        /// The item's data.
+        data: Bytes,
+    },
+}
+
+impl fmt::Display for QueueError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TooManyItems { items, limit } => write!(
+                f,
+                "cannot put {items} items at once: the queue's capacity is {limit}"
+            ),
+            Self::InvalidItem { node, reason } => write!(
+                f,
+                "invalid queue item {node}: {reason}; the item was moved to the dead-letter path \
+                 for inspection"
+            ),
+            Self::TakeOutcomeUnknown { data } => write!(
+                f,
+                "the session ended while taking an item ({} bytes), so the item may have been \
+                 removed from the queue; process the copy attached to this error, or check whether \
+                 the item is still in the queue",
+                data.len()
+            ),
+        }
+    }
+}
