@@ -657,6 +657,7 @@ impl ClientBuilder {
             #[cfg(feature = "gzip")]
             max_reply_bytes: self.max_reply_bytes,
             servers: ServerList::new(Arc::clone(&hosts)),
+            connection_timeout: self.connection_timeout,
             listeners: ErrorListeners::default(),
             runtime: dedicated_thread
                 .as_ref()

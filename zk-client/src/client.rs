@@ -134,6 +134,7 @@ pub(crate) struct Shared {
     pub(crate) credentials: watch::Receiver<Option<(SessionId, Password)>>,
     pub(crate) guards: Arc<GuardRegistry>,
     pub(crate) error_context: ErrorContext,
+    pub(crate) connection_timeout: Duration,
     #[cfg(feature = "gzip")]
     pub(crate) max_reply_bytes: usize,
     pub(crate) servers: ServerList,

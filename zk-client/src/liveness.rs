@@ -44,6 +44,8 @@ pub(crate) struct Liveness {
     /// How many times pending requests have been lost because of a failure, such as connection loss
     /// or session expiry.
     loss_count: AtomicU64,
+    /// How many connections the client has established.
+    connection_count: AtomicU64,
     /// Whether the server is known to have ended the client's last session. This is set when the
     /// client terminates.
     close_confirmed: AtomicBool,
@@ -71,6 +73,7 @@ impl Liveness {
             holders: AtomicUsize::new(0),
             extended: Notify::new(),
             loss_count: AtomicU64::new(0),
+            connection_count: AtomicU64::new(0),
             close_confirmed: AtomicBool::new(false),
             runtime_shut_down: AtomicBool::new(false),
             timeout_ms: AtomicU64::new(0),
@@ -241,6 +244,14 @@ impl Liveness {
     /// violate request ordering (fs C18).
     pub(crate) fn loss_count(&self) -> u64 {
         self.loss_count.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn connection_count(&self) -> u64 {
+        self.connection_count.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn record_connection(&self) {
+        self.connection_count.fetch_add(1, Ordering::AcqRel);
     }
 
     pub(crate) fn record_loss(&self) {

@@ -202,6 +202,7 @@ mod kit;
 mod leader;
 mod locks;
 mod nodes;
+mod operation;
 mod pending_acquire;
 mod queues;
 mod revocation;
@@ -248,6 +249,7 @@ pub use nodes::{
     GroupChange, GroupChanges, GroupMember, Member, NodeStateChanges, PersistentNode,
     PersistentNodeBuilder, PersistentTtlNode, PersistentWatcher, PersistentWatcherBuilder,
 };
+pub use operation::Operation;
 pub use pending_acquire::PendingAcquire;
 pub use queues::{
     Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,

@@ -40,6 +40,9 @@ impl Driver {
                     if state.session_id().is_none() {
                         self.publish_deadlines();
                     }
+                    if state.is_connected() {
+                        self.publisher.liveness.record_connection();
+                    }
                 }
                 Output::Connect { .. } | Output::Probe { .. } if self.shutting_down => {}
                 Output::Connect { host, timeout_ms } => {

@@ -63,6 +63,7 @@
 
 mod policy;
 mod run;
+mod tracker;
 
 pub use policy::{
     BoundedExponentialBackoff, Delays, ExponentialBackoff, RetryForever, RetryNTimes, RetryOneTime,
@@ -70,3 +71,4 @@ pub use policy::{
 };
 pub use run::{Retry, RetryWhen};
 pub(crate) use run::{RetryBudget, RetryDecision, RetryMode};
+pub use tracker::RetryTracker;

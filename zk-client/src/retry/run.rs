@@ -299,6 +299,10 @@ impl RetryBudget {
         self.retries.deadline(self.started_at)
     }
 
+    pub(crate) fn reset_attempts(&mut self) {
+        self.attempt = 0;
+    }
+
     /// Runs one attempt, canceling it at the deadline.
     async fn run_until_deadline<T>(
         &self,

@@ -7,9 +7,10 @@ use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind};
 use crate::kit::cache::wait_until;
-use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::operation::Operation;
 
 /// A barrier that blocks clients for as long as its node exists.
 ///
@@ -75,13 +76,15 @@ impl DistributedBarrier {
     ///
     /// If the future is dropped, the barrier may or may not have been set.
     #[doc(alias = "setBarrier")]
-    pub async fn set(&self) -> Result<(), Error> {
-        let client = with_bounded_retry(&self.client);
-        let create = client.create(self.path(), client.default_data());
-        match create.with_container_parents().idempotent().send().await {
-            Err(error) if !error.is_node_exists() => Err(Error::from_client(self.path(), error)),
-            _ => Ok(()),
-        }
+    pub fn set(&self) -> Operation<'_, ()> {
+        Operation::write(&self.client, self.path.as_str(), async {
+            let client = with_unlimited_retry(&self.client);
+            let create = client.create(self.path(), client.default_data());
+            match create.with_container_parents().idempotent().send().await {
+                Err(error) if !error.is_node_exists() => Err(Error::from_write(self.path(), error)),
+                _ => Ok(()),
+            }
+        })
     }
 
     /// Removes the barrier and releases all waiters. Does nothing if the barrier is not set.
@@ -99,10 +102,12 @@ impl DistributedBarrier {
     ///
     /// If the future is dropped, the barrier may or may not have been removed.
     #[doc(alias = "removeBarrier")]
-    pub async fn remove(&self) -> Result<(), Error> {
-        let client = with_bounded_retry(&self.client);
-        let removed = client.delete(self.path()).idempotent().send().await;
-        removed.map_err(|error| Error::from_client(self.path(), error))
+    pub fn remove(&self) -> Operation<'_, ()> {
+        Operation::write(&self.client, self.path.as_str(), async {
+            let client = with_unlimited_retry(&self.client);
+            let removed = client.delete(self.path()).idempotent().send().await;
+            removed.map_err(|error| Error::from_write(self.path(), error))
+        })
     }
 
     /// Waits until the barrier is removed, or returns immediately if it is not set.

@@ -1,10 +1,11 @@
 //! The error type shared by all recipes.
 //!
 //! Losing a lock is reported separately from a failed request, because another client may now hold
-//! the lock. Timing out while waiting is not treated as an error.
+//! the lock.
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use zk_client::{Client, ErrorCode, Outcome};
 use zk_proto::{PathError, SessionId};
@@ -52,6 +53,7 @@ pub use value::ValueError;
 pub struct Error {
     path: String,
     kind: ErrorKind,
+    outcome: Outcome,
     /// The reason that the session expired or could not be confirmed, as reported by the client.
     loss_detail: Option<Arc<str>>,
     /// A recovery hint to display instead of the default hint, "acquire it again".
@@ -93,6 +95,12 @@ pub enum ErrorKind {
     ///
     /// See [`HoldState::Suspended`](crate::HoldState::Suspended).
     Suspended,
+    /// Other clients blocked the caller for the whole timeout, for example by holding the lock.
+    ///
+    /// Contains the timeout, which is zero for `try_acquire`. If no server responded, the error is
+    /// [unreachable](Error::is_unreachable) instead.
+    #[doc(alias = "WouldBlock")]
+    TimedOut(Duration),
     /// The client was closed and can no longer send requests.
     Closed,
     /// A request failed and will not be retried, because the server rejected it or no server was
@@ -165,13 +173,27 @@ pub enum ErrorKind {
 
 impl Error {
     pub(crate) fn new(path: impl Into<String>, kind: ErrorKind) -> Self {
-        let path = path.into();
+        let outcome = match &kind {
+            ErrorKind::Request(error) => error.outcome(),
+            ErrorKind::Queue(QueueError::TakeOutcomeUnknown { .. }) => Outcome::Unknown,
+            _ => Outcome::NotDone,
+        };
         Self {
-            path,
+            path: path.into(),
             kind,
+            outcome,
             loss_detail: None,
             hint: None,
         }
+    }
+
+    /// Replaces the outcome, including that of the client error.
+    pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Self {
+        if let ErrorKind::Request(error) = self.kind {
+            self.kind = ErrorKind::Request(error.with_outcome(outcome));
+        }
+        self.outcome = outcome;
+        self
     }
 
     /// Replaces the default "acquire it again" advice with `hint`.
@@ -241,6 +263,47 @@ impl Error {
         matches!(self.kind, ErrorKind::Closed)
     }
 
+    /// Returns `true` if the ensemble responded, but other clients blocked the caller until the
+    /// timeout. See [`ErrorKind::TimedOut`].
+    pub fn is_timed_out(&self) -> bool {
+        matches!(self.kind, ErrorKind::TimedOut(_))
+    }
+
+    /// Returns `true` if the operation failed because the client was disconnected, or because its
+    /// server did not complete the operation before the deadline.
+    pub fn is_unreachable(&self) -> bool {
+        use zk_client::ErrorKind::{ConnectionLost, DeadlineExceeded, Unreachable};
+        let kind = self.client_error().map(zk_client::Error::kind);
+        matches!(
+            kind,
+            Some(ConnectionLost | DeadlineExceeded | Unreachable(_))
+        )
+    }
+
+    /// Returns whether the operation took effect, as far as the client knows.
+    pub fn outcome(&self) -> Outcome {
+        self.outcome
+    }
+
+    /// Returns `true` if the failure is temporary and the same call may succeed later.
+    ///
+    /// Whether a retry is *safe* also depends on the [`outcome`](Self::outcome): unless it is
+    /// [`NotDone`](Outcome::NotDone), a retry may apply the operation twice.
+    #[doc(alias = "is_retryable")]
+    pub fn is_transient(&self) -> bool {
+        match &self.kind {
+            ErrorKind::Request(error) => error.is_transient() || self.is_unreachable(),
+            ErrorKind::Lost(loss) => {
+                matches!(loss, LossReason::SessionEnded | LossReason::NodeDeleted)
+            }
+            ErrorKind::MayHaveExpired
+            | ErrorKind::Suspended
+            | ErrorKind::TimedOut(_)
+            | ErrorKind::Barrier(BarrierError::Broken { .. }) => true,
+            _ => false,
+        }
+    }
+
     pub(crate) fn lost(path: impl AsRef<str>, loss: LossReason) -> Self {
         Self::new(path.as_ref(), ErrorKind::Lost(loss))
     }
@@ -288,6 +351,13 @@ impl Error {
     }
 }
 
+/// Lets `?` propagate client errors from a function that returns a recipe error.
+impl From<zk_client::Error> for Error {
+    fn from(error: zk_client::Error) -> Self {
+        Self::from_write(error.path().unwrap_or("/").to_owned(), error)
+    }
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = &self.path;
@@ -319,6 +389,14 @@ impl fmt::Display for Error {
                 f,
                 "ownership of {path} cannot be confirmed: the connection was lost; wait until the \
                  session recovers or expires"
+            ),
+            ErrorKind::TimedOut(Duration::ZERO) => {
+                write!(f, "{path}: blocked by another client; try again later")
+            }
+            ErrorKind::TimedOut(timeout) => write!(
+                f,
+                "{path}: timed out after {timeout:?} waiting for other clients; try again, or use \
+                 a longer timeout"
             ),
             ErrorKind::Closed => write!(f, "{path}: the client is closed; use a new client"),
             ErrorKind::Request(error) => write!(f, "{path}: {error}"),

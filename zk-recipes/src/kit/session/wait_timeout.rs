@@ -8,7 +8,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use zk_client::{Client, Outcome};
 
+use crate::error::{Error, ErrorKind};
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
 /// How long an attempt may wait for server replies, in addition to the caller's timeout.
@@ -63,6 +65,34 @@ impl WaitTimeout {
             Some(deadline) => tokio::time::sleep_until(deadline).await,
             None => std::future::pending().await,
         }
+    }
+
+    /// Runs a timed wait to completion. `work` returns `None` if other clients block it until this
+    /// timeout expires.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TimedOut`](ErrorKind::TimedOut) if `work` returns `None`, and an
+    /// [unreachable](Error::is_unreachable) error if the timeout expires while waiting for a
+    /// connection or a reply.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe if `work` is cancel safe.
+    pub(crate) async fn wait<T>(
+        &self,
+        client: &Client,
+        path: &str,
+        work: impl Future<Output = Result<Option<T>, Error>>,
+    ) -> Result<T, Error> {
+        let tracker = client.retry_tracker();
+        let kind = match self.run(ConnectionMonitor::new(client), work).await {
+            Some(Ok(Some(output))) => return Ok(output),
+            Some(Err(error)) => return Err(error),
+            Some(Ok(None)) => ErrorKind::TimedOut(self.duration.unwrap_or(Duration::MAX)),
+            None => ErrorKind::Request(tracker.into_error().await),
+        };
+        Err(Error::new(path, kind).with_outcome(Outcome::NotDone))
     }
 
     /// Runs `work` and returns its output. Returns `None` if the timeout expires while waiting for

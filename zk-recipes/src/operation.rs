@@ -1,0 +1,253 @@
+//! The future returned by one-shot recipe operations.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::task::coop;
+use zk_client::{BoxFuture, Client, Outcome};
+
+use crate::error::{Error, ErrorKind};
+
+/// How long closing a recipe waits for the server by default.
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A one-shot recipe operation, such as adding to a counter or putting an item in a queue.
+///
+/// The operation recovers from connection loss until the client's [retry
+/// policy](zk_client::retry) gives up. With the default policy, that is after the [connection
+/// timeout](zk_client::ClientBuilder::connection_timeout) of 15 seconds without a server. Use
+/// [`timeout`](Self::timeout) for a tighter bound. Unlike `tokio::time::timeout`, it reports
+/// whether the operation took effect.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use std::time::Duration;
+/// use zk_client::Outcome;
+///
+/// let barrier = zk_recipes::DistributedBarrier::new(&client, "/maintenance")?;
+/// match barrier.set().timeout(Duration::from_secs(2)).await {
+///     Ok(()) => println!("set"),
+///     Err(error) if error.outcome() == Outcome::NotDone => println!("not set: {error}"),
+///     Err(error) => println!("may have been set: {error}"),
+/// }
+/// # Ok(()) }
+/// ```
+///
+/// # Shutdown
+///
+/// Operations that shut a recipe down, such as `close`, `leave` and `unregister`, have a default
+/// timeout of three seconds. The timeout bounds only the caller's wait: cleanup continues in the
+/// background until the server confirms it or the session ends.
+#[must_use = "an operation does nothing unless awaited"]
+pub struct Operation<'a, T> {
+    work: Option<BoxFuture<'a, Result<T, Error>>>,
+    client: Client,
+    path: Cow<'a, str>,
+    effect: Effect,
+    timeout: Option<Duration>,
+    /// Whether `work` already enforces the limits.
+    is_bounded: bool,
+}
+
+/// What an abandoned operation may have changed.
+#[derive(Clone, Debug)]
+enum Effect {
+    /// Nothing.
+    Read,
+    /// Nothing if the client was never connected, or if the flag exists and is not set.
+    Write(Option<WriteFlag>),
+    /// The operation continues in the background.
+    Detached,
+}
+
+/// Records whether an operation has a write whose outcome is not known to be "not done".
+#[derive(Clone, Debug, Default)]
+pub(crate) struct WriteFlag(Arc<AtomicBool>);
+
+impl WriteFlag {
+    /// Sets the flag. Call this before sending the write.
+    pub(crate) fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Clears the flag once the server has rejected the write.
+    pub(crate) fn clear(&self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+}
+
+// The `client` argument supplies the retry policy, so it must be the user's client. `work` should
+// send its requests through a view with unlimited retries.
+impl<'a, T: Send + 'a> Operation<'a, T> {
+    /// Creates an operation that changes nothing that the caller can observe when it fails.
+    pub(crate) fn read(
+        client: &Client,
+        path: impl Into<Cow<'a, str>>,
+        work: impl Future<Output = Result<T, Error>> + Send + 'a,
+    ) -> Self {
+        Self::new(client, path, Effect::Read, work)
+    }
+
+    /// Creates an operation that writes. Once `work` is dropped, it must not send further writes
+    /// that could make it take effect.
+    pub(crate) fn write(
+        client: &Client,
+        path: impl Into<Cow<'a, str>>,
+        work: impl Future<Output = Result<T, Error>> + Send + 'a,
+    ) -> Self {
+        Self::new(client, path, Effect::Write(None), work)
+    }
+
+    /// Like [`write`](Self::write), for work that reads or waits before it writes.
+    pub(crate) fn staged_write<F>(
+        client: &Client,
+        path: impl Into<Cow<'a, str>>,
+        work: impl FnOnce(WriteFlag) -> F,
+    ) -> Self
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'a,
+    {
+        let flag = WriteFlag::default();
+        Self::new(client, path, Effect::Write(Some(flag.clone())), work(flag))
+    }
+
+    /// Creates an operation that continues in the background if `work` is dropped.
+    pub(crate) fn detached(
+        client: &Client,
+        path: impl Into<Cow<'a, str>>,
+        work: impl Future<Output = Result<T, Error>> + Send + 'a,
+    ) -> Self {
+        Self::new(client, path, Effect::Detached, work)
+    }
+
+    /// Like [`detached`](Self::detached), with a default timeout of [`SHUTDOWN_TIMEOUT`].
+    pub(crate) fn shutdown(
+        client: &Client,
+        path: impl Into<Cow<'a, str>>,
+        work: impl Future<Output = Result<T, Error>> + Send + 'a,
+    ) -> Self {
+        Self::detached(client, path, work).timeout(SHUTDOWN_TIMEOUT)
+    }
+
+    fn new(
+        client: &Client,
+        path: impl Into<Cow<'a, str>>,
+        effect: Effect,
+        work: impl Future<Output = Result<T, Error>> + Send + 'a,
+    ) -> Self {
+        Self {
+            work: Some(Box::pin(work)),
+            client: client.clone(),
+            path: path.into(),
+            effect,
+            timeout: None,
+            is_bounded: false,
+        }
+    }
+
+    /// Converts the result, keeping the operation's limits and outcome reporting.
+    pub(crate) fn and_then<U: Send + 'a>(
+        self,
+        convert: impl FnOnce(T) -> Result<U, Error> + Send + 'a,
+    ) -> Operation<'a, U> {
+        let convert = |work: BoxFuture<'a, _>| -> BoxFuture<'a, _> {
+            Box::pin(async move { convert(work.await?) })
+        };
+        Operation {
+            work: self.work.map(convert),
+            client: self.client,
+            path: self.path,
+            effect: self.effect,
+            timeout: self.timeout,
+            is_bounded: self.is_bounded,
+        }
+    }
+
+    /// Fails the operation if it has not completed `timeout` after it is first polled.
+    ///
+    /// This replaces the default timeout of a [shutdown operation](Self#shutdown). The client's
+    /// retry policy can still give up earlier. The error is
+    /// [unreachable](Error::is_unreachable) if the client is disconnected, and its
+    /// [`outcome`](Error::outcome) shows whether the operation may have taken effect.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        if std::mem::take(&mut self.is_bounded) && matches!(self.effect, Effect::Write(_)) {
+            // The operation was already polled, so it may have sent a write.
+            self.effect = Effect::Detached;
+        }
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Like [`timeout`](Self::timeout), but for an absolute deadline that several operations share.
+    /// Await the result immediately.
+    pub fn deadline(self, deadline: tokio::time::Instant) -> Self {
+        self.timeout(deadline.saturating_duration_since(tokio::time::Instant::now()))
+    }
+
+    fn bound(&self, mut work: BoxFuture<'a, Result<T, Error>>) -> BoxFuture<'a, Result<T, Error>> {
+        let mut tracker = self.client.retry_tracker();
+        let (path, effect, timeout) = (self.path.clone(), self.effect.clone(), self.timeout);
+        Box::pin(async move {
+            let timed_out = async {
+                match timeout {
+                    Some(timeout) => tokio::time::sleep(timeout).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                result = &mut work => return match effect {
+                    Effect::Read => result.map_err(|error| error.with_outcome(Outcome::NotDone)),
+                    _ => result,
+                },
+                () = tracker.exhausted() => {}
+                () = timed_out => {}
+            }
+            drop(work);
+            let error = tracker.into_error().await;
+            let outcome = match effect {
+                Effect::Read => Outcome::NotDone,
+                Effect::Write(Some(flag)) if !flag.0.load(Ordering::Relaxed) => Outcome::NotDone,
+                Effect::Write(_) => error.outcome(),
+                Effect::Detached => Outcome::Unknown,
+            };
+            Err(Error::new(path, ErrorKind::Request(error)).with_outcome(outcome))
+        })
+    }
+}
+
+impl<'a, T: Send + 'a> Future for Operation<'a, T> {
+    type Output = Result<T, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        // An operation that fails locally is ready at once, and must not starve the runtime.
+        let budget = ready!(coop::poll_proceed(cx));
+        let mut work = self.work.take().expect("operation polled after completion");
+        if !std::mem::replace(&mut self.is_bounded, true) {
+            work = self.bound(work);
+        }
+        let result = work.as_mut().poll(cx);
+        match result {
+            Poll::Ready(_) => budget.made_progress(),
+            Poll::Pending => self.work = Some(work),
+        }
+        result
+    }
+}
+
+impl<T> fmt::Debug for Operation<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Operation")
+            .field("path", &self.path)
+            .field("timeout", &self.timeout)
+            .finish_non_exhaustive()
+    }
+}
