@@ -68,6 +68,16 @@ enum Effect {
     Detached,
 }
 
+impl Effect {
+    fn may_have_written(&self) -> bool {
+        match self {
+            Self::Read => false,
+            Self::Write(Some(flag)) => flag.0.load(Ordering::Relaxed),
+            Self::Write(None) | Self::Detached => true,
+        }
+    }
+}
+
 /// Records whether an operation has a write whose outcome is not known to be "not done".
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WriteFlag(Arc<AtomicBool>);
@@ -205,8 +215,8 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
             tokio::select! {
                 biased;
                 result = &mut work => return match effect {
-                    Effect::Read => result.map_err(|error| error.with_outcome(Outcome::NotDone)),
-                    _ => result,
+                    effect if effect.may_have_written() => result,
+                    _ => result.map_err(|error| error.with_outcome(Outcome::NotDone)),
                 },
                 () = tracker.exhausted() => {}
                 () = timed_out => {}
@@ -214,10 +224,9 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
             drop(work);
             let error = tracker.into_error().await;
             let outcome = match effect {
-                Effect::Read => Outcome::NotDone,
-                Effect::Write(Some(flag)) if !flag.0.load(Ordering::Relaxed) => Outcome::NotDone,
-                Effect::Write(_) => error.outcome(),
                 Effect::Detached => Outcome::Unknown,
+                effect if effect.may_have_written() => error.outcome(),
+                _ => Outcome::NotDone,
             };
             Err(Error::new(path, ErrorKind::Request(error)).with_outcome(outcome))
         })

@@ -157,7 +157,10 @@ impl<T, F: Format<T>> Node<T, F> {
     /// # Cancellation
     ///
     /// If the future is dropped, the update may or may not have been applied.
-    pub async fn update(&self, mut change: impl FnMut(&mut T)) -> Result<Option<T>, Error> {
+    pub async fn update(&self, mut change: impl FnMut(&mut T) + Send) -> Result<Option<T>, Error>
+    where
+        T: Send,
+    {
         let changed = |value: Option<T>| {
             value.map(|mut value| {
                 change(&mut value);
@@ -191,8 +194,11 @@ impl<T, F: Format<T>> Node<T, F> {
     /// If the future is dropped, the update may or may not have been applied.
     pub async fn try_update(
         &self,
-        mut change: impl FnMut(Option<T>) -> Option<T>,
-    ) -> Result<Option<T>, Error> {
+        mut change: impl FnMut(Option<T>) -> Option<T> + Send,
+    ) -> Result<Option<T>, Error>
+    where
+        T: Send,
+    {
         let mut new = None;
         let updated = self.value.update(|current| {
             let value = current.map(|current| deserialize(&self.format, self.path(), current));

@@ -9,6 +9,7 @@ use zk_proto::ZPath;
 use super::atomic_value::DistributedAtomicValue;
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::locks::InterProcessMutex;
+use crate::operation::Operation;
 
 macro_rules! atomic_number {
     ($(#[$attr:meta])* $name:ident, $number:ident) => {
@@ -57,8 +58,8 @@ macro_rules! atomic_number {
             /// # Cancellation
             ///
             /// Cancel safe.
-            pub async fn get(&self) -> Result<$number, Error> {
-                self.decode(self.value.get().await?.as_deref())
+            pub fn get(&self) -> Operation<'_, $number> {
+                self.value.get().and_then(|data| self.decode(data.as_deref()))
             }
 
             fn decode(&self, data: Option<&[u8]>) -> Result<$number, Error> {
@@ -76,8 +77,7 @@ macro_rules! atomic_number {
 
             /// Atomically adds `delta` and returns the new value.
             ///
-            /// Pass a negative `delta` to subtract. If the client is disconnected, this method
-            /// waits until it reconnects.
+            /// Pass a negative `delta` to subtract.
             ///
             /// # Errors
             ///
@@ -96,12 +96,13 @@ macro_rules! atomic_number {
             ///
             /// If the future is dropped, `delta` may or may not have been added.
             #[doc(alias("subtract", "AtomicValue", "postValue"))]
-            pub async fn add(&self, delta: $number) -> Result<$number, Error> {
-                let sum = self.update(|current| {
-                    let overflow = || Error::new(self.path().as_str(), ErrorKind::Value(ValueError::OutOfRange));
-                    current.checked_add(delta).map(Some).ok_or_else(overflow)
+            pub fn add(&self, delta: $number) -> Operation<'_, $number> {
+                let kind = ErrorKind::Value(ValueError::OutOfRange);
+                let sum = self.update(move |current| match current.checked_add(delta) {
+                    None => Err(Error::new(self.path().as_str(), kind.clone())),
+                    sum => Ok(sum),
                 });
-                Ok(sum.await?.expect("the closure never returns `Ok(None)`"))
+                sum.and_then(|sum| Ok(sum.expect("the closure never returns `Ok(None)`")))
             }
 
             /// Atomically adds one and returns the new value.
@@ -113,8 +114,8 @@ macro_rules! atomic_number {
             /// # Cancellation
             ///
             /// If the future is dropped, the counter may or may not have been incremented.
-            pub async fn increment(&self) -> Result<$number, Error> {
-                self.add(1).await
+            pub fn increment(&self) -> Operation<'_, $number> {
+                self.add(1)
             }
 
             /// Atomically subtracts one and returns the new value.
@@ -126,8 +127,8 @@ macro_rules! atomic_number {
             /// # Cancellation
             ///
             /// If the future is dropped, the counter may or may not have been decremented.
-            pub async fn decrement(&self) -> Result<$number, Error> {
-                self.add(-1).await
+            pub fn decrement(&self) -> Operation<'_, $number> {
+                self.add(-1)
             }
 
             /// Atomically replaces the value with the result of `change`, and returns that result.
@@ -142,24 +143,22 @@ macro_rules! atomic_number {
             /// # Cancellation
             ///
             /// If the future is dropped, the update may or may not have been applied.
-            pub async fn try_update(
-                &self,
-                mut change: impl FnMut($number) -> Option<$number>,
-            ) -> Result<Option<$number>, Error> {
-                self.update(|current| Ok(change(current))).await
+            pub fn try_update<'a>(
+                &'a self,
+                mut change: impl FnMut($number) -> Option<$number> + Send + 'a,
+            ) -> Operation<'a, Option<$number>> {
+                self.update(move |current| Ok(change(current)))
             }
 
-            async fn update(
-                &self,
-                mut change: impl FnMut($number) -> Result<Option<$number>, Error>,
-            ) -> Result<Option<$number>, Error> {
-                let mut new = None;
-                let updated = self.value.update(|current| {
-                    new = change(self.decode(current)?)?;
+            fn update<'a>(
+                &'a self,
+                mut change: impl FnMut($number) -> Result<Option<$number>, Error> + Send + 'a,
+            ) -> Operation<'a, Option<$number>> {
+                let updated = self.value.update(move |current| {
+                    let new = change(self.decode(current)?)?;
                     Ok(new.map(|new| new.to_be_bytes().to_vec().into()))
                 });
-                updated.await?;
-                Ok(new)
+                updated.and_then(|new| new.map(|new| self.decode(Some(&new))).transpose())
             }
 
             /// Sets the counter to `new` if it equals `expected`, and returns whether it was set.
@@ -174,13 +173,9 @@ macro_rules! atomic_number {
             /// # Cancellation
             ///
             /// If the future is dropped, the counter may or may not have been set.
-            pub async fn compare_and_set(
-                &self,
-                expected: $number,
-                new: $number,
-            ) -> Result<bool, Error> {
-                let set = self.try_update(|current| (current == expected).then_some(new));
-                Ok(set.await?.is_some())
+            pub fn compare_and_set(&self, expected: $number, new: $number) -> Operation<'_, bool> {
+                self.try_update(move |current| (current == expected).then_some(new))
+                    .and_then(|set| Ok(set.is_some()))
             }
 
             /// Creates the node with the value `number`. Returns `false` if the node already
@@ -193,8 +188,8 @@ macro_rules! atomic_number {
             /// # Cancellation
             ///
             /// If the future is dropped, the node may or may not have been created.
-            pub async fn initialize(&self, number: $number) -> Result<bool, Error> {
-                self.value.initialize(number.to_be_bytes().to_vec()).await
+            pub fn initialize(&self, number: $number) -> Operation<'_, bool> {
+                self.value.initialize(number.to_be_bytes().to_vec())
             }
 
             /// Sets the counter unconditionally, overwriting any data in the node.
@@ -208,8 +203,12 @@ macro_rules! atomic_number {
             /// If the future is dropped, the counter may or may not have been set.
             #[doc(alias = "forceSet")]
             #[doc(alias = "trySet")]
-            pub async fn set(&self, number: $number) -> Result<(), Error> {
-                self.value.set(number.to_be_bytes().to_vec()).await
+            pub fn set(&self, number: $number) -> Operation<'_, ()> {
+                self.value.set(number.to_be_bytes().to_vec())
+            }
+
+            pub(super) fn user_client(&self) -> &Client {
+                self.value.user_client()
             }
         }
     };

@@ -17,9 +17,10 @@ use super::{ANY_VERSION, check_size, parse_path};
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::kit::cache::children::child_path;
 use crate::kit::commit_marker::{CommitMarkers, is_commit_marker};
-use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::locks::InterProcessMutex;
+use crate::operation::{Operation, WriteFlag};
 
 /// The number of conflicts after which an update acquires the lock set by `promote_to`.
 const CONFLICTS_BEFORE_LOCK: u32 = 3;
@@ -58,11 +59,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Lost replies
 ///
 /// If the reply to an update is lost, the client checks whether the update was applied and retries
-/// only if it was not. The update is therefore applied exactly once. The outcome can remain unknown
-/// only if the session ends or the client is closed before that check completes. In that case the
-/// error kind is [`Request`](ErrorKind::Request), and the [`outcome`](zk_client::Error::outcome) of
-/// its [`client_error`](Error::client_error) is [`Unknown`](Outcome::Unknown). Any other error
-/// means that the value was not changed.
+/// only if it was not. The update is therefore applied exactly once. The [outcome](Error::outcome)
+/// can remain unknown only if the session ends, the client is closed or the [operation](Operation)
+/// gives up before that check completes.
 ///
 /// The check relies on a *commit marker*, which is an ephemeral child node named `receipt-<uuid>`.
 /// The marker exists until this value and its clones are dropped. This has three consequences:
@@ -81,9 +80,8 @@ pub struct DistributedAtomicValue {
 #[derive(Debug)]
 struct Inner {
     client: Client,
-    /// The client for reads that are not part of an update. It retries requests only for a limited
-    /// time.
-    query_client: Client,
+    /// The user's client, whose retry policy bounds each operation.
+    user_client: Client,
     path: ZPathBuf,
     commit_markers: CommitMarkers,
     /// Serializes writes from clones of this value. Concurrent writes would conflict with each
@@ -108,16 +106,13 @@ impl DistributedAtomicValue {
     ///
     /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
-        let (path, client, query_client) = (
-            parse_path(path)?,
-            with_unlimited_retry(client),
-            with_bounded_retry(client),
-        );
+        let (path, user_client) = (parse_path(path)?, client.clone());
+        let client = with_unlimited_retry(client);
         let commit_markers = CommitMarkers::new(client.clone(), path.clone());
         Ok(Self {
             inner: Arc::new(Inner {
                 client,
-                query_client,
+                user_client,
                 path,
                 commit_markers,
                 update_mutex: Mutex::default(),
@@ -131,8 +126,6 @@ impl DistributedAtomicValue {
     ///
     /// If the lock cannot be acquired within ten seconds, the update is retried without it. To
     /// share the lock with a Java program, configure Curator's `PromotedToLock` with the same path.
-    ///
-    /// Do not update the value while holding the lock yourself.
     #[doc(alias = "PromotedToLock")]
     #[must_use]
     pub fn promote_to(self, lock: &InterProcessMutex) -> Self {
@@ -147,6 +140,10 @@ impl DistributedAtomicValue {
         self.inner.path.as_path()
     }
 
+    pub(super) fn user_client(&self) -> &Client {
+        &self.inner.user_client
+    }
+
     /// Reads the current value, or returns `None` if the node does not exist.
     ///
     /// # Errors
@@ -157,19 +154,40 @@ impl DistributedAtomicValue {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn get(&self) -> Result<Option<Bytes>, Error> {
-        match self.inner.query_client.get_data(self.path()).send().await {
-            Ok(node) => Ok(Some(node.data)),
-            Err(error) if error.is_no_node() => Ok(None),
-            Err(error) => Err(Error::from_client(self.path(), error)),
-        }
+    pub fn get(&self) -> Operation<'_, Option<Bytes>> {
+        Operation::read(&self.inner.user_client, self.inner.path.as_str(), async {
+            match self.inner.client.get_data(self.path()).send().await {
+                Ok(node) => Ok(Some(node.data)),
+                Err(error) if error.is_no_node() => Ok(None),
+                Err(error) => Err(Error::from_client(self.path(), error)),
+            }
+        })
+    }
+
+    /// Creates an operation that runs `work` once earlier writes of this value's clones have ended.
+    fn exclusive<'a, T: Send + 'a, F>(
+        &'a self,
+        work: impl FnOnce(WriteFlag) -> F + Send + 'a,
+    ) -> Operation<'a, T>
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'a,
+    {
+        let Inner {
+            user_client,
+            path,
+            update_mutex,
+            ..
+        } = &*self.inner;
+        Operation::staged_write(user_client, path.as_str(), |flag| async move {
+            let _guard = update_mutex.lock().await;
+            work(flag).await
+        })
     }
 
     /// Atomically replaces the value with the result of `change`, and returns that result.
     ///
     /// `change` receives `None` if the node does not exist, and can return `None` to skip the
-    /// write. If another client writes first, `change` is called again with the newer value. If the
-    /// client is disconnected, this method waits until it reconnects.
+    /// write. If another client writes first, `change` is called again with the newer value.
     ///
     /// # Errors
     ///
@@ -184,20 +202,26 @@ impl DistributedAtomicValue {
     ///
     /// If the future is dropped, the update may or may not have been applied.
     #[doc(alias = "trySet")]
-    pub async fn try_update<D: IntoData>(
-        &self,
-        mut change: impl FnMut(Option<&[u8]>) -> Option<D>,
-    ) -> Result<Option<Bytes>, Error> {
-        self.update(|current| Ok(change(current).map(IntoData::into_data)))
-            .await
+    pub fn try_update<'a, D: IntoData>(
+        &'a self,
+        mut change: impl FnMut(Option<&[u8]>) -> Option<D> + Send + 'a,
+    ) -> Operation<'a, Option<Bytes>> {
+        self.update(move |current| Ok(change(current).map(IntoData::into_data)))
     }
 
-    /// Like `try_update`, except that the `change` closure can return an error.
-    pub(crate) async fn update(
+    /// Like `try_update`, except that `change` can return an error.
+    pub(crate) fn update<'a>(
+        &'a self,
+        change: impl FnMut(Option<&[u8]>) -> Result<Option<Bytes>, Error> + Send + 'a,
+    ) -> Operation<'a, Option<Bytes>> {
+        self.exclusive(|flag| self.update_until_written(flag, change))
+    }
+
+    async fn update_until_written(
         &self,
+        flag: WriteFlag,
         mut change: impl FnMut(Option<&[u8]>) -> Result<Option<Bytes>, Error>,
     ) -> Result<Option<Bytes>, Error> {
-        let _guard = self.inner.update_mutex.lock().await;
         let (mut conflicts, mut lock_guard) = (0, None);
         loop {
             let current = self.read().await?;
@@ -213,7 +237,7 @@ impl DistributedAtomicValue {
                     ErrorKind::Value(ValueError::VersionWrapped),
                 ));
             }
-            if self.write(precondition, &new).await? {
+            if self.write(&flag, precondition, &new).await? {
                 return Ok(Some(new));
             }
             conflicts += 1;
@@ -221,7 +245,12 @@ impl DistributedAtomicValue {
                 && conflicts >= CONFLICTS_BEFORE_LOCK
                 && lock_guard.is_none()
             {
-                lock_guard = lock.acquire_timeout(LOCK_TIMEOUT).await?;
+                lock_guard = match lock.acquire_timeout(LOCK_TIMEOUT).await {
+                    Ok(guard) => Some(guard),
+                    // The lock only reduces conflicts, so the update can continue without it.
+                    Err(error) if error.is_transient() => None,
+                    Err(error) => return Err(error),
+                };
             }
         }
     }
@@ -249,7 +278,12 @@ impl DistributedAtomicValue {
     }
 
     /// Writes `new` if `precondition` holds, and returns whether it was written.
-    async fn write(&self, precondition: Precondition, new: &Bytes) -> Result<bool, Error> {
+    async fn write(
+        &self,
+        flag: &WriteFlag,
+        precondition: Precondition,
+        new: &Bytes,
+    ) -> Result<bool, Error> {
         let path = self.path();
         let new = check_size(path, new.clone())?;
         let czxid = match precondition {
@@ -257,7 +291,8 @@ impl DistributedAtomicValue {
             Precondition::Absent | Precondition::Exists => None,
         };
         let mut unknown_outcome = None;
-        loop {
+        flag.set();
+        let written = loop {
             let written = self.inner.commit_markers.commit_fenced(czxid, |multi| {
                 let new = new.clone();
                 match precondition {
@@ -276,7 +311,7 @@ impl DistributedAtomicValue {
                 (Ok(false), Some(unknown_outcome)) => {
                     return Err(Error::from_write(path, Clone::clone(unknown_outcome)));
                 }
-                (Ok(written), _) => return Ok(written),
+                (Ok(written), _) => break written,
                 (Err(error), _) => error,
             };
             let is_conflict = match precondition {
@@ -298,10 +333,14 @@ impl DistributedAtomicValue {
                         return Err(Error::from_write(path, unknown_outcome.unwrap_or(error)));
                     }
                 }
-                _ if is_conflict && unknown_outcome.is_none() => return Ok(false),
+                _ if is_conflict && unknown_outcome.is_none() => break false,
                 _ => return Err(Error::from_write(path, unknown_outcome.unwrap_or(error))),
             }
+        };
+        if !written {
+            flag.clear();
         }
+        Ok(written)
     }
 
     async fn create_parent(&self) -> Result<(), zk_client::Error> {
@@ -328,14 +367,14 @@ impl DistributedAtomicValue {
     /// # Cancellation
     ///
     /// If the future is dropped, the value may or may not have been set.
-    pub async fn compare_and_set(
+    pub fn compare_and_set(
         &self,
         expected: impl IntoData,
         new: impl IntoData,
-    ) -> Result<bool, Error> {
+    ) -> Operation<'_, bool> {
         let (expected, new) = (expected.into_data(), new.into_data());
-        let set = self.try_update(|current| (current == Some(&expected[..])).then(|| new.clone()));
-        Ok(set.await?.is_some())
+        self.try_update(move |current| (current == Some(&expected[..])).then(|| new.clone()))
+            .and_then(|set| Ok(set.is_some()))
     }
 
     /// Creates the node with `value`. Returns `false` if the node already exists.
@@ -347,9 +386,11 @@ impl DistributedAtomicValue {
     /// # Cancellation
     ///
     /// If the future is dropped, the node may or may not have been created.
-    pub async fn initialize(&self, value: impl IntoData) -> Result<bool, Error> {
-        let _guard = self.inner.update_mutex.lock().await;
-        self.write(Precondition::Absent, &value.into_data()).await
+    pub fn initialize(&self, value: impl IntoData) -> Operation<'_, bool> {
+        let value = value.into_data();
+        self.exclusive(
+            move |flag| async move { self.write(&flag, Precondition::Absent, &value).await },
+        )
     }
 
     /// Sets the value unconditionally, creating the node if it does not exist.
@@ -363,13 +404,14 @@ impl DistributedAtomicValue {
     ///
     /// If the future is dropped, the value may or may not have been set.
     #[doc(alias = "forceSet")]
-    pub async fn set(&self, value: impl IntoData) -> Result<(), Error> {
+    pub fn set(&self, value: impl IntoData) -> Operation<'_, ()> {
         let value = value.into_data();
-        let _guard = self.inner.update_mutex.lock().await;
-        while !self.write(Precondition::Exists, &value).await?
-            && !self.write(Precondition::Absent, &value).await?
-        {}
-        Ok(())
+        self.exclusive(move |flag| async move {
+            while !self.write(&flag, Precondition::Exists, &value).await?
+                && !self.write(&flag, Precondition::Absent, &value).await?
+            {}
+            Ok(())
+        })
     }
 
     /// Deletes the node and the commit markers of all clients. Returns `true` if the node existed.
@@ -387,12 +429,21 @@ impl DistributedAtomicValue {
     /// # Cancellation
     ///
     /// If the future is dropped, the node may or may not have been deleted.
-    pub async fn delete(&self) -> Result<bool, Error> {
-        let _guard = self.inner.update_mutex.lock().await;
+    pub fn delete(&self) -> Operation<'_, bool> {
+        self.exclusive(|flag| self.delete_with_markers(flag))
+    }
+
+    async fn delete_with_markers(&self, flag: WriteFlag) -> Result<bool, Error> {
         let (client, path) = (&self.inner.client, self.path());
         let mut first_czxid = None;
+        // A failed read must not hide that an earlier attempt may have deleted the node.
+        let mut outcome = Outcome::NotDone;
         loop {
-            let Some(node) = self.read().await? else {
+            let Some(node) = self
+                .read()
+                .await
+                .map_err(|error| error.with_outcome(outcome))?
+            else {
                 return Ok(first_czxid.is_some());
             };
             let czxid = node.stat.czxid;
@@ -402,21 +453,25 @@ impl DistributedAtomicValue {
             let child_names = match client.get_children(path).send().await {
                 Ok(children) => children.names,
                 Err(error) if error.is_no_node() => continue,
-                Err(error) => return Err(Error::from_client(path, error)),
+                Err(error) => return Err(Error::from_client(path, error).with_outcome(outcome)),
             };
             let mut multi = client.multi();
             for name in child_names.iter().filter(|name| is_commit_marker(name)) {
                 multi.delete(child_path(path, name));
             }
             multi.delete(path);
+            flag.set();
             let Err(failed) = multi.commit().await else {
                 return Ok(true);
             };
             let error = failed.error();
+            if error.outcome() == Outcome::Unknown {
+                outcome = Outcome::Unknown;
+            }
             let has_other_children = child_names.iter().any(|name| !is_commit_marker(name));
             let is_new_marker = error.code() == Some(ErrorCode::NOT_EMPTY) && !has_other_children;
             if error.outcome() != Outcome::Unknown && !error.is_no_node() && !is_new_marker {
-                return Err(Error::from_write(path, error.clone()));
+                return Err(Error::from_write(path, error.clone()).with_outcome(outcome));
             }
         }
     }

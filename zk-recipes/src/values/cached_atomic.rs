@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 
 use super::atomic_number::{DistributedAtomicInteger, DistributedAtomicLong};
-use crate::error::Error;
+use crate::operation::Operation;
 
 macro_rules! cached_atomic {
     ($(#[$attr:meta])* $name:ident, $shared:ident, $number:ident, $block:ident) => {
@@ -42,22 +42,24 @@ macro_rules! cached_atomic {
             /// # Errors
             ///
             #[doc = concat!("Same as [`", stringify!($shared), "::add`].")]
-            /// If it is unknown whether the failed request was applied, a block of numbers may be
-            /// skipped. Call this method again to reserve a new block.
+            /// A failed call may skip a block of numbers, and is always safe to retry.
             ///
             /// # Cancellation
             ///
             /// Cancel safe. Dropping the future may skip a block, but never causes a number to be
             /// returned twice.
-            pub async fn next(&self) -> Result<$number, Error> {
-                let mut remaining = self.remaining.lock().await;
-                if let Some(next) = remaining.next() {
-                    return Ok(next);
-                }
-                let block = $number::from(self.block_size.get());
-                let last = self.number.add(block).await?;
-                *remaining = last - (block - 1)..=last;
-                Ok(remaining.next().expect("the block size is nonzero"))
+            pub fn next(&self) -> Operation<'_, $number> {
+                let client = self.number.user_client();
+                Operation::read(client, self.number.path().as_str(), async {
+                    let mut remaining = self.remaining.lock().await;
+                    if let Some(next) = remaining.next() {
+                        return Ok(next);
+                    }
+                    let block = $number::from(self.block_size.get());
+                    let last = self.number.add(block).await?;
+                    *remaining = last - (block - 1)..=last;
+                    Ok(remaining.next().expect("the block size is nonzero"))
+                })
             }
         }
     };

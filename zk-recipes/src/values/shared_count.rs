@@ -8,6 +8,7 @@ use zk_proto::{ZPath, Zxid};
 use super::shared_value::{SharedValue, VersionedValue};
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::Operation;
 
 /// An integer that multiple clients can read, set and watch.
 ///
@@ -84,8 +85,10 @@ impl SharedCount {
     ///
     /// Cancel safe. If the future is dropped, a missing node may still have been created.
     #[doc(alias = "getCount")]
-    pub async fn get(&self) -> Result<VersionedCount, Error> {
-        self.decode_versioned(&self.value.get().await?)
+    pub fn get(&self) -> Operation<'_, VersionedCount> {
+        self.value
+            .get()
+            .and_then(|value| self.decode_versioned(&value))
     }
 
     /// Reads the count like `get`, but retries indefinitely on connection loss.
@@ -116,14 +119,14 @@ impl SharedCount {
     ///
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails. The error's
-    ///   [`outcome`](zk_client::Error::outcome) indicates whether the count may have been set.
+    ///   [`outcome`](Error::outcome) indicates whether the count may have been set.
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the count may or may not have been set.
     #[doc(alias = "setCount")]
-    pub async fn set(&self, value: i32) -> Result<(), Error> {
-        self.value.set(encode(value)).await
+    pub fn set(&self, value: i32) -> Operation<'_, ()> {
+        self.value.set(encode(value))
     }
 
     /// Sets the count if it has not been written since `previous` was read.
@@ -142,20 +145,14 @@ impl SharedCount {
     ///
     /// If the future is dropped, the count may or may not have been set.
     #[doc(alias = "trySetCount")]
-    pub async fn try_set(
+    pub fn try_set(
         &self,
         previous: VersionedCount,
         value: i32,
-    ) -> Result<Option<VersionedCount>, Error> {
-        let set = self
-            .value
-            .try_set_version(previous.version, previous.zxid, encode(value).into());
-        let set = set.await?;
-        Ok(set.map(|set| VersionedCount {
-            value,
-            version: set.version,
-            zxid: set.zxid,
-        }))
+    ) -> Operation<'_, Option<VersionedCount>> {
+        self.value
+            .try_set_version(previous.version, previous.zxid, encode(value).into())
+            .and_then(|set| set.map(|set| self.decode_versioned(&set)).transpose())
     }
 
     /// Returns a stream that yields the current count and then each change.

@@ -9,8 +9,9 @@ use zk_proto::{ZPath, ZPathBuf, Zxid};
 use super::{ANY_VERSION, check_size, parse_path};
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::kit::cache::wait_until;
-use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::{Operation, WriteFlag};
 
 /// A byte string that multiple clients can read, set and watch.
 ///
@@ -23,13 +24,13 @@ use crate::kit::stream::{Unfold, stream};
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
 /// use zk_recipes::SharedValue;
 ///
-/// let colour = SharedValue::new(&client, "/app/colour", "blue")?;
-/// let mut changes = colour.changes();
+/// let color = SharedValue::new(&client, "/app/color", "blue")?;
+/// let mut changes = color.changes();
 /// assert_eq!(changes.next().await.transpose()?.as_deref(), Some(&b"blue"[..]));
 ///
-/// let previous = colour.get().await?;
-/// assert!(colour.try_set(&previous, "green").await?.is_some());
-/// assert!(colour.try_set(&previous, "red").await?.is_none()); // `previous` is now stale
+/// let previous = color.get().await?;
+/// assert!(color.try_set(&previous, "green").await?.is_some());
+/// assert!(color.try_set(&previous, "red").await?.is_none()); // `previous` is now stale
 /// assert_eq!(changes.next().await.transpose()?.as_deref(), Some(&b"green"[..]));
 /// # Ok(()) }
 /// ```
@@ -49,9 +50,8 @@ pub struct SharedValue {
 #[derive(Debug)]
 struct Inner {
     client: Client,
-    /// The client for one-off reads and writes. Unlike `client`, it retries requests only for a
-    /// limited time.
-    query_client: Client,
+    /// The user's client, whose retry policy bounds each operation.
+    user_client: Client,
     path: ZPathBuf,
     seed: Bytes,
 }
@@ -98,7 +98,7 @@ impl SharedValue {
         Ok(Self {
             inner: Arc::new(Inner {
                 client: with_unlimited_retry(client),
-                query_client: with_bounded_retry(client),
+                user_client: client.clone(),
                 seed: check_size(path.as_path(), seed.into_data())?,
                 path,
             }),
@@ -123,29 +123,33 @@ impl SharedValue {
     /// undo that.
     #[doc(alias = "getValue")]
     #[doc(alias = "getVersionedValue")]
-    pub async fn get(&self) -> Result<VersionedValue, Error> {
-        self.get_with(&self.inner.query_client).await
+    pub fn get(&self) -> Operation<'_, VersionedValue> {
+        Operation::read(
+            &self.inner.user_client,
+            self.path().as_str(),
+            self.get_retrying_forever(),
+        )
     }
 
     /// Reads the value like `get`, but retries indefinitely on connection loss.
     pub(super) async fn get_retrying_forever(&self) -> Result<VersionedValue, Error> {
-        self.get_with(&self.inner.client).await
-    }
-
-    async fn get_with(&self, client: &Client) -> Result<VersionedValue, Error> {
         loop {
-            match client.get_data(self.path()).send().await {
+            match self.inner.client.get_data(self.path()).send().await {
                 Ok(node) => return Ok(node.into()),
                 Err(error) if error.is_no_node() => {}
                 Err(error) => return Err(Error::from_client(self.path(), error)),
             }
-            self.create(client, self.inner.seed.clone()).await?;
+            self.create(self.inner.seed.clone()).await?;
         }
     }
 
     /// Creates the node. Returns `false` if it already exists.
-    async fn create(&self, client: &Client, data: Bytes) -> Result<bool, Error> {
-        let create = client.create(self.path(), data).with_container_parents();
+    async fn create(&self, data: Bytes) -> Result<bool, Error> {
+        let create = self
+            .inner
+            .client
+            .create(self.path(), data)
+            .with_container_parents();
         match create.idempotent().send().await {
             Ok(_) => Ok(true),
             Err(error) if error.is_node_exists() => Ok(false),
@@ -160,27 +164,27 @@ impl SharedValue {
     /// * [`TooLarge`](ErrorKind::TooLarge) if `data` exceeds the node size limit.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     /// * [`Request`](ErrorKind::Request) if a request fails. The error's
-    ///   [`outcome`](zk_client::Error::outcome) indicates whether the value may have been set.
+    ///   [`outcome`](Error::outcome) indicates whether the value may have been set.
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the value may or may not have been set.
     #[doc(alias = "setValue")]
-    pub async fn set(&self, data: impl IntoData) -> Result<(), Error> {
-        let (client, data) = (
-            &self.inner.query_client,
-            check_size(self.path(), data.into_data())?,
-        );
-        loop {
-            match client.set_data(self.path(), data.clone()).send().await {
-                Ok(_) => return Ok(()),
-                Err(error) if error.is_no_node() => {}
-                Err(error) => return Err(Error::from_write(self.path(), error)),
+    pub fn set(&self, data: impl IntoData) -> Operation<'_, ()> {
+        let data = data.into_data();
+        Operation::write(&self.inner.user_client, self.path().as_str(), async {
+            let (client, data) = (&self.inner.client, check_size(self.path(), data)?);
+            loop {
+                match client.set_data(self.path(), data.clone()).send().await {
+                    Ok(_) => return Ok(()),
+                    Err(error) if error.is_no_node() => {}
+                    Err(error) => return Err(Error::from_write(self.path(), error)),
+                }
+                if self.create(data.clone()).await? {
+                    return Ok(());
+                }
             }
-            if self.create(client, data.clone()).await? {
-                return Ok(());
-            }
-        }
+        })
     }
 
     /// Sets the value if it has not been written since `previous` was read.
@@ -204,17 +208,28 @@ impl SharedValue {
     ///
     /// If the future is dropped, the value may or may not have been set.
     #[doc(alias = "trySetValue")]
-    pub async fn try_set(
+    pub fn try_set(
         &self,
         previous: &VersionedValue,
         data: impl IntoData,
-    ) -> Result<Option<VersionedValue>, Error> {
+    ) -> Operation<'_, Option<VersionedValue>> {
         self.try_set_version(previous.version, previous.zxid, data.into_data())
-            .await
     }
 
-    pub(super) async fn try_set_version(
+    pub(super) fn try_set_version(
         &self,
+        version: i32,
+        mzxid: Zxid,
+        data: Bytes,
+    ) -> Operation<'_, Option<VersionedValue>> {
+        Operation::staged_write(&self.inner.user_client, self.path().as_str(), |flag| {
+            self.write_if_current(flag, version, mzxid, data)
+        })
+    }
+
+    async fn write_if_current(
+        &self,
+        flag: WriteFlag,
         version: i32,
         mzxid: Zxid,
         data: Bytes,
@@ -227,7 +242,7 @@ impl SharedValue {
         }
         let data = check_size(self.path(), data)?;
         // Compare zxids, because the version resets when the node is re-created.
-        let client = &self.inner.query_client;
+        let client = &self.inner.client;
         let (synced, found) =
             tokio::join!(biased; client.sync(self.path()), client.exists(self.path()).send());
         let found = synced
@@ -236,6 +251,7 @@ impl SharedValue {
         if found.is_none_or(|stat| stat.mzxid != mzxid) {
             return Ok(None);
         }
+        flag.set();
         let set = client.set_data(self.path(), data.clone());
         match set.version(version).send().await {
             Ok(stat) => Ok(Some(VersionedValue {
@@ -281,7 +297,7 @@ impl SharedValue {
                 // different.
                 Ok(None) => {
                     let seed = self.inner.seed.clone();
-                    self.create(&self.inner.client, seed).await?;
+                    self.create(seed).await?;
                 }
                 Err(error) => return Err(Error::from_attempt(self.path(), error)),
             }
