@@ -93,6 +93,14 @@ impl Held for Guard {
     }
 }
 
+/// Returns `None` if a timed wait failed because other clients blocked it.
+pub fn unless_timed_out<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if error.is_timed_out() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// A recipe that returns guards and supports acquiring with a timeout.
 pub trait TimedRecipe: LockRecipe<Held = Guard> {
     /// Acquires the recipe, or returns `None` on timeout.
@@ -249,11 +257,11 @@ impl LockRecipe for InterProcessMultiLock {
 
 impl TimedRecipe for InterProcessMultiLock {
     async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
-        self.acquire_timeout(timeout).await
+        unless_timed_out(self.acquire_timeout(timeout).await)
     }
 
     async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
-        self.try_acquire().await
+        unless_timed_out(self.try_acquire().await)
     }
 }
 
@@ -473,11 +481,11 @@ macro_rules! impl_lock_recipe {
 
         impl TimedRecipe for $recipe {
             async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
-                ($side)(self).acquire_timeout(timeout).await
+                unless_timed_out(($side)(self).acquire_timeout(timeout).await)
             }
 
             async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
-                ($side)(self).try_acquire().await
+                unless_timed_out(($side)(self).try_acquire().await)
             }
         }
     };

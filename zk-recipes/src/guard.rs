@@ -20,6 +20,7 @@ use crate::kit::hold::{Hold, HoldWatcher};
 use crate::kit::node::ANY_VERSION;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::Operation;
 use crate::revocation::Revocations;
 
 /// A number that increases each time a lock is granted, returned by [`Guard::fencing_token`].
@@ -548,14 +549,15 @@ impl Guard {
 
     /// Returns the client that acquired the lock.
     pub fn client(&self) -> &Client {
-        &self.inner.watcher.last_hold().client
+        let last = self.holds().last();
+        last.expect("a guard holds at least one node").user_client()
     }
 
     /// Releases the lock and waits for the server to confirm the release.
     ///
-    /// The delete is retried after a connection loss. If no server is reachable, the call returns
-    /// when the session ends. If the guard holds several nodes, they are released in reverse order
-    /// of acquisition.
+    /// The call fails once the client's retry policy gives up, but the delete is retried in the
+    /// background until the session ends. If the guard holds several nodes, they are released in
+    /// reverse order of acquisition.
     ///
     /// If other guards from the same acquisition remain, this returns immediately and the lock
     /// stays held.
@@ -571,11 +573,18 @@ impl Guard {
     ///   worker if the client reconnects first.
     /// * [`Request`](ErrorKind::Request) if the server rejects the delete. The node then blocks
     ///   other contenders until the session ends.
+    /// * An [unreachable](Error::is_unreachable) error if no server confirms the delete in time. No
+    ///   cleanup is needed.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. If the future is dropped, the background worker completes the release.
-    pub async fn release(self) -> Result<(), Error> {
+    pub fn release(self) -> Operation<'static, ()> {
+        let (client, path) = (self.client().clone(), self.recipe_path().to_owned());
+        Operation::detached(&client, path, self.release_nodes())
+    }
+
+    async fn release_nodes(self) -> Result<(), Error> {
         // If several guards are released concurrently, `into_inner` succeeds for exactly one of
         // them.
         let Some(inner) = Arc::into_inner(self.inner) else {
@@ -811,3 +820,61 @@ async fn next_state(
     let state = hold_set.next_state(last).await;
     Some((state, (hold_set, Some(state))))
 }
+
+/// Discarding an acquisition must trigger `unused_must_use`. The first example shows that the
+/// others fail for no other reason.
+///
+/// ```no_run
+/// #![deny(unused_must_use)]
+/// # use zk_recipes::*;
+/// # async fn f(mutex: InterProcessMutex, semaphore: InterProcessSemaphoreV2) -> Result<(), Error> {
+/// # let (timeout, multi) = (std::time::Duration::ZERO, InterProcessMultiLock::builder().build()?);
+/// let _guard = mutex.acquire_timeout(timeout).await?;
+/// let _guard = mutex.try_acquire().await?;
+/// let _guard = semaphore.acquire_many_timeout(2, timeout).await?;
+/// let _guard = multi.try_acquire().await?;
+/// let _guard = mutex.enter().await?.wait_timeout(timeout).await?;
+/// # Ok(()) }
+/// ```
+///
+/// ```compile_fail
+/// #![deny(unused_must_use)]
+/// # use zk_recipes::*;
+/// # async fn f(mutex: InterProcessMutex) -> Result<(), Error> {
+/// mutex.acquire_timeout(std::time::Duration::ZERO).await?;
+/// # Ok(()) }
+/// ```
+///
+/// ```compile_fail
+/// #![deny(unused_must_use)]
+/// # use zk_recipes::*;
+/// # async fn f(mutex: InterProcessMutex) -> Result<(), Error> {
+/// mutex.try_acquire().await?;
+/// # Ok(()) }
+/// ```
+///
+/// ```compile_fail
+/// #![deny(unused_must_use)]
+/// # use zk_recipes::*;
+/// # async fn f(semaphore: InterProcessSemaphoreV2) -> Result<(), Error> {
+/// semaphore.acquire_many_timeout(2, std::time::Duration::ZERO).await?;
+/// # Ok(()) }
+/// ```
+///
+/// ```compile_fail
+/// #![deny(unused_must_use)]
+/// # use zk_recipes::*;
+/// # async fn f(multi: InterProcessMultiLock) -> Result<(), Error> {
+/// multi.try_acquire().await?;
+/// # Ok(()) }
+/// ```
+///
+/// ```compile_fail
+/// #![deny(unused_must_use)]
+/// # use zk_recipes::*;
+/// # async fn f(mutex: InterProcessMutex) -> Result<(), Error> {
+/// mutex.enter().await?.wait_timeout(std::time::Duration::ZERO).await?;
+/// # Ok(()) }
+/// ```
+#[cfg(doctest)]
+struct DiscardedAcquisitions;

@@ -12,7 +12,6 @@ use crate::kit::contention::contender::Contender;
 use crate::kit::contention::queue::Queue;
 use crate::kit::hold::Hold;
 use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
 
 /// A lock acquisition that has joined the wait queue but has not completed yet.
@@ -93,22 +92,21 @@ impl PendingAcquire {
 
     /// Waits up to `timeout` for the lock to be granted. See [`wait`](Self::wait).
     ///
-    /// On timeout, returns `None` and keeps the queue position.
+    /// On timeout, the contender keeps its queue position.
     ///
     /// # Errors
     ///
-    /// Same as the recipe's `acquire`.
+    /// Same as the recipe's `acquire_timeout`.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future keeps the queue position.
-    pub async fn wait_timeout(&mut self, timeout: Duration) -> Result<Option<Guard>, Error> {
-        let wait_timeout = WaitTimeout::new(timeout);
-        let connection = ConnectionMonitor::new(&self.acquisition.queue().client);
-        let result = wait_timeout
-            .run(connection, self.wait_within(&wait_timeout))
-            .await;
-        result.unwrap_or(Ok(None))
+    pub async fn wait_timeout(&mut self, timeout: Duration) -> Result<Guard, Error> {
+        let (queue, timeout) = (self.acquisition.queue(), WaitTimeout::new(timeout));
+        let (client, path) = (queue.client.clone(), queue.path.clone());
+        timeout
+            .wait(&client, path.as_str(), self.wait_within(&timeout))
+            .await
     }
 
     async fn wait_within(&mut self, timeout: &WaitTimeout) -> Result<Option<Guard>, Error> {

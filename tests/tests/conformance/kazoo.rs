@@ -133,7 +133,7 @@ for _ in range(2):
     let mut reader = Script::start(&python, &target, SCRIPT);
     reader.expect_line("reads").await;
     client.sync("/rw").await.unwrap();
-    assert!(writer.try_acquire().await.unwrap().is_none());
+    assert!(writer.try_acquire().await.unwrap_err().is_timed_out());
     let wait_two_contenders = async |what| {
         eventually(what, WAIT_TIMEOUT, async || {
             let children = client.get_children("/rw").await.unwrap();
@@ -185,7 +185,13 @@ input(); lock.release()";
         matches!(error.kind(), ErrorKind::RecipeConflict { .. }),
         "{error}"
     );
-    assert!(kazoo_compatible.try_acquire().await.unwrap().is_none());
+    assert!(
+        kazoo_compatible
+            .try_acquire()
+            .await
+            .unwrap_err()
+            .is_timed_out()
+    );
     let (_, acquired) = tokio::join!(lock.resume(), with_timeout(kazoo_compatible.acquire()));
     acquired.unwrap().release().await.unwrap();
     lock.wait_exit().await;

@@ -43,10 +43,17 @@ async fn multi_lock_can_combine_mutex_with_read_lock_and_semaphore() {
     assert!(tokens.is_sorted() && tokens[2] == guard.fencing_token());
     let holder = &mutex.participants().await.unwrap()[0];
     assert_eq!(holder.fencing_token, tokens[0]);
-    assert!(mutex.try_acquire().await.unwrap().is_none());
-    assert!(rw_lock.write_lock().try_acquire().await.unwrap().is_none());
-    assert!(rw_lock.read_lock().try_acquire().await.unwrap().is_some());
-    assert!(semaphore.try_acquire().await.unwrap().is_none());
+    assert!(mutex.try_acquire().await.unwrap_err().is_timed_out());
+    assert!(
+        rw_lock
+            .write_lock()
+            .try_acquire()
+            .await
+            .unwrap_err()
+            .is_timed_out()
+    );
+    assert!(rw_lock.read_lock().try_acquire().await.is_ok());
+    assert!(semaphore.try_acquire().await.unwrap_err().is_timed_out());
     // If any lock is unavailable, the others are released before the call returns.
     let contender = InterProcessMultiLock::builder()
         .lock(&semaphore)
@@ -57,17 +64,16 @@ async fn multi_lock_can_combine_mutex_with_read_lock_and_semaphore() {
             .unwrap()
             .try_acquire()
             .await
-            .unwrap()
-            .is_none()
+            .unwrap_err()
+            .is_timed_out()
     );
     guard.release().await.unwrap();
     let lease = with_timeout(semaphore.try_acquire())
         .await
-        .unwrap()
         .expect("the lease was released");
     let waited = multi_lock.acquire_timeout(Duration::from_millis(50));
-    assert!(with_timeout(waited).await.unwrap().is_none());
-    assert!(mutex.try_acquire().await.unwrap().is_some());
+    assert!(with_timeout(waited).await.unwrap_err().is_timed_out());
+    assert!(mutex.try_acquire().await.is_ok());
     lease.release().await.unwrap();
 }
 
@@ -154,7 +160,13 @@ async fn acquire_times_out_while_disconnected() {
     .await;
     proxy.refuse(true);
     proxy.disconnect_all();
-    assert!(with_timeout(acquiring).await.unwrap().unwrap().is_none());
+    assert!(
+        with_timeout(acquiring)
+            .await
+            .unwrap()
+            .unwrap_err()
+            .is_unreachable()
+    );
     proxy.heal();
     blocker.release().await.unwrap();
     for name in ["first", "second"] {

@@ -87,12 +87,19 @@ async fn reentered_lock_is_held_until_last_guard_is_released() {
     assert_eq!(fixture.children(&client).await.len(), 1);
     guard.release().await.unwrap();
     drop(again);
-    assert!(fixture.mutex(&other).try_acquire().await.unwrap().is_none());
+    assert!(
+        fixture
+            .mutex(&other)
+            .try_acquire()
+            .await
+            .unwrap_err()
+            .is_timed_out()
+    );
     assert!(third.is_held());
     third.verify().await.unwrap();
     third.release().await.unwrap();
     other.sync(&fixture.path).await.unwrap();
-    let guard = fixture.mutex(&other).try_acquire().await.unwrap().unwrap();
+    let guard = fixture.mutex(&other).try_acquire().await.unwrap();
     guard.release().await.unwrap();
 }
 
@@ -161,7 +168,14 @@ async fn try_acquire_sends_no_writes_if_lock_is_held() {
         .unwrap();
     other.sync(&fixture.path).await.unwrap();
     let before = proxy.requests().len();
-    assert!(fixture.mutex(&other).try_acquire().await.unwrap().is_none());
+    assert!(
+        fixture
+            .mutex(&other)
+            .try_acquire()
+            .await
+            .unwrap_err()
+            .is_timed_out()
+    );
     let sent = proxy.requests().split_off(before);
     assert!(
         sent.iter()
@@ -170,7 +184,7 @@ async fn try_acquire_sends_no_writes_if_lock_is_held() {
     );
     guard.release().await.unwrap();
     other.sync(&fixture.path).await.unwrap();
-    let mine = fixture.mutex(&other).try_acquire().await.unwrap().unwrap();
+    let mine = fixture.mutex(&other).try_acquire().await.unwrap();
     assert!(mine.is_held());
     drop(mine);
     fixture.wait_clean(&client).await;

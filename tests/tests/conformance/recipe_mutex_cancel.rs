@@ -169,7 +169,7 @@ async fn acquire_cancelled_while_waiting_for_holder_leaks_nothing() {
 async fn acquire_timeout_leaks_nothing_if_cancelled_or_timed_out() {
     let scenario = Scenario::new("limited").await;
     let mutex = scenario.mutex();
-    let acquire = async || mutex.acquire_timeout(WAIT_TIMEOUT).await.unwrap().unwrap();
+    let acquire = async || mutex.acquire_timeout(WAIT_TIMEOUT).await.unwrap();
     scenario
         .cancel_at_each_poll(acquire, async |_| scenario.wait_no_leaks().await)
         .await;
@@ -178,7 +178,13 @@ async fn acquire_timeout_leaks_nothing_if_cancelled_or_timed_out() {
     let holder = with_timeout(rival.acquire()).await.unwrap();
     for micros in (0..6_000).step_by(100) {
         let timeout = Duration::from_micros(micros);
-        assert!(mutex.acquire_timeout(timeout).await.unwrap().is_none());
+        assert!(
+            mutex
+                .acquire_timeout(timeout)
+                .await
+                .unwrap_err()
+                .is_timed_out()
+        );
         assert_eq!(scenario.fixture.children(&scenario.watcher).await.len(), 1);
     }
     holder.release().await.unwrap();
@@ -238,7 +244,7 @@ async fn try_acquire_cancelled_after_losing_race_leaks_nothing() {
         .cancel_at_each_poll(both, async |_| scenario.wait_no_leaks().await)
         .await;
     let (first, second) = with_timeout(both()).await;
-    assert!(first.unwrap().is_some() && second.unwrap().is_none());
+    assert!(first.map(drop).is_ok() && second.unwrap_err().is_timed_out());
     scenario.wait_no_leaks().await;
 }
 

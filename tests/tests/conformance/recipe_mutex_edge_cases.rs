@@ -64,7 +64,7 @@ async fn namespaced_mutex_uses_paths_relative_to_namespace() {
         // A client outside the namespace contends for the same lock through the full path.
         let outside = format!("{}{}", fixture.path, path.trim_end_matches('/'));
         let outside = InterProcessMutex::new(&client, outside).unwrap();
-        assert!(outside.try_acquire().await.unwrap().is_none());
+        assert!(outside.try_acquire().await.unwrap_err().is_timed_out());
         drop(guard);
         with_timeout(outside.acquire())
             .await
@@ -225,7 +225,12 @@ async fn lock_stays_held_after_runtime_shutdown_until_blocking_work_ends() {
     closed.await.unwrap();
     // If the client closed its session now, one of these attempts would succeed.
     for _ in 0..200 {
-        assert!(with_timeout(other.try_acquire()).await.unwrap().is_none());
+        assert!(
+            with_timeout(other.try_acquire())
+                .await
+                .unwrap_err()
+                .is_timed_out()
+        );
     }
     finish_tx.send(()).unwrap();
     // The lock must be released well before the session timeout.
@@ -421,7 +426,6 @@ async fn deleted_lock_path_is_recreated_by_waiter() {
     assert_eq!(participant_paths(&mutex).await, []);
     with_timeout(mutex.try_acquire())
         .await
-        .unwrap()
         .expect("the lock is free")
         .release()
         .await
@@ -560,8 +564,8 @@ async fn mutex_ignores_children_with_malformed_names() {
             .mutex(&client)
             .try_acquire()
             .await
-            .unwrap()
-            .is_none()
+            .unwrap_err()
+            .is_timed_out()
     );
     let queue = participant_paths(&mutex).await;
     assert_eq!(queue.len(), 3, "{queue:?}");
@@ -595,7 +599,7 @@ async fn acquire_waits_until_manually_created_node_is_deleted() {
         .await
         .unwrap();
     let mutex = fixture.mutex(&client);
-    assert!(mutex.try_acquire().await.unwrap().is_none());
+    assert!(mutex.try_acquire().await.unwrap_err().is_timed_out());
     assert_eq!(holder(&mutex).await.unwrap().session.0, 0);
     let acquiring = tokio::spawn(async move { mutex.acquire().await });
     fixture.wait_children(&client, 2).await;
@@ -649,7 +653,7 @@ async fn creator_only_acl_rejects_waiters_with_different_identity() {
         Some((ErrorCode::NO_AUTH, OpCode::GET_DATA)),
         "{error:?}"
     );
-    assert!(locks[2].try_acquire().await.unwrap().is_none());
+    assert!(locks[2].try_acquire().await.unwrap_err().is_timed_out());
     let error = with_timeout(locks[2].participants()).await.unwrap_err();
     assert_eq!(
         code_and_op(&error),

@@ -33,7 +33,7 @@ async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
         assert!(!matches!(waited, Ok(Some(_))));
     }
     let waited = first.wait_timeout(Duration::from_millis(20));
-    assert!(with_timeout(waited).await.unwrap().is_none());
+    assert!(with_timeout(waited).await.unwrap_err().is_timed_out());
     assert_eq!(participant_paths(&mutex).await, queue);
 
     held.release().await.unwrap();
@@ -43,7 +43,7 @@ async fn pending_acquire_keeps_position_when_wait_is_cancelled() {
     // After the lock has been acquired, another call to `wait` creates a new node at the back of
     // the queue.
     let waited = first.wait_timeout(Duration::from_millis(20));
-    assert!(with_timeout(waited).await.unwrap().is_none());
+    assert!(with_timeout(waited).await.unwrap_err().is_timed_out());
     let now = participant_paths(&mutex).await;
     assert_eq!(now.len(), 3);
     assert_eq!(first.path(), Some(now[2].as_path()));
@@ -132,7 +132,7 @@ async fn guard_watcher_tracks_state_without_holding_lock() {
     );
     assert_eq!(changes.next().await, None);
     // The watcher is still alive but does not block the next acquire.
-    assert!(with_timeout(mutex.try_acquire()).await.unwrap().is_some());
+    assert!(with_timeout(mutex.try_acquire()).await.is_ok());
 
     let guard = with_timeout(mutex.acquire()).await.unwrap();
     let watcher = guard.watcher();

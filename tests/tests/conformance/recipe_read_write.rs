@@ -62,16 +62,19 @@ async fn readers_share_lock_but_do_not_overtake_waiting_writer() {
     let other = fixture.client().await;
     let lock = lock(&fixture, &client);
     let first = with_timeout(lock.read_lock().acquire()).await.unwrap();
-    let second = with_timeout(lock.read_lock().try_acquire())
-        .await
-        .unwrap()
-        .unwrap();
+    let second = with_timeout(lock.read_lock().try_acquire()).await.unwrap();
     let writer = spawn_waiter(&self::lock(&fixture, &other), true).await;
     let readers = [
         spawn_waiter(&lock, false).await,
         spawn_waiter(&lock, false).await,
     ];
-    assert!(lock.read_lock().try_acquire().await.unwrap().is_none());
+    assert!(
+        lock.read_lock()
+            .try_acquire()
+            .await
+            .unwrap_err()
+            .is_timed_out()
+    );
     let participants = lock.read_lock().participants().await.unwrap();
     let waits_for = |index: usize| participants[index].waits_for.clone();
     let path = |index: usize| Some(participants[index].path.clone());
@@ -443,16 +446,10 @@ async fn read_acquire_times_out_while_write_lock_is_held() {
     let lock = lock(&fixture, &client);
     let writer = with_timeout(lock.write_lock().acquire()).await.unwrap();
     let waited = lock.read_lock().acquire_timeout(Duration::from_millis(50));
-    assert!(with_timeout(waited).await.unwrap().is_none());
+    assert!(with_timeout(waited).await.unwrap_err().is_timed_out());
     writer.release().await.unwrap();
     let reader = lock.read_lock().acquire_timeout(Duration::ZERO);
-    with_timeout(reader)
-        .await
-        .unwrap()
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    with_timeout(reader).await.unwrap().release().await.unwrap();
     fixture.wait_clean(&client).await;
 }
 

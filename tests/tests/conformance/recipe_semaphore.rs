@@ -11,6 +11,7 @@ use std::time::Duration;
 use testkit::cancel::drop_after;
 use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
+use tests::recipe::unless_timed_out;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use zk_client::{Client, OpCode, Outcome};
 use zk_recipes::{
@@ -81,9 +82,9 @@ async fn acquire_waits_when_lease_limit_is_reached() {
     let one = with_timeout(self::semaphore(&fixture, &other, 3).acquire())
         .await
         .unwrap();
-    assert!(semaphore.try_acquire().await.unwrap().is_none());
+    assert!(semaphore.try_acquire().await.unwrap_err().is_timed_out());
     let waited = semaphore.acquire_many_timeout(2, Duration::from_millis(50));
-    assert!(with_timeout(waited).await.unwrap().is_none());
+    assert!(with_timeout(waited).await.unwrap_err().is_timed_out());
     let holds = async || {
         let participants = semaphore.participants().await.unwrap();
         participants
@@ -103,7 +104,7 @@ async fn acquire_waits_when_lease_limit_is_reached() {
     })
     .await;
     one.release().await.unwrap();
-    assert!(semaphore.try_acquire().await.unwrap().is_none());
+    assert!(semaphore.try_acquire().await.unwrap_err().is_timed_out());
     assert!(!both.is_finished());
     two.release().await.unwrap();
     let both = with_timeout(both).await.unwrap().unwrap();
@@ -172,9 +173,9 @@ async fn curator_75_limit_can_change_while_leases_are_held() {
     other_limit.set(1).await.unwrap();
     assert!(first.is_held() && second.is_held());
     first.release().await.unwrap();
-    assert!(semaphore.try_acquire().await.unwrap().is_none());
+    assert!(semaphore.try_acquire().await.unwrap_err().is_timed_out());
     second.release().await.unwrap();
-    let again = with_timeout(semaphore.try_acquire()).await.unwrap();
+    let again = with_timeout(semaphore.try_acquire()).await;
     again
         .expect("a lease should be available")
         .release()
@@ -196,7 +197,7 @@ async fn acquire_waits_until_lease_limit_is_positive() {
     drop(count);
     for max_leases in [0, -1] {
         limit.set(max_leases).await.unwrap();
-        assert!(semaphore.try_acquire().await.unwrap().is_none());
+        assert!(semaphore.try_acquire().await.unwrap_err().is_timed_out());
     }
     let waiting = tokio::spawn({
         let semaphore = semaphore.clone();
@@ -231,7 +232,7 @@ async fn each_client_enforces_its_own_lease_limit() {
     let more = with_timeout(three.acquire_many(2)).await.unwrap();
     assert!(first.is_held() && more.is_held());
     first.release().await.unwrap();
-    assert!(one.try_acquire().await.unwrap().is_none());
+    assert!(one.try_acquire().await.unwrap_err().is_timed_out());
     more.release().await.unwrap();
     wait_clean(&fixture, &client).await;
 }
@@ -288,7 +289,7 @@ async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
             && held.iter().all(Guard::is_held)
     );
     let last = waiting.next().unwrap();
-    assert!(semaphore.try_acquire().await.unwrap().is_none() && !last.is_finished());
+    assert!(semaphore.try_acquire().await.unwrap_err().is_timed_out() && !last.is_finished());
     drop(held);
     with_timeout(last)
         .await
@@ -366,7 +367,8 @@ async fn lease_limit_is_never_exceeded_under_random_workload() {
                         .unwrap(),
                     1 => {
                         let limit = Duration::from_micros(rng.u64(..20_000));
-                        semaphore.acquire_many_timeout(count, limit).await.unwrap()
+                        unless_timed_out(semaphore.acquire_many_timeout(count, limit).await)
+                            .unwrap()
                     }
                     _ => Some(semaphore.acquire_many(count).await.unwrap()),
                 };
@@ -507,8 +509,8 @@ async fn single_lease_semaphore_is_unavailable_while_semaphore_mutex_is_held() {
         semaphore(&fixture, &client, 1)
             .try_acquire()
             .await
-            .unwrap()
-            .is_none()
+            .unwrap_err()
+            .is_timed_out()
     );
     // Any task that owns the guard can release it.
     tokio::spawn(guard.release()).await.unwrap().unwrap();

@@ -283,7 +283,7 @@ async fn two_live_sessions_never_hold_lock_at_once_under_random_faults() {
                         .transpose()
                         .unwrap(),
                     // The attempt may fail if the session expires; count that as not acquired.
-                    1 => mutex.try_acquire().await.ok().flatten(),
+                    1 => mutex.try_acquire().await.ok(),
                     _ => Some(mutex.acquire().await.unwrap()),
                 };
                 let Some(guard) = guard else { continue };

@@ -201,10 +201,7 @@ impl<R: TimedRecipe> Contender<R> {
             match result.unwrap_or_else(|_| panic!("{}: a step hung; seed {seed}", R::NAME)) {
                 Ok(()) => {}
                 // A non-blocking attempt fails if its session expires or no server is reachable.
-                Err(error)
-                    if error
-                        .client_error()
-                        .is_some_and(|error| error.is_transient()) => {}
+                Err(error) if error.client_error().is_some() && error.is_transient() => {}
                 Err(error) => assert!(error.is_lost(), "{}: {error}; seed {seed}", R::NAME),
             }
             tokio::time::sleep(random_millis(&mut self.rng, 2_000)).await;

@@ -29,12 +29,24 @@ fn read_write_lock_is_enforced_across_libraries() {
 
         theirs.acquire(read, PATH, WAIT_TIMEOUT).await.unwrap();
         let reader = with_timeout(lock.read_lock().acquire()).await.unwrap();
-        assert!(lock.write_lock().try_acquire().await.unwrap().is_none());
+        assert!(
+            lock.write_lock()
+                .try_acquire()
+                .await
+                .unwrap_err()
+                .is_timed_out()
+        );
         theirs.release(read, PATH).await;
         assert_eq!(theirs.acquire(write, PATH, SHORT_TIMEOUT).await, None);
         reader.release().await.unwrap();
         theirs.acquire(write, PATH, WAIT_TIMEOUT).await.unwrap();
-        assert!(lock.read_lock().try_acquire().await.unwrap().is_none());
+        assert!(
+            lock.read_lock()
+                .try_acquire()
+                .await
+                .unwrap_err()
+                .is_timed_out()
+        );
         theirs.release(write, PATH).await;
 
         // Downgrading our write lock must keep Curator's queued writer waiting.
@@ -76,7 +88,7 @@ fn semaphore_counts_leases_from_both_libraries() {
         let leases = Recipe::Semaphore(2);
         theirs.acquire(leases, PATH, WAIT_TIMEOUT).await.unwrap();
         let lease = with_timeout(semaphore.acquire()).await.unwrap();
-        assert!(semaphore.try_acquire().await.unwrap().is_none());
+        assert!(semaphore.try_acquire().await.unwrap_err().is_timed_out());
         assert_eq!(theirs.acquire(leases, PATH, SHORT_TIMEOUT).await, None);
         lease.release().await.unwrap();
         theirs.acquire(leases, PATH, WAIT_TIMEOUT).await.unwrap();

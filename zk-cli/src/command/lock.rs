@@ -16,7 +16,7 @@ use zk_recipes::{
 
 use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
 use crate::hold::nested::{self, Claim};
-use crate::hold::{HoldArguments, WaitMode, acquire, hold};
+use crate::hold::{HoldArguments, WaitMode, acquire, hold, unless_timed_out};
 use crate::output::Output;
 use crate::session::Session;
 
@@ -148,17 +148,17 @@ impl Semaphore {
             let (count, total) = (self.count, self.leases);
             let claim = Claim::Leases { count, total };
             acquire_checked(client, &[path], RecipeKind::Semaphore, claim, async || {
-                Ok(match wait_mode {
-                    WaitMode::Forever => Some(semaphore.acquire_many(self.count).await?),
+                Ok(unless_timed_out(match wait_mode {
+                    WaitMode::Forever => semaphore.acquire_many(self.count).await,
                     WaitMode::Timeout(timeout) => {
-                        semaphore.acquire_many_timeout(self.count, timeout).await?
+                        semaphore.acquire_many_timeout(self.count, timeout).await
                     }
-                    WaitMode::NoWait if self.count == 1 => semaphore.try_acquire().await?,
+                    WaitMode::NoWait if self.count == 1 => semaphore.try_acquire().await,
                     WaitMode::NoWait => {
                         let timeout = Duration::ZERO;
-                        semaphore.acquire_many_timeout(self.count, timeout).await?
+                        semaphore.acquire_many_timeout(self.count, timeout).await
                     }
-                })
+                })?)
             })
             .await
         })

@@ -125,14 +125,24 @@ pub(crate) enum WaitMode {
 /// [`WaitMode`].
 macro_rules! acquire {
     ($lock:expr, $wait_mode:expr) => {
-        match $wait_mode {
-            $crate::hold::WaitMode::Forever => $lock.acquire().await.map(Some),
+        $crate::hold::unless_timed_out(match $wait_mode {
+            $crate::hold::WaitMode::Forever => $lock.acquire().await,
             $crate::hold::WaitMode::Timeout(limit) => $lock.acquire_timeout(limit).await,
             $crate::hold::WaitMode::NoWait => $lock.try_acquire().await,
-        }
+        })
     };
 }
 pub(crate) use acquire;
+
+/// Returns `None` if the wait failed only because another client holds the resource.
+pub(crate) fn unless_timed_out<T>(
+    result: Result<T, zk_recipes::Error>,
+) -> Result<Option<T>, zk_recipes::Error> {
+    match result {
+        Err(error) if error.is_timed_out() => Ok(None),
+        result => result.map(Some),
+    }
+}
 
 impl HoldArguments {
     /// Returns the client to use for acquiring the resource. If an acquire timeout is set, the

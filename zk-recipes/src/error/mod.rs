@@ -304,6 +304,10 @@ impl Error {
         }
     }
 
+    pub(crate) fn timed_out(path: impl AsRef<str>, timeout: Duration) -> Self {
+        Self::new(path.as_ref(), ErrorKind::TimedOut(timeout))
+    }
+
     pub(crate) fn lost(path: impl AsRef<str>, loss: LossReason) -> Self {
         Self::new(path.as_ref(), ErrorKind::Lost(loss))
     }

@@ -104,7 +104,7 @@ pub(super) async fn set_successor(
             // A lagging server may not yet list a participant that has just joined. Sync and retry
             // once.
             Err(_) if !is_synced => {
-                match queue.bounded_client.sync(queue.path()).await {
+                match queue.user_client.sync(queue.path()).await {
                     Ok(()) => is_synced = true,
                     Err(error)
                         if is_read_only_error(&error) && wait_for_writable_server(queue).await => {}
@@ -128,7 +128,7 @@ pub(super) async fn set_successor(
                     "moving waiters to the back of the election queue to make the successor next \
                      in line"
                 );
-                let mut multi: Multi<'_> = queue.bounded_client.multi();
+                let mut multi: Multi<'_> = queue.user_client.multi();
                 multi.check(&leader.path);
                 multi.check(&successor.path);
                 for participant in between {
@@ -161,7 +161,7 @@ fn is_read_only_error(error: &zk_client::Error) -> bool {
 
 /// Waits up to `REPLY_TIMEOUT` for a connection to a read-write server. Returns `true` on success.
 async fn wait_for_writable_server(queue: &Queue) -> bool {
-    let mut connection = ConnectionMonitor::new(&queue.bounded_client);
+    let mut connection = ConnectionMonitor::new(&queue.user_client);
     let found = tokio::time::timeout(REPLY_TIMEOUT, connection.wait_connected()).await;
     found.is_ok_and(|state| state != ConnectionState::Closed)
 }

@@ -28,6 +28,7 @@ use crate::kit::node::OwnedNode;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::operation::Operation;
 use crate::values::SharedCount;
 
 /// The maximum number of leases that a semaphore grants at a time.
@@ -182,7 +183,7 @@ impl Semaphore {
         &self,
         requested: u32,
         timeout: Duration,
-    ) -> Result<Option<Guard>, Error> {
+    ) -> Result<Guard, Error> {
         self.validate_count(requested)?;
         let client = &self.inner.locks.client;
         let wait_timeout = WaitTimeout::new(timeout);
@@ -194,10 +195,9 @@ impl Semaphore {
                 .await;
             self.acquire_with_retry(requested, &wait_timeout).await
         };
-        let bounded = wait_timeout
-            .run(ConnectionMonitor::new(client), acquire)
-            .await;
-        bounded.unwrap_or(Ok(None))
+        wait_timeout
+            .wait(client, self.inner.path.as_str(), acquire)
+            .await
     }
 
     /// Returns an error if `requested` is zero or exceeds the semaphore's fixed limit.
@@ -328,9 +328,7 @@ impl Semaphore {
                 }
                 return Ok(None);
             }
-            let hold = Hold::start(&leases.client, node, LastRead::default(), connection);
-            leases.pending_releases.track(hold.watcher().state.clone());
-            holds.push(hold);
+            holds.push(leases.start_hold(node, LastRead::default(), connection));
         }
         Ok(Some(holds))
     }
@@ -425,7 +423,12 @@ impl Semaphore {
     }
 
     /// Returns a report that lists the lease holders followed by the waiters.
-    pub(super) async fn explain(&self) -> Result<Explanation, Error> {
+    pub(super) fn explain(&self) -> Operation<'_, Explanation> {
+        let client = &self.inner.leases.user_client;
+        Operation::read(client, self.inner.path.as_str(), self.read_explanation())
+    }
+
+    async fn read_explanation(&self) -> Result<Explanation, Error> {
         let count = self.inner.count.get().await?;
         let mut leases = self.inner.leases.explain().await?;
         let locks = self.inner.locks.explain().await?;
@@ -460,18 +463,25 @@ impl Semaphore {
         self.acquire_many(1).await
     }
 
-    pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
+    pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
         self.acquire_many_timeout(1, timeout).await
     }
 
-    pub(super) async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
+    pub(super) fn try_acquire(&self) -> Operation<'_, Guard> {
         let (leases, count) = (&self.inner.leases, &self.inner.count);
-        leases.pending_releases.wait_deleted(&leases.client).await;
-        // Check availability with a read first, which saves four writes if the semaphore is full.
-        let taken = leases.fetch_count().await?;
-        if i64::from(taken) >= count.get().await? {
-            return Ok(None);
-        }
-        self.acquire_many_timeout(1, Duration::ZERO).await
+        Operation::read(&leases.user_client, self.inner.path.as_str(), async {
+            let unavailable = || Error::timed_out(self.path(), Duration::ZERO);
+            leases.pending_releases.wait_deleted(&leases.client).await;
+            // Check availability with a read first, which saves four writes if the semaphore is
+            // full.
+            let taken = leases.fetch_count().await?;
+            if i64::from(taken) >= count.get().await? {
+                return Err(unavailable());
+            }
+            self.validate_count(1)?;
+            let timeout = WaitTimeout::new(Duration::ZERO);
+            let guard = self.acquire_with_retry(1, &timeout).await?;
+            guard.ok_or_else(unavailable)
+        })
     }
 }

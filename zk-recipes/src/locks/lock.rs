@@ -18,6 +18,8 @@ use crate::guard::Guard;
 use crate::inspect::participant::Explanation;
 use crate::kit::contention::acquisition;
 use crate::kit::contention::queue::Queue;
+use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::operation::Operation;
 use crate::pending_acquire::into_guard;
 
 /// A mutex, or the read or write half of a read-write lock.
@@ -39,8 +41,8 @@ impl QueueLock {
         self.queue.path()
     }
 
-    pub(super) async fn explain(&self) -> Result<Explanation, Error> {
-        self.queue.explain().await
+    pub(super) fn explain(&self) -> Operation<'_, Explanation> {
+        self.queue.explain()
     }
 
     pub(super) async fn acquire(&self) -> Result<Guard, Error> {
@@ -52,14 +54,20 @@ impl QueueLock {
         }
     }
 
-    pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
-        let result = acquisition::acquire_timeout(&self.queue, timeout).await;
-        into_guard(&self.queue, result)
+    pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
+        let (queue, timeout) = (&self.queue, WaitTimeout::new(timeout));
+        let attempt =
+            async { into_guard(queue, acquisition::acquire_timeout(queue, &timeout).await) };
+        timeout
+            .wait(&queue.client, queue.path.as_str(), attempt)
+            .await
     }
 
-    pub(super) async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
-        let result = acquisition::try_acquire(&self.queue).await;
-        into_guard(&self.queue, result)
+    pub(super) fn try_acquire(&self) -> Operation<'_, Guard> {
+        Operation::read(&self.queue.user_client, self.queue.path.as_str(), async {
+            let guard = into_guard(&self.queue, acquisition::try_acquire(&self.queue).await)?;
+            guard.ok_or_else(|| Error::timed_out(self.path(), Duration::ZERO))
+        })
     }
 
     /// Returns `true` if `owner` holds the lock and its guard is neither suspended nor lost.
@@ -130,19 +138,22 @@ macro_rules! acquiring {
                 self.lock.acquire().await
             }
 
-            /// Like [`acquire`](Self::acquire), but leaves the queue and returns `None` after
-            /// `timeout`.
+            /// Like [`acquire`](Self::acquire), but leaves the queue and fails after `timeout`.
             ///
             /// The timeout applies only to time spent waiting for holders, for earlier waiters, or
             /// for a connection. Time spent waiting for server replies is not counted, so a
             /// connected client can acquire an uncontended lock even with a zero timeout.
             ///
             /// If the server is unresponsive, the call waits for replies for up to five extra
-            /// seconds in total. It then returns `None` and leaves the queue in the background.
+            /// seconds in total. It then fails and leaves the queue in the background.
             ///
             /// # Errors
             ///
-            /// Same as [`acquire`](Self::acquire).
+            /// * [`TimedOut`](crate::ErrorKind::TimedOut) if other contenders block the caller
+            ///   until the timeout.
+            /// * An [unreachable](crate::Error::is_unreachable) error if no server responds in
+            ///   time.
+            /// * The errors of [`acquire`](Self::acquire).
             ///
             /// # Cancellation
             ///
@@ -150,25 +161,26 @@ macro_rules! acquiring {
             pub async fn acquire_timeout(
                 &self,
                 timeout: std::time::Duration,
-            ) -> Result<Option<crate::Guard>, crate::Error> {
+            ) -> Result<crate::Guard, crate::Error> {
                 self.lock.acquire_timeout(timeout).await
             }
 
-            #[doc = concat!("Acquires ", $what, " if it is available, or returns `None`.")]
+            #[doc = concat!("Acquires ", $what, " if it is available now.")]
             ///
             /// This method waits for server replies, but never for other contenders.
             ///
             /// # Errors
             ///
-            /// Same as [`acquire`](Self::acquire). Also returns
-            /// [`Request`](crate::ErrorKind::Request) if the client cannot connect within its
-            /// [`connection_timeout`](zk_client::ClientBuilder::connection_timeout).
+            /// * [`TimedOut`](crate::ErrorKind::TimedOut) if another contender blocks the caller.
+            /// * An [unreachable](crate::Error::is_unreachable) error if the client's retry policy
+            ///   gives up.
+            /// * The errors of [`acquire`](Self::acquire).
             ///
             /// # Cancellation
             ///
             /// Same as [`acquire`](Self::acquire).
-            pub async fn try_acquire(&self) -> Result<Option<crate::Guard>, crate::Error> {
-                self.lock.try_acquire().await
+            pub fn try_acquire(&self) -> crate::Operation<'_, crate::Guard> {
+                self.lock.try_acquire()
             }
 
             #[doc = concat!($who, ", in queue order.")]
@@ -179,15 +191,16 @@ macro_rules! acquiring {
             ///
             /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
             /// * [`Request`](crate::ErrorKind::Request) if the client is not allowed to read the
-            ///   participants' nodes, or times out waiting for a connection.
+            ///   participants' nodes, or its retry policy gives up.
             ///
             /// # Cancellation
             ///
             /// Cancel safe.
             #[doc(alias = "getParticipantNodes")]
             #[doc(alias = "contenders")]
-            pub async fn participants(&self) -> Result<Vec<crate::Participant>, crate::Error> {
-                Ok(self.explain().await?.participants)
+            pub fn participants(&self) -> crate::Operation<'_, Vec<crate::Participant>> {
+                self.explain()
+                    .and_then(|explanation| Ok(explanation.participants))
             }
 
             /// Returns a human-readable report of the holders and waiters.
@@ -202,8 +215,8 @@ macro_rules! acquiring {
             /// # Cancellation
             ///
             /// Cancel safe.
-            pub async fn explain(&self) -> Result<crate::Explanation, crate::Error> {
-                self.lock.explain().await
+            pub fn explain(&self) -> crate::Operation<'_, crate::Explanation> {
+                self.lock.explain()
             }
         }
     };

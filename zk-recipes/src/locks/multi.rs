@@ -20,6 +20,7 @@ use crate::inspect::participant::Participant;
 use crate::kit::contention::queue::Queue;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::operation::Operation;
 
 /// A lock or semaphore that is part of an [`InterProcessMultiLock`].
 #[derive(Clone, Debug)]
@@ -75,22 +76,22 @@ impl LockMember {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn participants(&self) -> Result<Vec<Participant>, Error> {
+    pub fn participants(&self) -> Operation<'_, Vec<Participant>> {
         let explanation = match &self.0 {
-            Member::Queue(lock) => lock.explain().await?,
-            Member::Semaphore(lock) => lock.explain().await?,
+            Member::Queue(lock) => lock.explain(),
+            Member::Semaphore(lock) => lock.explain(),
         };
-        Ok(explanation.participants)
+        explanation.and_then(|explanation| Ok(explanation.participants))
     }
 
-    async fn acquire(&self, mode: WaitMode) -> Result<Option<Guard>, Error> {
+    async fn acquire(&self, mode: WaitMode) -> Result<Guard, Error> {
         match (&self.0, mode) {
-            (Member::Queue(lock), WaitMode::Forever) => lock.acquire().await.map(Some),
+            (Member::Queue(lock), WaitMode::Forever) => lock.acquire().await,
             (Member::Queue(lock), WaitMode::Until(deadline)) => {
                 lock.acquire_timeout(time_until(deadline)).await
             }
             (Member::Queue(lock), WaitMode::NoWait) => lock.try_acquire().await,
-            (Member::Semaphore(lock), WaitMode::Forever) => lock.acquire().await.map(Some),
+            (Member::Semaphore(lock), WaitMode::Forever) => lock.acquire().await,
             (Member::Semaphore(lock), WaitMode::Until(deadline)) => {
                 lock.acquire_timeout(time_until(deadline)).await
             }
@@ -137,9 +138,9 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
 /// let to = InterProcessMutex::new(&client, "/accounts/2")?;
 /// let both = InterProcessMultiLock::builder().lock(&from).lock(&to).build()?;
 /// let guard = both.acquire().await?;
-/// assert!(to.try_acquire().await?.is_none());
+/// assert!(to.try_acquire().await.is_err_and(|error| error.is_timed_out()));
 /// guard.release().await?;
-/// assert!(to.try_acquire().await?.is_some());
+/// assert!(to.try_acquire().await.is_ok());
 /// # Ok(()) }
 /// ```
 ///
@@ -248,14 +249,10 @@ impl InterProcessMultiLock {
     ///
     /// Cancel safe. The locks acquired so far are released in the background.
     pub async fn acquire(&self) -> Result<Guard, Error> {
-        loop {
-            if let Some(guard) = self.acquire_all(WaitMode::Forever).await? {
-                return Ok(guard);
-            }
-        }
+        self.acquire_all(WaitMode::Forever).await
     }
 
-    /// Like [`acquire`](Self::acquire), but returns `None` if the locks are not all acquired within
+    /// Like [`acquire`](Self::acquire), but fails if the locks are not all acquired within
     /// `timeout`.
     ///
     /// The timeout applies to the whole operation, not to each lock. On timeout, any locks acquired
@@ -263,57 +260,64 @@ impl InterProcessMultiLock {
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire).
+    /// * [`TimedOut`](ErrorKind::TimedOut) if other contenders block the caller.
+    /// * An [unreachable](Error::is_unreachable) error if no server responds in time.
+    /// * The errors of [`acquire`](Self::acquire).
     ///
     /// # Cancellation
     ///
     /// Same as [`acquire`](Self::acquire).
-    pub async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
+    pub async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
         // Treat a timeout that overflows `Instant` as unlimited.
         let deadline = Instant::now().checked_add(timeout);
         self.acquire_all(deadline.map_or(WaitMode::Forever, WaitMode::Until))
             .await
     }
 
-    /// Tries to acquire all the locks without waiting. Returns `None` if any of them is
-    /// unavailable.
+    /// Tries to acquire all the locks without waiting for other contenders.
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire).
+    /// * [`TimedOut`](ErrorKind::TimedOut) if other contenders block the caller.
+    /// * An [unreachable](Error::is_unreachable) error if no server responds in time.
+    /// * The errors of [`acquire`](Self::acquire).
     ///
     /// # Cancellation
     ///
     /// Same as [`acquire`](Self::acquire).
-    pub async fn try_acquire(&self) -> Result<Option<Guard>, Error> {
-        self.acquire_all(WaitMode::NoWait).await
+    pub fn try_acquire(&self) -> Operation<'_, Guard> {
+        let client = &self.members[0].queue().user_client;
+        Operation::read(client, self.paths(), self.acquire_all(WaitMode::NoWait))
     }
 
     /// Acquires the member locks in order, and starts over if an already acquired lock is lost.
     ///
     /// `mode` specifies how long to wait. If a lock cannot be acquired in time, this releases the
-    /// locks acquired so far and returns `None`.
-    async fn acquire_all(&self, mode: WaitMode) -> Result<Option<Guard>, Error> {
+    /// locks acquired so far.
+    async fn acquire_all(&self, mode: WaitMode) -> Result<Guard, Error> {
         loop {
             let mut held = None::<Guard>;
             let mut lost = None;
             for member in &*self.members {
                 let next = match &held {
-                    None => member.acquire(mode).await?,
+                    None => member.acquire(mode).await,
                     Some(held) => tokio::select! {
                         biased;
-                        next = member.acquire(mode) => next?,
+                        next = member.acquire(mode) => next,
                         loss = held.lost() => {
                             lost = Some(loss);
                             break;
                         }
                     },
                 };
-                let Some(next) = next else {
-                    if let Some(held) = held {
-                        release_partial(held).await?;
+                let next = match next {
+                    Ok(next) => next,
+                    Err(error) => {
+                        if let Some(held) = held.filter(|_| error.is_timed_out()) {
+                            release_partial(held).await?;
+                        }
+                        return Err(error);
                     }
-                    return Ok(None);
                 };
                 held = Some(match held {
                     None => next,
@@ -321,7 +325,7 @@ impl InterProcessMultiLock {
                 });
             }
             let Some(loss) = lost else {
-                return Ok(held);
+                return Ok(held.expect("a multi-lock has at least one member"));
             };
             drop(held);
             let fails_on_loss = |member: &LockMember| member.queue().fail_on_session_loss;

@@ -34,10 +34,10 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 ///
 /// // A second instance on the same path is a separate contender, even in the same process.
 /// let other = InterProcessMutex::new(&client, "/locks/report")?;
-/// assert!(other.try_acquire().await?.is_none());
+/// assert!(other.try_acquire().await.is_err_and(|error| error.is_timed_out()));
 ///
 /// guard.release().await?;
-/// assert!(other.try_acquire().await?.is_some());
+/// assert!(other.try_acquire().await.is_ok());
 /// # Ok(()) }
 /// ```
 ///

@@ -33,12 +33,12 @@ use crate::kit::contention::queue::{Queue, QueueOptions};
 /// let lock = InterProcessReadWriteLock::new(&client, "/locks/catalog")?;
 /// let first = lock.read_lock().acquire().await?;
 /// let second = lock.read_lock().acquire().await?;
-/// assert!(lock.write_lock().try_acquire().await?.is_none());
+/// assert!(lock.write_lock().try_acquire().await.is_err_and(|error| error.is_timed_out()));
 /// drop((first, second));
 ///
 /// let writer = lock.write_lock().acquire().await?;
 /// let reader = lock.downgrade(writer).await?; // no other writer can get in between
-/// assert!(lock.read_lock().try_acquire().await?.is_some());
+/// assert!(lock.read_lock().try_acquire().await.is_ok());
 /// # drop(reader);
 /// # Ok(()) }
 /// ```

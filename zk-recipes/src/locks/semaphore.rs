@@ -27,9 +27,9 @@ use crate::kit::contention::queue::QueueOptions;
 /// let uploads = InterProcessSemaphoreV2::new(&client, "/app/uploads", 3)?;
 /// let two = uploads.acquire_many(2).await?;
 /// let one = uploads.acquire().await?;
-/// assert!(uploads.try_acquire().await?.is_none());
+/// assert!(uploads.try_acquire().await.is_err_and(|error| error.is_timed_out()));
 /// two.release().await?;
-/// assert!(uploads.try_acquire().await?.is_some());
+/// assert!(uploads.try_acquire().await.is_ok());
 ///
 /// // The limit can be stored in a node and changed while leases are held.
 /// let limit = SharedCount::new(&client, "/app/workers/limit", 5)?;
@@ -138,11 +138,11 @@ impl InterProcessSemaphoreV2 {
 
     /// Like [`acquire_many`](Self::acquire_many), but waits for at most `timeout`.
     ///
-    /// On timeout, releases any leases acquired so far and returns `None`.
+    /// On timeout, releases any leases acquired so far.
     ///
     /// # Errors
     ///
-    /// See [`acquire_many`](Self::acquire_many).
+    /// See [`acquire_many`](Self::acquire_many) and [`acquire_timeout`](Self::acquire_timeout).
     ///
     /// # Cancellation
     ///
@@ -151,7 +151,7 @@ impl InterProcessSemaphoreV2 {
         &self,
         leases: u32,
         timeout: Duration,
-    ) -> Result<Option<Guard>, Error> {
+    ) -> Result<Guard, Error> {
         self.lock.acquire_many_timeout(leases, timeout).await
     }
 }
@@ -171,7 +171,7 @@ impl InterProcessSemaphoreV2 {
 ///
 /// let mutex = InterProcessSemaphoreMutex::new(&client, "/locks/report")?;
 /// let guard = mutex.acquire().await?;
-/// assert!(mutex.try_acquire().await?.is_none());
+/// assert!(mutex.try_acquire().await.is_err_and(|error| error.is_timed_out()));
 /// guard.release().await?;
 /// # Ok(()) }
 /// ```

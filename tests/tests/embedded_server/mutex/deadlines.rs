@@ -259,7 +259,7 @@ async fn acquire_and_release_wait_for_writable_server() {
         both,
         recover,
     );
-    timed_acquire.unwrap().unwrap().release().await.unwrap();
+    timed_acquire.unwrap().release().await.unwrap();
     assert!(
         current_holder.is_some(),
         "reads must succeed on a read-only server"

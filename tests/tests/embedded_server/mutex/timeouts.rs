@@ -19,11 +19,14 @@ const LATENCY: Duration = Duration::from_millis(150);
 const REPLY_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const TOLERANCE: Duration = Duration::from_millis(2);
 
-/// Calls `acquire_timeout` and returns whether the lock was acquired and how long the call took.
-async fn timed_acquire(mutex: &InterProcessMutex, timeout: Duration) -> (bool, Duration) {
+/// Calls `acquire_timeout` and returns its result and how long the call took.
+async fn timed_acquire(
+    mutex: &InterProcessMutex,
+    timeout: Duration,
+) -> (Result<(), Error>, Duration) {
     let started = Instant::now();
-    let guard = mutex.acquire_timeout(timeout).await.unwrap();
-    (guard.is_some(), started.elapsed())
+    let result = mutex.acquire_timeout(timeout).await.map(drop);
+    (result, started.elapsed())
 }
 
 #[tokio::test(start_paused = true)]
@@ -36,12 +39,12 @@ async fn acquire_timeout_excludes_time_spent_on_round_trips() {
     // A call with a zero timeout still acquires a free lock, even if parent nodes must be created
     // or the previous guard's node is still being deleted.
     for _ in 0..3 {
-        assert!(timed_acquire(&mutex, Duration::ZERO).await.0);
+        timed_acquire(&mutex, Duration::ZERO).await.0.unwrap();
     }
     let holder = other.acquire().await.unwrap();
     for timeout in [Duration::ZERO, Duration::from_secs(3)] {
         let (acquired, elapsed) = timed_acquire(&mutex, timeout).await;
-        assert!(!acquired);
+        assert!(acquired.unwrap_err().is_timed_out());
         let request_time = elapsed - timeout;
         assert!(
             request_time >= LATENCY * 2 && request_time <= LATENCY * 6 + TOLERANCE,
@@ -56,7 +59,7 @@ async fn acquire_timeout_excludes_time_spent_on_round_trips() {
         holder.release().await.unwrap();
     };
     let ((acquired, _), ()) = tokio::join!(timed_acquire(&mutex, Duration::from_secs(3)), release);
-    assert!(acquired);
+    acquired.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,7 +74,8 @@ async fn acquire_timeout_does_not_hang_during_outage() {
         proxy.blackhole(true);
         let (acquired, elapsed) = timed_acquire(&mutex, timeout).await;
         assert!(
-            !acquired && elapsed <= timeout + REPLY_GRACE_PERIOD + TOLERANCE,
+            acquired.unwrap_err().is_unreachable()
+                && elapsed <= timeout + REPLY_GRACE_PERIOD + TOLERANCE,
             "{elapsed:?}"
         );
         assert!(client.state().is_connected());
@@ -79,7 +83,10 @@ async fn acquire_timeout_does_not_hang_during_outage() {
         proxy.disconnect_all();
         wait_state(&client, |state| !state.is_connected()).await;
         let (acquired, elapsed) = timed_acquire(&mutex, timeout).await;
-        assert!(!acquired && elapsed <= timeout + TOLERANCE, "{elapsed:?}");
+        assert!(
+            acquired.unwrap_err().is_unreachable() && elapsed <= timeout + TOLERANCE,
+            "{elapsed:?}"
+        );
         // The connection recovers before the timeout.
         let recover = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -87,7 +94,7 @@ async fn acquire_timeout_does_not_hang_during_outage() {
         };
         let ((acquired, _), ()) =
             tokio::join!(timed_acquire(&mutex, Duration::from_secs(30)), recover);
-        assert!(acquired);
+        acquired.unwrap();
     }
 }
 

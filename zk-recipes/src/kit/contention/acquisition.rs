@@ -4,8 +4,8 @@
 //! it rejoins the queue. An [`Acquisition`] has at most one node in the queue at a time.
 //!
 //! All queue-based recipes use the functions at the end of this file. This module decides which
-//! errors are recoverable, and [`wait_timeout`](crate::kit::session::wait_timeout) decides how long to wait for
-//! other clients.
+//! errors are recoverable, and [`wait_timeout`](crate::kit::session::wait_timeout) decides how long
+//! to wait for other clients.
 
 use std::fmt;
 use std::pin::Pin;
@@ -199,16 +199,25 @@ impl Acquisition {
 
     fn start_hold(&self, contender: Contender) -> Hold {
         let (node, last_read, connection) = contender.into_parts();
-        let hold = Hold::start(&self.queue.client, node, last_read, connection);
+        let hold = self.queue.start_hold(node, last_read, connection);
         tracing::debug!(path = %hold.path(), token = hold.token().0, "acquired lock or leadership");
-        self.queue
-            .pending_releases
-            .track(hold.watcher().state.clone());
         hold
     }
 }
 
 impl Queue {
+    /// Starts monitoring `node`, which has been granted. See [`Hold::start`].
+    pub(crate) fn start_hold(
+        &self,
+        node: OwnedNode,
+        last_read: LastRead,
+        connection: ConnectionMonitor,
+    ) -> Hold {
+        let hold = Hold::start(&self.client, node, last_read, connection);
+        self.pending_releases.track(hold.watcher().state.clone());
+        hold.with_user_client(&self.user_client)
+    }
+
     /// Waits until the client can rejoin the queue after `error`. Returns `error` if it is not
     /// recoverable.
     ///
@@ -278,8 +287,7 @@ pub(crate) async fn downgrade(
         HoldState::Lost(_) => return Err(AttemptError::SessionEnded),
         HoldState::Held | HoldState::Suspended => {}
     }
-    let hold = Hold::start(&queue.client, node, LastRead::default(), connection);
-    queue.pending_releases.track(hold.watcher().state.clone());
+    let hold = queue.start_hold(node, LastRead::default(), connection);
     Ok(Some(hold.with_token(held.token())))
 }
 
@@ -298,29 +306,29 @@ pub(crate) async fn acquire(queue: &Arc<Queue>) -> Result<Hold, AttemptError> {
     }
 }
 
-/// Like [`acquire`], but leaves the queue and returns `None` after `timeout`.
-pub(crate) async fn acquire_timeout(
-    queue: &Arc<Queue>,
-    timeout: Duration,
-) -> Result<Option<Hold>, AttemptError> {
-    let wait_timeout = WaitTimeout::new(timeout);
-    let acquired = async {
-        queue.pending_releases.wait_deleted(&queue.client).await;
-        acquire_or_leave(queue, &wait_timeout).await
-    };
-    let bounded = wait_timeout.run(ConnectionMonitor::new(&queue.client), acquired);
-    bounded.await.unwrap_or(Ok(None))
-}
-
-/// Tries to acquire the lock without waiting. Returns `None` if another contender blocks the
-/// attempt.
+/// Tries to acquire the lock without waiting for other contenders. Returns `None` if one of them
+/// blocks the attempt.
+///
+/// The caller must bound the wait for a connection.
 pub(crate) async fn try_acquire(queue: &Arc<Queue>) -> Result<Option<Hold>, AttemptError> {
     queue.pending_releases.wait_deleted(&queue.client).await;
     // Check first, to avoid creating and deleting a node when the lock is contended.
     if queue.would_block().await? {
         return Ok(None);
     }
-    acquire_timeout(queue, Duration::ZERO).await
+    acquire_or_leave(queue, &WaitTimeout::new(Duration::ZERO)).await
+}
+
+/// Like [`acquire`], but leaves the queue and returns `None` if other contenders block the attempt
+/// until `timeout` expires.
+///
+/// The caller must bound the wait for a connection.
+pub(crate) async fn acquire_timeout(
+    queue: &Arc<Queue>,
+    timeout: &WaitTimeout,
+) -> Result<Option<Hold>, AttemptError> {
+    queue.pending_releases.wait_deleted(&queue.client).await;
+    acquire_or_leave(queue, timeout).await
 }
 
 async fn acquire_or_leave(

@@ -1,7 +1,7 @@
 //! The queue of contenders for a lock, lease or leadership, stored as the children of a path.
 //!
-//! This module reads the queue from the server. [`order`](crate::kit::contention::order) determines the order, and
-//! [`contender`](crate::kit::contention::contender) implements waiting.
+//! This module reads the queue from the server. [`order`](crate::kit::contention::order) determines
+//! the order, and [`contender`](crate::kit::contention::contender) implements waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,9 +22,10 @@ use crate::kit::contention::sequence;
 use crate::kit::hold::state::HoldState;
 use crate::kit::node::MAX_DATA_BYTES;
 use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::REPLY_TIMEOUT;
+use crate::operation::Operation;
 use crate::sync::Mutex;
 
 /// The maximum number of pipelined node reads.
@@ -34,8 +35,8 @@ const MAX_CONCURRENT_READS: usize = 256;
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) client: Client,
-    /// A client with bounded retries, for queries that should fail if no server is reachable.
-    pub(crate) bounded_client: Client,
+    /// The client that the recipe was created with. Its retry policy bounds one-shot operations.
+    pub(crate) user_client: Client,
     pub(crate) path: ZPathBuf,
     pub(crate) rules: QueueRules,
     /// The data to store in contender nodes. If `None`, each node gets the client's current default
@@ -52,7 +53,8 @@ pub(crate) struct Queue {
 pub(crate) struct QueueOptions {
     pub(crate) data: Option<Bytes>,
     pub(crate) fail_on_session_loss: bool,
-    /// Whether other clients may [move](crate::kit::contention::movable) our node to the back of the queue.
+    /// Whether other clients may [move](crate::kit::contention::movable) our node to the back of
+    /// the queue.
     pub(crate) movable: bool,
 }
 
@@ -83,7 +85,7 @@ impl Queue {
         }
         Ok(Self {
             client: with_unlimited_retry(client),
-            bounded_client: with_bounded_retry(client),
+            user_client: client.clone(),
             path: parent,
             rules,
             data: options.data,
@@ -110,7 +112,7 @@ impl Queue {
 
     /// Returns whether a new contender would have to wait.
     pub(crate) async fn would_block(&self) -> Result<bool, AttemptError> {
-        let children = self.children(&self.bounded_client).await?;
+        let children = self.children(&self.client).await?;
         Ok(self.rules.would_block(children.iter().map(String::as_str)))
     }
 
@@ -119,7 +121,7 @@ impl Queue {
     /// Use this only for logging. It also returns `false` if the request fails, or if the order
     /// cannot be determined from the node names.
     pub(crate) async fn is_held_by(&self, child: &str) -> bool {
-        let Ok(children) = self.children(&self.bounded_client).await else {
+        let Ok(children) = self.children(&self.user_client).await else {
             return false;
         };
         let names = children.iter().map(String::as_str);
@@ -132,7 +134,7 @@ impl Queue {
 
     /// Fetches the current number of contenders.
     pub(crate) async fn fetch_count(&self) -> Result<u32, Error> {
-        let children = self.children(&self.bounded_client).await;
+        let children = self.children(&self.client).await;
         let children = children.map_err(|error| Error::from_client(self.path(), error))?;
         Ok(self.count(&children))
     }
@@ -186,9 +188,11 @@ impl Queue {
     /// Returns the contenders in queue order, and the children that are not contenders.
     ///
     /// Each node is read separately, so the result is not an atomic snapshot.
-    pub(crate) async fn explain(&self) -> Result<Explanation, Error> {
-        let result = self.read_explanation().await;
-        result.map_err(|error| Error::from_client(self.path(), error))
+    pub(crate) fn explain(&self) -> Operation<'_, Explanation> {
+        Operation::read(&self.user_client, self.path.as_str(), async {
+            let result = self.read_explanation().await;
+            result.map_err(|error| Error::from_client(self.path(), error))
+        })
     }
 
     /// Returns the path of the first contender, or `None` if the queue is empty.
@@ -221,7 +225,7 @@ impl Queue {
 
     async fn read_explanation(&self) -> Result<Explanation, zk_client::Error> {
         let (mut children, czxids, nodes) = loop {
-            let (children, czxids) = self.list(&self.bounded_client).await?;
+            let (children, czxids) = self.list(&self.client).await?;
             let nodes = self.read_contenders(&children).await?;
             // If every listed contender is gone, list again. Others may have joined in the
             // meantime, so the queue may never have been empty.
@@ -273,7 +277,7 @@ impl Queue {
         for batch in contenders.chunks(MAX_CONCURRENT_READS) {
             let reads = batch.iter().map(async |name| {
                 let path = self.child_path(name);
-                match self.bounded_client.get_data(&path).send().await {
+                match self.client.get_data(&path).send().await {
                     Ok(node) => Ok(Some(node)),
                     Err(error) if error.is_no_node() => Ok(None),
                     Err(error) => Err(error),

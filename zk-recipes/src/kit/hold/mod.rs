@@ -42,6 +42,8 @@ pub(crate) struct Hold {
     watcher: HoldWatcher,
     /// The underlying node. It is deleted on drop, unless it is known to be deleted already.
     node: OwnedNode,
+    /// The client whose retry policy bounds one-shot operations on the guard.
+    user_client: Client,
 }
 
 /// The state shared by a [`Hold`] and its [`HoldTask`]. The channels close once both are dropped.
@@ -107,7 +109,18 @@ impl Hold {
             shared,
             watcher,
             node,
+            user_client: client.clone(),
         }
+    }
+
+    /// Sets the client whose retry policy bounds one-shot operations on the guard.
+    pub(crate) fn with_user_client(mut self, client: &Client) -> Self {
+        self.user_client = client.clone();
+        self
+    }
+
+    pub(crate) fn user_client(&self) -> &Client {
+        &self.user_client
     }
 
     /// Replaces the fencing token, so that a downgraded lock keeps the token of the original lock.

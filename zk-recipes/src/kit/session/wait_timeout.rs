@@ -89,8 +89,11 @@ impl WaitTimeout {
         let kind = match self.run(ConnectionMonitor::new(client), work).await {
             Some(Ok(Some(output))) => return Ok(output),
             Some(Err(error)) => return Err(error),
-            Some(Ok(None)) => ErrorKind::TimedOut(self.duration.unwrap_or(Duration::MAX)),
-            None => ErrorKind::Request(tracker.into_error().await),
+            // While disconnected, the client cannot tell whether it is still blocked.
+            Some(Ok(None)) if client.state().is_connected() => {
+                ErrorKind::TimedOut(self.duration.unwrap_or(Duration::MAX))
+            }
+            Some(Ok(None)) | None => ErrorKind::Request(tracker.into_error().await),
         };
         Err(Error::new(path, kind).with_outcome(Outcome::NotDone))
     }
