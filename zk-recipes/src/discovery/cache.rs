@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use zk_client::{Client, ZPathBuf};
+use zk_client::{Client, ZPath, ZPathBuf};
 
 use super::Instances;
 use super::instance::{self, ServiceInstance};
@@ -16,6 +16,7 @@ use crate::kit::cache::tree_cache::node::CachedNode;
 use crate::kit::cache::tree_cache::tree::Tree;
 use crate::kit::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::Operation;
 use crate::sync::Mutex;
 
 /// An in-memory cache of a service's instances.
@@ -58,6 +59,7 @@ use crate::sync::Mutex;
 #[must_use = "dropping the cache stops it"]
 #[doc(alias = "ServiceCacheBuilder")]
 pub struct ServiceCache<T = Value> {
+    pub(super) client: Client,
     tree_cache: TreeCache,
     view: Arc<Mutex<View<T>>>,
 }
@@ -65,6 +67,7 @@ pub struct ServiceCache<T = Value> {
 impl<T> Clone for ServiceCache<T> {
     fn clone(&self) -> Self {
         Self {
+            client: self.client.clone(),
             tree_cache: self.tree_cache.clone(),
             view: Arc::clone(&self.view),
         }
@@ -91,9 +94,15 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         let tree_cache = TreeCache::start(client, scope);
         let view = View::new(tree_cache.watcher());
         Self {
+            client: client.clone(),
             tree_cache,
             view: Arc::new(Mutex::new(view)),
         }
+    }
+
+    /// Returns the path of the service's node.
+    pub fn path(&self) -> ZPath<'_> {
+        self.tree_cache.watcher().path().as_path()
     }
 
     /// Returns whether the cache is currently in sync with the server.
@@ -132,8 +141,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn sync(&self) -> Result<(), Error> {
-        self.tree_cache.sync().await
+    pub fn sync(&self) -> Operation<'_, ()> {
+        Operation::read(&self.client, self.path().as_str(), self.tree_cache.sync())
     }
 
     /// Returns the cached instances, sorted by id.

@@ -14,8 +14,8 @@
 //! * [`registration`] keeps an instance registered, using a
 //!   [`managed_node`](crate::kit::managed_node).
 //! * [`cache`] keeps a service's instances in memory, using a
-//!   [`tree_cache`](crate::kit::cache::tree_cache). [`ServiceDiscovery`] queries the server directly
-//!   instead.
+//!   [`tree_cache`](crate::kit::cache::tree_cache). [`ServiceDiscovery`] queries the server
+//!   directly instead.
 //! * [`provider`] selects an instance using a [`strategy`], and [`down`] temporarily excludes
 //!   failing instances.
 //!
@@ -42,6 +42,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::task::coop;
 use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
 pub use self::cache::{ServiceCache, ServiceChange, ServiceChanges};
@@ -52,9 +53,10 @@ pub use self::registration::ServiceRegistration;
 pub use self::strategy::{ProviderStrategy, RandomStrategy, RoundRobinStrategy, StickyStrategy};
 pub use self::uri_spec::UriSpec;
 use crate::error::Error;
-use crate::kit::cache::children::read_readable_children;
-use crate::kit::session::client_views::with_bounded_retry;
+use crate::kit::cache::children::{child_path, read_readable_children};
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::nodes::{validate_child_path, validate_path};
+use crate::operation::Operation;
 
 /// A service registry, in which servers register their instances and clients look them up.
 ///
@@ -171,26 +173,25 @@ impl<T> ServiceDiscovery<T> {
     /// # Errors
     ///
     /// [`Closed`](crate::ErrorKind::Closed) if the client is closed, or
-    /// [`Request`](crate::ErrorKind::Request) if the request fails.
+    /// [`Request`](crate::ErrorKind::Request) if the request fails or the [`Operation`] gives up.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
     #[doc(alias = "queryForNames")]
-    pub async fn names(&self) -> Result<Vec<String>, Error> {
-        match with_bounded_retry(&self.client)
-            .get_children(&self.base)
-            .send()
-            .await
-        {
-            Ok(children) => {
-                let mut names = children.names;
-                names.sort();
-                Ok(names)
+    pub fn names(&self) -> Operation<'_, Vec<String>> {
+        Operation::read(&self.client, self.base.as_str(), async {
+            let client = with_unlimited_retry(&self.client);
+            match client.get_children(&self.base).send().await {
+                Ok(children) => {
+                    let mut names = children.names;
+                    names.sort();
+                    Ok(names)
+                }
+                Err(error) if error.is_no_node() => Ok(Vec::new()),
+                Err(error) => Err(Error::from_client(&self.base, error)),
             }
-            Err(error) if error.is_no_node() => Ok(Vec::new()),
-            Err(error) => Err(Error::from_client(&self.base, error)),
-        }
+        })
     }
 }
 
@@ -211,8 +212,9 @@ impl<T: Serialize> ServiceDiscovery<T> {
     ///   slash.
     /// * [`BadPath`](crate::ErrorKind::BadPath) if the service name or instance id is empty, or is
     ///   otherwise not a valid node name.
-    /// * [`Serialize`](crate::ErrorKind::Serialize) if the payload cannot be serialized to JSON, or
-    ///   the service type is [`DynamicSequential`](ServiceType::DynamicSequential).
+    /// * [`Serialize`](crate::ErrorKind::Serialize) if the payload cannot be serialized to JSON.
+    /// * [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the service type is
+    ///   [`DynamicSequential`](ServiceType::DynamicSequential).
     ///
     /// # Panics
     ///
@@ -225,7 +227,7 @@ impl<T: Serialize> ServiceDiscovery<T> {
     }
 }
 
-impl<T: DeserializeOwned> ServiceDiscovery<T> {
+impl<T: DeserializeOwned + Send> ServiceDiscovery<T> {
     /// Returns the registered instances of a service, sorted by id.
     ///
     /// The list is empty if the service has no instances. Every call queries the server, so use a
@@ -240,24 +242,28 @@ impl<T: DeserializeOwned> ServiceDiscovery<T> {
     /// * [`BadName`](crate::ErrorKind::BadName) or [`BadPath`](crate::ErrorKind::BadPath) if `name`
     ///   is not a valid node name.
     /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::ErrorKind::Request) if a request fails.
+    /// * [`Request`](crate::ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
     #[doc(alias = "queryForInstances")]
-    pub async fn instances(&self, name: &str) -> Result<Vec<ServiceInstance<T>>, Error> {
-        let service = validate_child_path(self.path(), name)?;
-        let nodes =
-            read_readable_children(&with_bounded_retry(&self.client), service.as_path()).await;
-        let nodes = nodes.map_err(|error| Error::from_client(&service, error))?;
-        let instances = nodes.iter().filter_map(|(id, node)| {
-            let parsed = instance::deserialize(service.as_path(), id, &node.data)?;
-            parsed
-                .inspect_err(|error| tracing::warn!(%error, "skipping invalid service instance"))
-                .ok()
-        });
-        Ok(instances.collect())
+    pub fn instances<'a>(&'a self, name: &'a str) -> Operation<'a, Vec<ServiceInstance<T>>> {
+        Operation::read(&self.client, child_path(self.path(), name), async move {
+            let service = validate_child_path(self.path(), name)?;
+            let client = with_unlimited_retry(&self.client);
+            let nodes = read_readable_children(&client, service.as_path()).await;
+            let mut instances = Vec::new();
+            for (id, node) in nodes.map_err(|error| Error::from_client(&service, error))? {
+                coop::consume_budget().await;
+                match instance::deserialize(service.as_path(), &id, &node.data) {
+                    Some(Ok(instance)) => instances.push(instance),
+                    Some(Err(error)) => tracing::warn!(%error, "skipping invalid service instance"),
+                    None => {}
+                }
+            }
+            Ok(instances)
+        })
     }
 
     /// Returns the service instance with the given id, or `None` if it is not registered.
@@ -271,22 +277,21 @@ impl<T: DeserializeOwned> ServiceDiscovery<T> {
     ///
     /// Cancel safe.
     #[doc(alias = "queryForInstance")]
-    pub async fn instance(
-        &self,
-        name: &str,
-        id: &str,
-    ) -> Result<Option<ServiceInstance<T>>, Error> {
-        let service = validate_child_path(self.path(), name)?;
-        let path = validate_child_path(service.as_path(), id)?;
-        match with_bounded_retry(&self.client)
-            .get_data(&path)
-            .send()
-            .await
-        {
-            Ok(node) => instance::deserialize(service.as_path(), id, &node.data).transpose(),
-            Err(error) if error.is_no_node() => Ok(None),
-            Err(error) => Err(Error::from_client(&path, error)),
-        }
+    pub fn instance<'a>(
+        &'a self,
+        name: &'a str,
+        id: &'a str,
+    ) -> Operation<'a, Option<ServiceInstance<T>>> {
+        Operation::read(&self.client, child_path(self.path(), name), async move {
+            let service = validate_child_path(self.path(), name)?;
+            let path = validate_child_path(service.as_path(), id)?;
+            let client = with_unlimited_retry(&self.client);
+            match client.get_data(&path).send().await {
+                Ok(node) => instance::deserialize(service.as_path(), id, &node.data).transpose(),
+                Err(error) if error.is_no_node() => Ok(None),
+                Err(error) => Err(Error::from_client(&path, error)),
+            }
+        })
     }
 }
 

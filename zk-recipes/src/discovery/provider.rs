@@ -11,6 +11,7 @@ use super::down::{DownInstancePolicy, DownInstances};
 use super::strategy::{ProviderStrategy, RoundRobinStrategy};
 use super::{Instances, ServiceCache, ServiceDiscovery, ServiceInstance};
 use crate::error::Error;
+use crate::operation::Operation;
 use crate::sync::Mutex;
 
 type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
@@ -91,11 +92,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     ///
     /// Cancel safe.
     #[doc(alias = "getInstance")]
-    pub async fn instance(&self) -> Result<Option<Arc<ServiceInstance<T>>>, Error> {
-        let available = self.instances().await?;
-        Ok(match &available[..] {
-            [] => None,
-            candidates => Some(Arc::clone(self.selector.strategy.choose(candidates))),
+    pub fn instance(&self) -> Operation<'_, Option<Arc<ServiceInstance<T>>>> {
+        self.instances().and_then(|available| {
+            let pick = || Arc::clone(self.selector.strategy.choose(&available));
+            Ok((!available.is_empty()).then(pick))
         })
     }
 
@@ -109,7 +109,15 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     ///
     /// Cancel safe.
     #[doc(alias = "getAllInstances")]
-    pub async fn instances(&self) -> Result<Instances<T>, Error> {
+    pub fn instances(&self) -> Operation<'_, Instances<T>> {
+        Operation::read(
+            &self.cache.client,
+            self.cache.path().as_str(),
+            self.available(),
+        )
+    }
+
+    async fn available(&self) -> Result<Instances<T>, Error> {
         self.cache.wait_loaded().await?;
         let mut instances = self.cache.instances();
         {

@@ -2,6 +2,7 @@
 
 use std::marker::PhantomData;
 
+use bytes::Bytes;
 use serde::Serialize;
 use serde_json::Value;
 use zk_client::{Client, ZPath, ZPathBuf};
@@ -10,6 +11,7 @@ use super::instance::{self, ServiceInstance, ServiceType};
 use crate::error::{Error, ErrorKind};
 use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::nodes::NodeStateChanges;
+use crate::operation::Operation;
 
 /// A handle that keeps a service instance registered.
 ///
@@ -50,7 +52,7 @@ impl<T: Serialize> ServiceRegistration<T> {
                     expiry would create duplicates; use ServiceType::Dynamic with a unique id";
                 return Err(Error::new(
                     path.as_str(),
-                    ErrorKind::Serialize(reason.into()),
+                    ErrorKind::InvalidArgument(reason),
                 ));
             }
         };
@@ -71,28 +73,35 @@ impl<T: Serialize> ServiceRegistration<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Serialize`](ErrorKind::Serialize), without sending anything, if the payload cannot
-    /// be serialized as JSON or if `instance` has a different service name, id or type. Other
-    /// errors are the same as for [`wait_created`](Self::wait_created).
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if `instance` has a different service
+    ///   name, id or type.
+    /// * [`Serialize`](ErrorKind::Serialize) if the payload cannot be serialized as JSON.
+    /// * The errors of [`PersistentNode::set_data`](crate::PersistentNode::set_data).
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the data is still written. A failure is then reported as a
     /// [background error](zk_client::Client::background_errors).
     #[doc(alias = "updateService")]
-    pub async fn update(&self, mut instance: ServiceInstance<T>) -> Result<(), Error> {
+    pub fn update(&self, instance: ServiceInstance<T>) -> Operation<'_, ()> {
+        match self.serialize_update(instance) {
+            Ok(data) => self.node.set_data(data),
+            Err(error) => Operation::read(&self.client, self.path().as_str(), async { Err(error) }),
+        }
+    }
+
+    fn serialize_update(&self, mut instance: ServiceInstance<T>) -> Result<Bytes, Error> {
         let identity = (&*instance.name, &*instance.id, instance.service_type);
         if identity != (&self.name, self.id(), self.service_type) {
             let reason = "an update cannot change the service name, id or type; register a new \
                 instance and unregister the old one";
             return Err(Error::new(
                 self.path().as_str(),
-                ErrorKind::Serialize(reason.into()),
+                ErrorKind::InvalidArgument(reason),
             ));
         }
         fill_default_address(&self.client, &mut instance);
-        let data = instance::serialize(self.path(), &instance)?;
-        self.node.set_data(data).await
+        instance::serialize(self.path(), &instance)
     }
 }
 
@@ -142,15 +151,15 @@ impl<T> ServiceRegistration<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Request`](ErrorKind::Request) if the server rejects the delete. A dynamic instance
-    /// is still removed when its session ends.
+    /// Same as [`PersistentNode::close`](crate::PersistentNode::close). A dynamic instance is still
+    /// removed when its session ends.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. If the future is dropped, the instance is unregistered in the background.
     /// However, a permanent instance stays registered if the future was never polled.
     #[doc(alias("unregisterService", "close"))]
-    pub async fn unregister(self) -> Result<(), Error> {
-        self.node.close().await
+    pub fn unregister(self) -> Operation<'static, ()> {
+        self.node.close()
     }
 }

@@ -1,6 +1,7 @@
 //! URI templates for service instances. This module performs no I/O.
 
 use std::fmt;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +39,7 @@ impl UriSpec {
     ///
     /// # Errors
     ///
-    /// Returns [`Deserialize`](ErrorKind::Deserialize) if the braces are unbalanced.
+    /// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) if the braces are unbalanced.
     pub fn new(text: &str) -> Result<Self, Error> {
         let mut parts = Vec::new();
         let mut push = |value: &str, variable| {
@@ -85,7 +86,15 @@ impl UriSpec {
 fn unbalanced_braces_error(text: &str) -> Error {
     let reason = "unbalanced braces in URI template; write a variable as {port} and a literal \
         brace as {[} or {]}";
-    Error::new(text, ErrorKind::Deserialize(reason.into()))
+    Error::new(text, ErrorKind::InvalidArgument(reason))
+}
+
+impl FromStr for UriSpec {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        Self::new(text)
+    }
 }
 
 /// Formats the spec as a template string.

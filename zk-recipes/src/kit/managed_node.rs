@@ -22,21 +22,26 @@
 //! * The node is re-created even if the server rejected the latest data.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::coop;
 use tokio::time::Instant;
-use zk_client::{Client, CreateMode, ErrorCode, OneshotWatch, SessionId, Stat, ZPathBuf, Zxid};
+use zk_client::{
+    Client, CreateMode, ErrorCode, OneshotWatch, Outcome, SessionId, Stat, ZPathBuf, Zxid,
+};
 
 use crate::error::{Error, ErrorKind};
 use crate::kit::node::MAX_DATA_BYTES;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::background_result::BackgroundResult;
 use crate::kit::session::backoff::Backoff;
-use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::operation::Operation;
 
 /// The name of the child node that is written periodically to keep a TTL node from expiring.
 const TOUCH_CHILD_NAME: &str = "touch";
@@ -76,6 +81,21 @@ impl NodeState {
         matches!(self, Self::Present(_))
     }
 }
+
+impl fmt::Display for NodeState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Absent => f.write_str("absent"),
+            Self::Present(_) => f.write_str("present"),
+            Self::Suspended => f.write_str("suspended"),
+            Self::TakenOver => f.write_str("taken over by another client"),
+            Self::Refused(error) => write!(f, "refused: {error}"),
+            Self::Closed => f.write_str("closed"),
+        }
+    }
+}
+
+impl Eq for NodeState {}
 
 /// Two `Refused` states are equal if they have the same error message.
 impl PartialEq for NodeState {
@@ -189,6 +209,8 @@ enum TaskStatus {
 /// Dropping the handle stops the task, which deletes the node if its [`NodeKind`] requires it.
 #[derive(Debug)]
 pub(crate) struct ManagedNode {
+    /// The user's client, whose retry policy bounds `set_data` and `close`.
+    client: Client,
     path: ZPathBuf,
     /// The data that the node should contain. Dropping this sender tells the task to clean up and
     /// exit.
@@ -212,7 +234,7 @@ impl ManagedNode {
     pub(crate) fn start(client: &Client, path: ZPathBuf, kind: NodeKind, data: Bytes) -> Self {
         let (desired, desired_rx) = watch::channel(Desired {
             generation: 1,
-            data,
+            data: data.clone(),
             is_closed: false,
         });
         let (status, status_rx) = watch::channel(TaskStatus::Absent);
@@ -221,7 +243,7 @@ impl ManagedNode {
         let connection = ConnectionMonitor::new(client);
         let task = NodeTask {
             client: with_unlimited_retry(client),
-            bounded_client: with_bounded_retry(client),
+            user_client: client.clone(),
             path: path.clone(),
             kind,
             connection: connection.clone(),
@@ -232,13 +254,15 @@ impl ManagedNode {
             czxid: None,
             ownership: Ownership::default(),
             written: None,
-            last_data: None,
+            last_data: data,
+            interrupted_generation: 0,
             refused_generation: 0,
             last_touch: None,
             backoff: Backoff::new(),
         };
         tokio::spawn(task.run(delete_result_tx));
         Self {
+            client: client.clone(),
             path,
             desired,
             writes,
@@ -265,6 +289,7 @@ impl ManagedNode {
     ///
     /// Cancel safe.
     pub(crate) async fn wait_created(&self) -> Result<(), Error> {
+        coop::consume_budget().await;
         let mut state = self.watcher.state();
         loop {
             match state {
@@ -282,9 +307,16 @@ impl ManagedNode {
     ///
     /// # Cancellation
     ///
-    /// If the future is dropped, the data is still written. A failure is then reported as a
-    /// background error.
-    pub(crate) async fn set_data(&self, data: Bytes) -> Result<(), Error> {
+    /// If the operation times out or is dropped, the data is still written. A failure is then
+    /// reported as a background error.
+    pub(crate) fn set_data(&self, data: Bytes) -> Operation<'_, ()> {
+        Operation::detached(&self.client, self.path.as_str(), self.write(data))
+    }
+
+    async fn write(&self, data: Bytes) -> Result<(), Error> {
+        if self.watcher.state() == NodeState::Closed {
+            return Err(self.closed_error());
+        }
         let (reply, result) = oneshot::channel();
         self.desired.send_modify(|desired| {
             desired.generation += 1;
@@ -293,7 +325,9 @@ impl ManagedNode {
             // awaiting `result` fails below.
             drop(self.writes.send((desired.generation, reply)));
         });
-        result.await.map_err(|_| self.closed_error())?.into_result()
+        // The client may have been closed while the write was in flight.
+        let closed = |_| self.closed_error().with_outcome(Outcome::Unknown);
+        result.await.map_err(closed)?.into_result()
     }
 
     /// Stops the background task and waits for its cleanup. The node is deleted unless it has a
@@ -302,21 +336,28 @@ impl ManagedNode {
     /// # Cancellation
     ///
     /// Cancel safe. The task completes the cleanup in the background.
-    pub(crate) async fn close(self) -> Result<(), Error> {
+    pub(crate) fn close(self) -> Operation<'static, ()> {
+        let closed = self.closed_error();
         let Self {
+            client,
+            path,
             desired,
             watcher,
             delete_result,
             ..
         } = self;
-        desired.send_modify(|desired| desired.is_closed = true);
-        drop(desired);
-        let mut status = watcher.status;
-        while status.changed().await.is_ok() {}
-        // The task sends no result if the client was closed first.
-        delete_result
-            .await
-            .map_or(Ok(()), BackgroundResult::into_result)
+        Operation::shutdown(&client, path.into_string(), async move {
+            desired.send_modify(|desired| desired.is_closed = true);
+            drop(desired);
+            let mut status = watcher.status;
+            while status.changed().await.is_ok() {}
+            // The task sends no result if the client was closed first.
+            match (delete_result.await, watcher.kind) {
+                (Ok(result), _) => result.into_result(),
+                (Err(_), NodeKind::Persistent | NodeKind::Permanent) => Err(closed),
+                (Err(_), NodeKind::Ephemeral | NodeKind::Ttl(_)) => Ok(()),
+            }
+        })
     }
 
     fn closed_error(&self) -> Error {
@@ -379,9 +420,9 @@ impl ManagedNodeWatcher {
 /// The background task that creates and maintains the node.
 struct NodeTask {
     client: Client,
-    /// A client with bounded retries, so that deleting a non-ephemeral node does not wait forever
-    /// for a server.
-    bounded_client: Client,
+    /// A client with the user's retry policy. It deletes a non-ephemeral node whose handle was
+    /// dropped, so that an outage does not make this task keep the client open forever.
+    user_client: Client,
     path: ZPathBuf,
     kind: NodeKind,
     connection: ConnectionMonitor,
@@ -395,8 +436,11 @@ struct NodeTask {
     ownership: Ownership,
     /// The node's czxid and the data generation at the time of the last write.
     written: Option<(Zxid, u64)>,
-    /// The last data that was successfully written.
-    last_data: Option<Bytes>,
+    /// The last data that was successfully written, or else the initial data.
+    last_data: Bytes,
+    /// The data generation at the last connection loss. A write up to this generation may have been
+    /// applied without a reply.
+    interrupted_generation: u64,
     /// The most recent data generation that the server rejected.
     refused_generation: u64,
     /// The time of the last write to the `touch` child, which keeps a TTL node from expiring.
@@ -432,7 +476,7 @@ impl NodeTask {
             }
         }
         let delete_result = self.delete_node().await;
-        let delete_result = delete_result.map_err(|error| Error::from_client(&self.path, error));
+        let delete_result = delete_result.map_err(|error| Error::from_write(&self.path, error));
         let context = "failed to delete a managed node during cleanup";
         drop(delete_result_tx.send(BackgroundResult::new(&self.client, context, delete_result)));
     }
@@ -450,12 +494,12 @@ impl NodeTask {
         let done = self
             .pending_writes
             .partition_point(|(n, _)| *n <= generation);
-        for (_, reply) in self.pending_writes.drain(..done) {
-            drop(reply.send(BackgroundResult::new(
-                &self.client,
-                WRITE_FAILED,
-                result.clone(),
-            )));
+        for (generation, reply) in self.pending_writes.drain(..done) {
+            let mut result = result.clone();
+            if generation <= self.interrupted_generation {
+                result = result.map_err(|error| error.with_outcome(Outcome::Unknown));
+            }
+            drop(reply.send(BackgroundResult::new(&self.client, WRITE_FAILED, result)));
         }
     }
 
@@ -465,12 +509,8 @@ impl NodeTask {
     /// returns the last data that the server accepted.
     fn desired_data(&mut self) -> Desired {
         let mut desired = self.desired.borrow_and_update().clone();
-        if let Some(last_data) = self
-            .last_data
-            .clone()
-            .filter(|_| desired.generation == self.refused_generation)
-        {
-            desired.data = last_data;
+        if desired.generation == self.refused_generation {
+            desired.data = self.last_data.clone();
         }
         desired
     }
@@ -492,6 +532,14 @@ impl NodeTask {
         let result = connection
             .run_while_connected(session, self.reconcile(session))
             .await;
+        let is_interrupted = match &result {
+            Some(Ok(())) => false,
+            Some(Err(AttemptError::Request(error))) => error.outcome() != Outcome::NotDone,
+            Some(Err(_)) | None => true,
+        };
+        if is_interrupted {
+            self.interrupted_generation = self.desired.borrow().generation;
+        }
         result.unwrap_or(Ok(()))
     }
 
@@ -601,7 +649,7 @@ impl NodeTask {
         // yield to it instead of replacing its node.
         self.ownership.confirm(session);
         self.written = Some((czxid, desired.generation));
-        self.last_data = Some(desired.data);
+        self.last_data = desired.data;
         self.last_touch = None;
         self.czxid = Some(czxid);
         self.complete_writes(desired.generation, &Ok(()));
@@ -624,7 +672,7 @@ impl NodeTask {
                     Ok(stat) if stat.czxid != czxid => return Ok(()),
                     Ok(stat) => {
                         version = stat.version;
-                        self.last_data = Some(desired.data);
+                        self.last_data = desired.data;
                         Ok(())
                     }
                     Err(error) if error.is_no_node() => return Ok(()),
@@ -709,7 +757,7 @@ impl NodeTask {
                     // We never created or adopted the node. If the handle was explicitly closed,
                     // still delete any node that already existed at the path.
                     let found = match is_closed {
-                        true => self.bounded_client.exists(&self.path).send().await?,
+                        true => self.client.exists(&self.path).send().await?,
                         false => None,
                     };
                     match found.filter(|stat| stat.ephemeral_owner == SessionId(0)) {
@@ -717,12 +765,19 @@ impl NodeTask {
                         None => return Ok(()),
                     }
                 }
-                let mut delete = self.bounded_client.delete(&self.path);
+                let client = if is_closed {
+                    &self.client
+                } else {
+                    &self.user_client
+                };
+                let mut delete = client.delete(&self.path);
                 if let Some(czxid) = self.czxid {
                     delete = delete.czxid(czxid);
                 }
                 delete.quietly().guaranteed().send().await
             }
+            // No create was ever sent.
+            NodeKind::Ephemeral if self.ownership.sessions.is_empty() => Ok(()),
             NodeKind::Ephemeral => {
                 let Some(session) = self.connection.state().session() else {
                     return Ok(());

@@ -7,10 +7,11 @@ use zk_client::{Client, IntoData, IntoPath, NodeData, SessionId, ZPath, ZPathBuf
 
 use super::persistent_node::{NodeStateChanges, validate_child_path, validate_path};
 use crate::error::Error;
-use crate::kit::cache::children::{ChildrenCache, ChildrenDiff, read_children};
+use crate::kit::cache::children::{ChildrenCache, ChildrenDiff, read_readable_children};
 use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
-use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::Operation;
 
 /// A read-only view of a group's members, such as the live workers of a service.
 ///
@@ -84,24 +85,28 @@ impl Group {
 
     /// Returns the current members, sorted by id.
     ///
-    /// A member whose process was killed remains listed until its session expires.
+    /// A member whose process was killed remains listed until its session expires. A member that
+    /// this client cannot read is skipped, and a warning is logged.
     ///
     /// # Errors
     ///
     /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::ErrorKind::Request) if a request fails.
+    /// * [`Request`](crate::ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
     #[doc(alias = "getCurrentMembers")]
-    pub async fn members(&self) -> Result<Vec<Member>, Error> {
-        let children = read_children(&with_bounded_retry(&self.client), self.path()).await;
-        let children = children.map_err(|error| Error::from_client(&self.path, error))?;
-        Ok(children
-            .iter()
-            .map(|(id, node)| Member::new(id, node))
-            .collect())
+    pub fn members(&self) -> Operation<'_, Vec<Member>> {
+        Operation::read(&self.client, self.path.as_str(), async {
+            let client = with_unlimited_retry(&self.client);
+            let children = read_readable_children(&client, self.path()).await;
+            let children = children.map_err(|error| Error::from_client(&self.path, error))?;
+            Ok(children
+                .iter()
+                .map(|(id, node)| Member::new(id, node))
+                .collect())
+        })
     }
 
     /// Returns a new stream of membership changes. Each stream receives changes independently.
@@ -283,29 +288,28 @@ impl GroupMember {
     ///
     /// # Errors
     ///
-    /// See [`wait_created`](Self::wait_created).
+    /// See [`PersistentNode::set_data`](crate::PersistentNode::set_data).
     ///
     /// # Cancellation
     ///
-    /// If the future is dropped, the write continues in the background. A failure is then reported
-    /// as a [background error](zk_client::Client::background_errors).
+    /// If the operation is dropped, the write continues in the background. A failure is then
+    /// reported as a [background error](zk_client::Client::background_errors).
     #[doc(alias = "setThisData")]
-    pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
-        self.node.set_data(data.into_data()).await
+    pub fn set_data(&self, data: impl IntoData) -> Operation<'_, ()> {
+        self.node.set_data(data.into_data())
     }
 
     /// Leaves the group and waits until the member's node is gone.
     ///
     /// # Errors
     ///
-    /// Returns [`Request`](crate::ErrorKind::Request) if the server rejects the delete. The node
-    /// then remains until the session ends.
+    /// See [`PersistentNode::close`](crate::PersistentNode::close).
     ///
     /// # Cancellation
     ///
     /// Cancel safe. If the future is dropped, the member leaves in the background.
     #[doc(alias = "close")]
-    pub async fn leave(self) -> Result<(), Error> {
-        self.node.close().await
+    pub fn leave(self) -> Operation<'static, ()> {
+        self.node.close()
     }
 }

@@ -6,6 +6,7 @@ use crate::error::{Error, ErrorKind};
 use crate::kit::cache::children::child_path;
 use crate::kit::managed_node::{ManagedNode, ManagedNodeWatcher, NodeKind, NodeState};
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::Operation;
 
 /// A node that is automatically recreated after session expiry or deletion.
 ///
@@ -144,34 +145,39 @@ impl PersistentNode {
 
     /// Updates the node's data in place and waits for the write to complete.
     ///
-    /// The new data is also used if the node has to be recreated later. If this method fails, the
-    /// previous data is used instead.
+    /// The new data is also used if the node has to be recreated later. If the server rejects it,
+    /// the previous data is used instead.
     ///
     /// # Errors
     ///
-    /// See [`wait_created`](Self::wait_created).
+    /// * The errors of [`wait_created`](Self::wait_created).
+    /// * An [unreachable](Error::is_unreachable) error if the [`Operation`] gives up during an
+    ///   outage. Its outcome is unknown, because the data is still written after reconnecting.
     ///
     /// # Cancellation
     ///
-    /// If the future is dropped, the write continues in the background. A failure is then reported
-    /// as a [background error](Client::background_errors).
-    pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
-        self.node.set_data(data.into_data()).await
+    /// If the operation is dropped, the write continues in the background. A failure is then
+    /// reported as a [background error](Client::background_errors).
+    pub fn set_data(&self, data: impl IntoData) -> Operation<'_, ()> {
+        self.node.set_data(data.into_data())
     }
 
     /// Deletes the node and waits until it is gone or its session has ended.
     ///
     /// # Errors
     ///
-    /// Returns [`Request`](ErrorKind::Request) if the server rejects the delete. An ephemeral node
-    /// then remains until the session ends.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the delete. An ephemeral node then
+    ///   remains until the session ends.
+    /// * An [unreachable](Error::is_unreachable) error after the [shutdown
+    ///   timeout](Operation#shutdown). The node is still deleted in the background.
+    /// * [`Closed`](ErrorKind::Closed) if the node is not ephemeral and the client is closed.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. If the future is dropped, the node is deleted in the background, and a failure
     /// is reported as a [background error](Client::background_errors).
-    pub async fn close(self) -> Result<(), Error> {
-        self.node.close().await
+    pub fn close(self) -> Operation<'static, ()> {
+        self.node.close()
     }
 }
 
@@ -229,6 +235,8 @@ pub(crate) fn validate_child_path(parent: ZPath<'_>, name: &str) -> Result<ZPath
 ///
 /// The stream yields the current state first and ends with [`Closed`](NodeState::Closed). If the
 /// state changes several times between polls, only the latest state is yielded.
+///
+/// The stream does not keep the node alive.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct NodeStateChanges {

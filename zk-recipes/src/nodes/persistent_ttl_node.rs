@@ -7,6 +7,7 @@ use zk_client::{Client, IntoData, IntoPath, ZPath};
 use super::persistent_node::{NodeStateChanges, validate_path};
 use crate::error::Error;
 use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
+use crate::operation::Operation;
 
 /// A TTL node that is kept alive for as long as this process runs.
 ///
@@ -102,13 +103,13 @@ impl PersistentTtlNode {
     ///
     /// # Errors
     ///
-    /// See [`wait_created`](Self::wait_created).
+    /// See [`PersistentNode::set_data`](crate::PersistentNode::set_data).
     ///
     /// # Cancellation
     ///
-    /// If the future is dropped, the write continues in the background. A failure is then reported
-    /// as a [background error](zk_client::Client::background_errors).
-    pub async fn set_data(&self, data: impl IntoData) -> Result<(), Error> {
-        self.node.set_data(data.into_data()).await
+    /// If the operation is dropped, the write continues in the background. A failure is then
+    /// reported as a [background error](zk_client::Client::background_errors).
+    pub fn set_data(&self, data: impl IntoData) -> Operation<'_, ()> {
+        self.node.set_data(data.into_data())
     }
 }

@@ -31,19 +31,22 @@ pub(crate) async fn read_children(client: &Client, path: ZPath<'_>) -> Result<Ch
     read_all(client, path, Error::is_no_node).await
 }
 
-/// Like [`read_children`], but skips children that fail with `NoAuth` or cannot be decompressed.
+/// Like [`read_children`], but skips children that fail with `NoAuth`, cannot be decompressed or
+/// exceed the reply size limit.
 ///
 /// # Cancellation
 ///
 /// Cancel safe.
-#[cfg(feature = "discovery")]
 pub(crate) async fn read_readable_children(
     client: &Client,
     path: ZPath<'_>,
 ) -> Result<ChildMap, Error> {
     let should_skip = |error: &Error| {
         let is_unreadable = error.code() == Some(zk_client::ErrorCode::NO_AUTH)
-            || matches!(error.kind(), ErrorKind::BadGzip(_));
+            || matches!(
+                error.kind(),
+                ErrorKind::BadGzip(_) | ErrorKind::ReplyTooLarge { .. }
+            );
         if is_unreadable {
             tracing::warn!(%error, "skipping unreadable child node");
         }
