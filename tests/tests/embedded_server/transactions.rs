@@ -17,6 +17,7 @@ use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zk_client::Client;
+use zk_client::retry::RetryForever;
 use zk_recipes::{
     AbortReason, Error, TransactionCoordinator, TransactionDecision, TransactionParticipant,
     TransactionTask,
@@ -70,7 +71,8 @@ impl Service {
         loop {
             let client = self.proxy.builder(SESSION_TIMEOUT).allow_read_only(true);
             if let Ok(client) = client.connect().await {
-                return client;
+                // The outages last longer than the default retry policy allows.
+                return client.with_retry(RetryForever::new(Duration::from_millis(20)));
             }
         }
     }

@@ -6,16 +6,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Mutex;
+use tokio::task::coop;
 use tokio::time::Instant;
 use zk_client::protected::random_id;
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 
 use super::record::{MAX_TIMEOUT, Record, TransactionDecision, Vote};
 use super::rules::Event;
-use super::store::{TransactionKey, TransactionStore};
+use super::store::{LostReplies, TransactionKey, TransactionStore};
 use crate::error::{Error, ErrorKind, TransactionError};
-use crate::kit::cache::children::read_children;
+use crate::kit::cache::children::read_readable_children;
 use crate::kit::cache::wait_until;
+use crate::operation::{Operation, WriteFlag};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -142,47 +144,62 @@ impl TransactionCoordinator {
     ///
     /// Returns `None` if the transaction was never started or is already finished. Once this method
     /// has returned `None`, a delayed request from an earlier coordinator can no longer start the
-    /// transaction. If the client is disconnected, this method waits until it reconnects.
+    /// transaction.
     ///
     /// # Errors
     ///
     /// * [`InvalidRecord`](crate::TransactionError::InvalidRecord) if the node does not hold a
     ///   valid transaction record.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails.
+    /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn resume(&self, id: &str) -> Result<Option<Transaction>, Error> {
-        self.store.check_name(id)?;
-        ensure_term(&self.store, &self.term).await?;
-        let read = self.store.read(id).await?;
-        Ok(read.map(|(record, _)| Transaction::new(&self.store, id, &record)))
+    pub fn resume<'a>(&'a self, id: &'a str) -> Operation<'a, Option<Transaction>> {
+        Operation::read(
+            &self.store.user_client,
+            self.store.record_path(id),
+            async move {
+                self.store.check_name(id)?;
+                ensure_term(&self.store, &self.term).await?;
+                let read = self.store.read(id).await?;
+                Ok(read.map(|(record, _)| Transaction::new(&self.store, id, &record)))
+            },
+        )
     }
 
     /// Returns all unfinished transactions, ordered by id.
     ///
-    /// Call this after a restart to find the transactions to resume. If the client is disconnected,
-    /// this method waits until it reconnects.
+    /// Call this after a restart to find the transactions to resume. A record that is invalid, or
+    /// that this client cannot read, is skipped with a logged warning. A transaction that is
+    /// missing from the list may therefore still exist; only [`resume`](Self::resume) proves that
+    /// it does not.
     ///
     /// # Errors
     ///
-    /// Same as [`resume`](Self::resume).
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn unfinished(&self) -> Result<Vec<Transaction>, Error> {
-        ensure_term(&self.store, &self.term).await?;
-        let records_path = self.store.records_path();
-        let children = read_children(&self.store.client, records_path.as_path()).await;
-        let children = children.map_err(|error| Error::from_client(&records_path, error))?;
-        let transactions = children.iter().map(|(id, node)| {
-            let record = self.store.parse(id, &node.data)?;
-            Ok(Transaction::new(&self.store, id, &record))
-        });
-        transactions.collect()
+    pub fn unfinished(&self) -> Operation<'_, Vec<Transaction>> {
+        let store = &self.store;
+        Operation::read(&store.user_client, self.path().as_str(), async move {
+            ensure_term(store, &self.term).await?;
+            let path = store.records_path();
+            let children = read_readable_children(&store.client, path.as_path()).await;
+            let mut transactions = Vec::new();
+            for (id, node) in children.map_err(|error| Error::from_client(&path, error))? {
+                coop::consume_budget().await;
+                match store.parse(&id, &node.data) {
+                    Ok(record) => transactions.push(Transaction::new(store, &id, &record)),
+                    Err(error) => tracing::warn!(%error, "skipping invalid transaction record"),
+                }
+            }
+            Ok(transactions)
+        })
     }
 }
 
@@ -214,8 +231,6 @@ impl TransactionBuilder {
 
     /// Starts the transaction and requests a vote from each participant.
     ///
-    /// If the client is disconnected, this method waits until it reconnects.
-    ///
     /// # Errors
     ///
     /// * [`Exists`](crate::TransactionError::Exists) if an unfinished transaction has the
@@ -229,13 +244,32 @@ impl TransactionBuilder {
     /// * [`TooLarge`](ErrorKind::TooLarge) if the participants' combined data does not fit into one
     ///   request.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails.
+    /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
+    ///
+    /// If the error's [outcome](Error::outcome) is unknown, the transaction may have started, and
+    /// may still commit.
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the transaction may or may not have started. Use
     /// [`resume`](TransactionCoordinator::resume) to find out.
-    pub async fn start(self) -> Result<Transaction, Error> {
+    pub fn start(self) -> Operation<'static, Transaction> {
+        let (client, path) = (
+            self.store.user_client.clone(),
+            self.store.record_path(&self.id),
+        );
+        Operation::staged_write(&client, path, |flag| async move {
+            let mut lost = LostReplies::default();
+            let started = self.create_nodes(&flag, &mut lost).await;
+            started.map_err(|error| lost.annotate(error))
+        })
+    }
+
+    async fn create_nodes(
+        &self,
+        flag: &WriteFlag,
+        lost: &mut LostReplies,
+    ) -> Result<Transaction, Error> {
         let path = self.store.record_path(&self.id);
         self.store.check_name(&self.id)?;
         let mut votes = BTreeMap::new();
@@ -259,9 +293,10 @@ impl TransactionBuilder {
         };
         loop {
             let term = ensure_term(&self.store, &self.term).await?;
+            flag.set();
             let created = self
                 .store
-                .begin(&self.id, &record, &self.participants, term);
+                .begin(&self.id, &record, &self.participants, term, lost);
             let created = created.await;
             if matches!(created, Ok(true)) {
                 break;
@@ -325,6 +360,7 @@ impl Transaction {
     ///
     /// Cancel safe. Call it again to continue waiting.
     pub async fn decision(&self) -> Result<TransactionDecision, Error> {
+        coop::consume_budget().await;
         let path = self.store.record_path(&self.key.id);
         let not_found = || Error::new(&path, ErrorKind::Transaction(TransactionError::NotFound));
         let record = zk_client::ZPathBuf::new(&*path)
@@ -369,6 +405,7 @@ impl Transaction {
     /// Cancel safe.
     pub async fn wait_applied(&self) -> Result<(), Error> {
         for name in &self.participants {
+            coop::consume_budget().await;
             let copy_path = self.store.copy_path(name, &self.key);
             let path = zk_client::ZPathBuf::new(&*copy_path)
                 .expect("the path is valid because the participant's node was created");
@@ -389,24 +426,23 @@ impl Transaction {
     /// # Errors
     ///
     /// Same as [`decision`](Self::decision), except that finishing an already finished transaction
-    /// succeeds.
+    /// succeeds, and that the [`Operation`] gives up during an outage.
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the transaction may or may not be finished. It is safe to call
     /// this again.
-    pub async fn finish(&self) -> Result<(), Error> {
-        match self.decision().await {
-            Ok(_) => self.store.delete_record(&self.key).await,
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::Transaction(TransactionError::NotFound)
-                ) =>
-            {
-                Ok(())
+    pub fn finish(&self) -> Operation<'_, ()> {
+        let path = self.store.record_path(&self.key.id);
+        Operation::staged_write(&self.store.user_client, path, |flag| async move {
+            if let Err(error) = self.decision().await {
+                return match error.kind() {
+                    ErrorKind::Transaction(TransactionError::NotFound) => Ok(()),
+                    _ => Err(error),
+                };
             }
-            Err(error) => Err(error),
-        }
+            flag.set();
+            self.store.delete_record(&self.key).await
+        })
     }
 }

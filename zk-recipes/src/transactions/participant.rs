@@ -16,6 +16,7 @@ use super::store::{TransactionKey, TransactionStore};
 use crate::error::{Error, ErrorKind};
 use crate::kit::cache::children::ChildrenCache;
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::Operation;
 
 /// A participant in two-phase commit transactions.
 ///
@@ -183,14 +184,17 @@ impl VoteRequest {
     /// * [`ConflictingVote`](crate::TransactionError::ConflictingVote) if another process has
     ///   already voted yes on behalf of this participant. Only [`no`](Self::no) returns this error.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails.
+    /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
+    ///
+    /// Keep the prepared change after an error, because the vote may have been recorded. Vote
+    /// again, or wait for the stream to deliver the decision.
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the vote may or may not have been recorded. It is safe to cast the
     /// same vote again.
-    pub async fn yes(&self) -> Result<(), Error> {
-        self.vote(None).await
+    pub fn yes(&self) -> Operation<'_, ()> {
+        self.vote(None)
     }
 
     /// Votes no, which aborts the transaction for all participants.
@@ -204,25 +208,21 @@ impl VoteRequest {
     /// # Cancellation
     ///
     /// Same as [`yes`](Self::yes).
-    pub async fn no(&self, reason: &str) -> Result<(), Error> {
-        self.vote(Some(reason)).await
+    pub fn no(&self, reason: &str) -> Operation<'_, ()> {
+        self.vote(Some(reason.to_owned()))
     }
 
-    async fn vote(&self, abort_reason: Option<&str>) -> Result<(), Error> {
+    fn vote(&self, abort_reason: Option<String>) -> Operation<'_, ()> {
         let Participation {
             store, name, key, ..
         } = &self.participation;
-        let participant = name.as_str();
-        store
-            .apply_event(
-                key,
-                Event::Vote {
-                    participant,
-                    abort_reason,
-                },
-            )
-            .await
-            .map(drop)
+        Operation::write(&store.user_client, store.record_path(&key.id), async move {
+            let vote = Event::Vote {
+                participant: name,
+                abort_reason: abort_reason.as_deref(),
+            };
+            store.apply_event(key, vote).await.map(drop)
+        })
     }
 }
 
@@ -247,17 +247,20 @@ impl DecidedTransaction {
     /// # Errors
     ///
     /// Returns [`Closed`](ErrorKind::Closed) if the client is closed, or
-    /// [`Request`](ErrorKind::Request) if a request fails.
+    /// [`Request`](ErrorKind::Request) if a request fails or the [`Operation`] gives up.
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the decision may be delivered again after a restart. It is safe to
     /// call this again.
-    pub async fn mark_applied(&self) -> Result<(), Error> {
+    pub fn mark_applied(&self) -> Operation<'_, ()> {
         let Participation {
             store, name, key, ..
         } = &self.participation;
-        store.delete(&store.copy_path(name, key)).await
+        let path = store.copy_path(name, key);
+        Operation::write(&store.user_client, path.clone(), async move {
+            store.delete(&path).await
+        })
     }
 }
 

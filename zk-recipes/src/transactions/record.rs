@@ -39,6 +39,7 @@ pub(super) const MAX_REASON_BYTES: usize = 500;
 
 /// The outcome of a transaction, which is the same for all participants.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum TransactionDecision {
     /// All participants voted yes. Each participant must now commit its change.
     Committed,
@@ -48,6 +49,7 @@ pub enum TransactionDecision {
 
 /// The reason a transaction aborted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum AbortReason {
     /// A participant voted no.

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use uuid::Uuid;
-use zk_client::{Client, CreateMode, Error as ClientError};
+use zk_client::{Client, CreateMode, Error as ClientError, Outcome};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::record::{MAX_REASON_BYTES, Record};
@@ -29,7 +29,10 @@ const MAX_BEGIN_ATTEMPTS: usize = 10;
 /// The storage for all transactions under one path.
 #[derive(Clone, Debug)]
 pub(super) struct TransactionStore {
+    /// A client that retries requests indefinitely while disconnected.
     pub(super) client: Client,
+    /// The user's client, whose retry policy bounds one-shot operations.
+    pub(super) user_client: Client,
     connection: ConnectionMonitor,
     path: ZPathBuf,
 }
@@ -42,11 +45,32 @@ pub(super) struct TransactionKey {
     pub(super) nonce: Uuid,
 }
 
+/// Remembers whether any write of an operation lost its reply, so that a later failure is not
+/// reported as "not done".
+#[derive(Debug, Default)]
+pub(super) struct LostReplies(bool);
+
+impl LostReplies {
+    fn record(&mut self, failed_write: &ClientError) {
+        self.0 |= failed_write.outcome() != Outcome::NotDone;
+    }
+
+    /// Gives `error` the outcome of the whole operation.
+    pub(super) fn annotate(&self, error: Error) -> Error {
+        error.with_outcome(if self.0 {
+            Outcome::Unknown
+        } else {
+            Outcome::NotDone
+        })
+    }
+}
+
 impl TransactionStore {
     pub(super) fn new(client: &Client, path: &str) -> Result<Self, Error> {
         let parsed = ZPathBuf::new(path);
         Ok(Self {
             client: with_unlimited_retry(client),
+            user_client: client.clone(),
             connection: ConnectionMonitor::new(client),
             path: parsed.map_err(|error| Error::new(path, ErrorKind::BadPath(error)))?,
         })
@@ -149,6 +173,7 @@ impl TransactionStore {
         record: &Record,
         participants: &[(String, Bytes)],
         term: i32,
+        lost: &mut LostReplies,
     ) -> Result<bool, Error> {
         let key = TransactionKey {
             id: id.to_owned(),
@@ -189,6 +214,7 @@ impl TransactionStore {
             let Err(error) = self.connection.retry_on_read_only(begin).await else {
                 break;
             };
+            lost.record(&error);
             let (is_missing, is_stale_term) = (error.is_no_node(), error.is_bad_version());
             if !is_missing && !is_stale_term && !error.is_node_exists() && !error.is_transient() {
                 return Err(Error::from_client(record_path, error));
@@ -277,6 +303,17 @@ impl TransactionStore {
         key: &TransactionKey,
         event: Event<'_>,
     ) -> Result<Option<Record>, Error> {
+        let mut lost = LostReplies::default();
+        let applied = self.apply_until_written(key, event, &mut lost).await;
+        applied.map_err(|error| lost.annotate(error))
+    }
+
+    async fn apply_until_written(
+        &self,
+        key: &TransactionKey,
+        event: Event<'_>,
+        lost: &mut LostReplies,
+    ) -> Result<Option<Record>, Error> {
         loop {
             let read = self.read(&key.id).await?;
             let Some((record, version)) = read.filter(|(record, _)| record.nonce == key.nonce)
@@ -294,7 +331,8 @@ impl TransactionStore {
                     ));
                 }
             };
-            match self.write(key, &next, version, event).await {
+            let written = self.write(key, &next, version, event).await;
+            match written.inspect_err(|error| lost.record(error)) {
                 Ok(()) => return Ok(Some(next)),
                 Err(error) if error.is_no_node() && error.path() == Some(&self.fence_path(key)) => {
                     return Ok(None);
@@ -358,6 +396,7 @@ impl TransactionStore {
     /// If the future is dropped, the record may or may not have been deleted.
     pub(super) async fn delete_record(&self, key: &TransactionKey) -> Result<(), Error> {
         let path = self.record_path(&key.id);
+        let mut lost = LostReplies::default();
         loop {
             let delete = || async {
                 let mut multi = self.client.multi();
@@ -365,11 +404,12 @@ impl TransactionStore {
                 multi.delete(&path);
                 multi.commit().await.map_err(ClientError::from)
             };
-            match self.connection.retry_on_read_only(delete).await {
+            let deleted = self.connection.retry_on_read_only(delete).await;
+            match deleted.inspect_err(|error| lost.record(error)) {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_no_node() => return Ok(()),
                 Err(error) if error.is_transient() => {}
-                Err(error) => return Err(Error::from_client(path, error)),
+                Err(error) => return Err(lost.annotate(Error::from_client(path, error))),
             }
         }
     }
@@ -384,7 +424,7 @@ impl TransactionStore {
     pub(super) async fn delete(&self, path: &str) -> Result<(), Error> {
         let delete = || self.client.delete(path).unique_name().idempotent().send();
         match self.connection.retry_on_read_only(delete).await {
-            Err(error) if !error.is_no_node() => Err(Error::from_client(path, error)),
+            Err(error) if !error.is_no_node() => Err(Error::from_write(path, error)),
             _ => Ok(()),
         }
     }
