@@ -224,8 +224,8 @@ pub use discovery::{
     UriSpec,
 };
 pub use error::{
-    BarrierError, ElectionError, Error, ErrorKind, LockError, QueueError, TransactionError,
-    ValueError,
+    BarrierError, ConfigurationError, ElectionError, Error, ErrorKind, LockError, QueueError,
+    TransactionError, ValueError,
 };
 pub use guard::{FencingToken, Guard, GuardWatcher, HoldStateChanges};
 pub use inspect::contenders::{Contenders, RecipeKind};
@@ -262,7 +262,9 @@ pub use transactions::{
     TransactionDecision, TransactionParticipant, TransactionTask, VoteRequest,
 };
 #[cfg(feature = "serde")]
-pub use typed::{Configuration, ConfigurationChanges, Format, Json, Node, NodeChanges};
+pub use typed::{
+    Configuration, ConfigurationBuilder, ConfigurationChanges, Format, Json, Node, NodeChanges,
+};
 pub use values::{
     CachedAtomicInteger, CachedAtomicLong, CountChanges, DistributedAtomicInteger,
     DistributedAtomicLong, DistributedAtomicValue, SharedCount, SharedValue, ValueChanges,

@@ -374,8 +374,7 @@ async fn dropped_configuration_leaks_no_watch_or_commit_marker() {
     for drop_point in drop_points(12) {
         let _ = with_timeout(drop_at(config.update(|range| range.to += 1), drop_point)).await;
     }
-    drop(config);
-    while with_timeout(changes.next()).await.is_some() {}
+    drop((config, changes));
     fixture.wait_children(&other, 2).await;
     eventually("no watches", WAIT_TIMEOUT, async || {
         (fixture.watches().await == 0).then_some(())

@@ -16,6 +16,7 @@ use crate::kit::hold::stop::StopReason;
 use crate::kit::session::attempt_error::AttemptError;
 
 mod barrier;
+mod configuration;
 mod election;
 mod lock;
 mod queue;
@@ -23,6 +24,7 @@ mod transaction;
 mod value;
 
 pub use barrier::BarrierError;
+pub use configuration::ConfigurationError;
 pub use election::ElectionError;
 pub use lock::LockError;
 pub use queue::QueueError;
@@ -165,6 +167,8 @@ pub enum ErrorKind {
     Barrier(BarrierError),
     /// A failure that is specific to two-phase commit.
     Transaction(TransactionError),
+    /// A failure that is specific to a `Configuration`.
+    Configuration(ConfigurationError),
     /// A failure that is specific to shared values and counters.
     Value(ValueError),
     /// A failure that is specific to queues.
@@ -447,6 +451,7 @@ impl fmt::Display for Error {
             ErrorKind::Election(error) => write!(f, "{path}: {error}"),
             ErrorKind::Barrier(error) => write!(f, "{path}: {error}"),
             ErrorKind::Transaction(error) => write!(f, "{path}: {error}"),
+            ErrorKind::Configuration(error) => write!(f, "{path}: {error}"),
             ErrorKind::Value(error) => write!(f, "{path}: {error}"),
             ErrorKind::Queue(error) => write!(f, "{path}: {error}"),
             ErrorKind::BadName(name) => write!(

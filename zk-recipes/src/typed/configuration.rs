@@ -6,6 +6,7 @@
 //! remaining changes of any such multi. If the two snapshots match, they represent a state that
 //! existed on the server.
 
+use std::fmt;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -15,7 +16,8 @@ use tokio::task::AbortHandle;
 use zk_client::{Client, CreateMode, ErrorCode, IntoPath, Outcome};
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::deserializer::{Content, from_tree};
+use super::deserializer::from_tree;
+use super::loader::{Loader, check_not_deleted, has_content};
 use super::plan::{Op, plan, simulate};
 use crate::error::{Error, ErrorKind};
 use crate::kit::cache::tree_cache::diff::TreeDiff;
@@ -25,6 +27,7 @@ use crate::kit::commit_marker::CommitMarkers;
 use crate::kit::node::MAX_DATA_BYTES;
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::{Operation, WriteFlag};
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
 const MAX_DEPTH: usize = 127;
@@ -90,18 +93,117 @@ const MAX_IDENTICAL_CONFLICTS: u32 = 3;
 /// for one round trip to the server. This makes the recipe unsuitable for data that is written
 /// continuously.
 ///
-/// If the nodes do not deserialize into a `T`, [`get`](Self::get) keeps returning the last valid
-/// value. The error identifies the invalid node, and is reported through
-/// [`last_error`](Self::last_error), the change stream and a logged warning.
+/// # Invalid and deleted configurations
 ///
-/// Clones share one background task, which stops when the last clone is dropped. A configuration
-/// holds a handle to its client, and so keeps the client alive.
+/// If the nodes do not deserialize into a `T`, or a [validator](ConfigurationBuilder::validator)
+/// rejects the value, [`get`](Self::get) keeps returning the last valid value. The error is
+/// reported through [`last_error`](Self::last_error), the change stream and a logged warning.
+///
+/// The same applies if the root node or all of its keys are deleted, which is reported as
+/// [`Deleted`](crate::ConfigurationError::Deleted). Deleting only some keys resets them to their
+/// serde defaults. If the root node is missing or empty from the start, the value consists of
+/// those defaults. A key that this client cannot read counts as missing.
+///
+/// Clones share one background task, which stops when the last clone and the last change stream
+/// are dropped. A configuration holds a handle to its client, and so keeps the client alive.
 #[must_use = "dropping a configuration stops it from tracking changes"]
 #[derive(Debug)]
 pub struct Configuration<T> {
     inner: Arc<Inner>,
+    loader: Loader<T>,
     fetch_tx: mpsc::UnboundedSender<FetchReply<T>>,
     published: watch::Receiver<Published<T>>,
+}
+
+/// A builder for a [`Configuration`], created by [`Configuration::builder`].
+#[derive(Clone, Debug)]
+#[must_use = "a builder does nothing until `start` is called"]
+pub struct ConfigurationBuilder<T> {
+    client: Client,
+    path: String,
+    loader: Loader<T>,
+}
+
+impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> ConfigurationBuilder<T> {
+    /// Adds a check that every value must pass.
+    ///
+    /// A stored value that fails the check is never published, and
+    /// [`update`](Configuration::update) and [`initialize`](Configuration::initialize) do not write
+    /// one. Both cases are reported as [`Rejected`](crate::ConfigurationError::Rejected). The check
+    /// must not block or panic.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Pool {
+    ///     min: u32,
+    ///     max: u32,
+    /// }
+    ///
+    /// let pool = zk_recipes::Configuration::builder(&client, "/app/pool")
+    ///     .validator(|pool: &Pool| if pool.min <= pool.max { Ok(()) } else { Err("min > max") })
+    ///     .start()?;
+    /// pool.initialize(&Pool { min: 1, max: 8 }).await?;
+    /// assert!(pool.update(|pool| pool.min = 9).await.is_err());
+    /// # Ok(()) }
+    /// ```
+    pub fn validator<E: fmt::Display>(
+        mut self,
+        check: impl Fn(&T) -> Result<(), E> + Send + Sync + 'static,
+    ) -> Self {
+        self.loader
+            .add_validator(move |value| check(value).map_err(|error| error.to_string()));
+        self
+    }
+
+    /// Starts tracking the subtree, and returns immediately.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
+    pub fn start(self) -> Result<Configuration<T>, Error> {
+        let Self {
+            client: user_client,
+            path,
+            loader,
+        } = self;
+        let path =
+            ZPathBuf::new(&*path).map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?;
+        let scope = CacheScope {
+            path: path.clone(),
+            max_depth: MAX_DEPTH,
+            cache_data: true,
+            keep_replaced: false,
+        };
+        let tree_cache = TreeCache::start(&user_client, scope);
+        let (publisher, published) = watch::channel(Published {
+            last_good: None,
+            last_error: None,
+            had_content: false,
+        });
+        let (fetch_tx, fetch_rx) = mpsc::unbounded_channel();
+        let task = run_publisher(tree_cache.clone(), loader.clone(), publisher, fetch_rx);
+        let client = with_unlimited_retry(&user_client);
+        Ok(Configuration {
+            inner: Arc::new(Inner {
+                task: tokio::spawn(task).abort_handle(),
+                commit_markers: CommitMarkers::new(client.clone(), path),
+                tree_cache,
+                client,
+                user_client,
+            }),
+            loader,
+            fetch_tx,
+            published,
+        })
+    }
 }
 
 /// The sender used to reply to a `fetch_latest` call.
@@ -111,6 +213,7 @@ impl<T> Clone for Configuration<T> {
     fn clone(&self) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
+            loader: self.loader.clone(),
             fetch_tx: self.fetch_tx.clone(),
             published: self.published.clone(),
         }
@@ -121,6 +224,8 @@ impl<T> Clone for Configuration<T> {
 struct Inner {
     /// The client for writes. It retries requests indefinitely while disconnected.
     client: Client,
+    /// The user's client, whose retry policy bounds one-shot operations.
+    user_client: Client,
     tree_cache: TreeCache,
     /// The marker nodes used to determine whether a write was applied when its reply is lost. They
     /// are children of the configuration's root node.
@@ -141,15 +246,8 @@ struct Published<T> {
     last_good: Option<Arc<T>>,
     /// The error from the most recent attempt to load the configuration, if that attempt failed.
     last_error: Option<Error>,
-}
-
-impl<T> Clone for Published<T> {
-    fn clone(&self) -> Self {
-        Self {
-            last_good: self.last_good.clone(),
-            last_error: self.last_error.clone(),
-        }
-    }
+    /// Whether the root node has had keys or data at any time since the configuration started.
+    had_content: bool,
 }
 
 impl<T> Published<T> {
@@ -174,8 +272,9 @@ impl<T> Configuration<T> {
     /// Returns the error from the most recent attempt to load the configuration, or `None` if there
     /// was no error.
     ///
-    /// Loading fails if the nodes cannot be deserialized into a `T`, or if the server denies read
-    /// access to them. While there is an error, [`get`](Self::get) keeps returning the last valid
+    /// Loading fails if the nodes cannot be deserialized into a `T`, a validator rejects the value,
+    /// the configuration was deleted, or the server denies read access to the root node.
+    /// While there is an error, [`get`](Self::get) keeps returning the last valid
     /// value, if any.
     pub fn last_error(&self) -> Option<Error> {
         self.published.borrow().last_error.clone()
@@ -195,42 +294,48 @@ impl<T> Configuration<T> {
     ///
     /// # Errors
     ///
-    /// Returns the same error as [`last_error`](Self::last_error):
-    ///
     /// * [`Deserialize`](ErrorKind::Deserialize) if the nodes cannot be deserialized into a `T`.
     ///   The error's path identifies the node that has invalid data or lacks a required key.
+    /// * [`Configuration`](ErrorKind::Configuration) if a validator rejects the value, or the
+    ///   configuration was deleted.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails.
+    /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
     ///
     /// The configuration keeps tracking the nodes after an error, so the call can be retried.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn fetch_latest(&self) -> Result<Arc<T>, Error> {
-        let (reply_tx, reply_rx) = oneshot::channel();
-        // If the task has stopped, `reply_tx` is dropped and the receive below fails.
-        let _ = self.fetch_tx.send(reply_tx);
-        reply_rx
-            .await
-            .unwrap_or_else(|_| Err(closed_error(self.path())))
+    pub fn fetch_latest(&self) -> Operation<'_, Arc<T>>
+    where
+        T: Send + Sync,
+    {
+        Operation::read(&self.inner.user_client, self.path().as_str(), async {
+            let (reply_tx, reply_rx) = oneshot::channel();
+            // If the task has stopped, `reply_tx` is dropped and the receive below fails.
+            let _ = self.fetch_tx.send(reply_tx);
+            reply_rx
+                .await
+                .unwrap_or_else(|_| Err(closed_error(self.path())))
+        })
     }
 
     /// Returns a stream that yields the current value and then each new value.
     ///
     /// Each call returns an independent stream. If the stream is polled slowly, it skips
-    /// intermediate values. If the nodes cannot be deserialized into a `T`, the stream yields the
+    /// intermediate values. If the configuration is invalid or deleted, the stream yields the
     /// error and continues.
     pub fn changes(&self) -> ConfigurationChanges<T>
     where
         T: Send + Sync + 'static,
     {
-        let mut published = self.published.clone();
+        let mut source = self.clone();
+        let published = &mut source.published;
         if published.borrow_and_update().latest().is_some() {
             published.mark_changed();
         }
         ConfigurationChanges {
-            items: Unfold::new(published, next_value),
+            items: Unfold::new(source, next_value),
         }
     }
 }
@@ -248,33 +353,16 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///
     /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn start<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
-        let path = path.into_path();
-        let path =
-            ZPathBuf::new(&*path).map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?;
-        let scope = CacheScope {
-            path: path.clone(),
-            max_depth: MAX_DEPTH,
-            cache_data: true,
-            keep_replaced: false,
-        };
-        let tree_cache = TreeCache::start(client, scope);
-        let (publisher, published) = watch::channel(Published {
-            last_good: None,
-            last_error: None,
-        });
-        let (fetch_tx, fetch_rx) = mpsc::unbounded_channel();
-        let client = with_unlimited_retry(client);
-        Ok(Self {
-            inner: Arc::new(Inner {
-                task: tokio::spawn(run_publisher(tree_cache.clone(), publisher, fetch_rx))
-                    .abort_handle(),
-                commit_markers: CommitMarkers::new(client.clone(), path),
-                tree_cache,
-                client,
-            }),
-            fetch_tx,
-            published,
-        })
+        Self::builder(client, path).start()
+    }
+
+    /// Returns a builder for the configuration at `path`.
+    pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> ConfigurationBuilder<T> {
+        ConfigurationBuilder {
+            client: client.clone(),
+            path: path.into_path().into_owned(),
+            loader: Loader::new(),
+        }
     }
 
     /// Atomically modifies the configuration and returns the new value.
@@ -286,8 +374,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///
     /// The new value becomes visible to other clients and to [`get`](Self::get) shortly afterward.
     /// The update is applied exactly once even if the reply is lost, as with a
-    /// [`DistributedAtomicValue`](crate::DistributedAtomicValue#lost-replies). If the client is
-    /// disconnected, this method waits until it reconnects.
+    /// [`DistributedAtomicValue`](crate::DistributedAtomicValue#lost-replies).
+    ///
+    /// Only the new value is validated, so an update can repair a value that a validator rejects.
     ///
     /// # Errors
     ///
@@ -296,6 +385,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     ///   using a [`Node`](super::Node).
     /// * [`Serialize`](ErrorKind::Serialize) if the new value cannot be serialized as JSON, or if
     ///   that JSON cannot be deserialized back into a `T`.
+    /// * [`Configuration`](ErrorKind::Configuration) if a validator rejects the new value, or the
+    ///   configuration was deleted.
     /// * [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if a key is not a valid
     ///   node name.
     /// * [`TooLarge`](ErrorKind::TooLarge) if the changes do not fit into one multi.
@@ -304,8 +395,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     /// * [`VersionWrapped`](crate::ValueError::VersionWrapped) if a node's version has wrapped to
     ///   -1, which happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails. The error's outcome indicates whether
-    ///   the update may have been applied.
+    /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up. The
+    ///   error's outcome indicates whether the update may have been applied.
     ///
     /// # Re-created nodes
     ///
@@ -316,20 +407,31 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     /// # Cancellation
     ///
     /// If the future is dropped, the update may or may not have been applied.
-    pub async fn update(&self, mut change: impl FnMut(&mut T)) -> Result<T, Error> {
-        let mut conflicts = ConflictCounter::default();
-        loop {
-            let tree_cache = &self.inner.tree_cache;
-            let tree = consistent_snapshot(tree_cache, &mut tree_cache.watcher().clone()).await?;
-            let mut value = from_tree(&tree)?;
-            let old = self.to_json(&value)?;
-            change(&mut value);
-            let ops = plan(&tree, Some(&old), &self.to_json(&value)?)?;
-            self.check_readable(&tree, &ops)?;
-            if self.commit(&tree, ops, &mut conflicts).await? {
-                return Ok(value);
+    pub fn update<'a>(&'a self, mut change: impl FnMut(&mut T) + Send + 'a) -> Operation<'a, T> {
+        let Inner {
+            user_client,
+            tree_cache,
+            ..
+        } = &*self.inner;
+        Operation::staged_write(user_client, self.path().as_str(), |flag| async move {
+            let mut conflicts = ConflictCounter::default();
+            loop {
+                // Read this first, so that it never describes a later state than `tree`.
+                let had_content = self.published.borrow().had_content;
+                let tree =
+                    consistent_snapshot(tree_cache, &mut tree_cache.watcher().clone()).await?;
+                check_not_deleted(&tree, had_content)?;
+                let mut value = from_tree(&tree)?;
+                let old = self.to_json(&value)?;
+                change(&mut value);
+                let ops = plan(&tree, Some(&old), &self.to_json(&value)?)?;
+                self.check_loadable(&tree, &ops)?;
+                if self.commit(&flag, &tree, ops, &mut conflicts).await? {
+                    return Ok(value);
+                }
+                flag.clear();
             }
-        }
+        })
     }
 
     /// Writes the initial value, with one node per key.
@@ -343,23 +445,32 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     /// # Cancellation
     ///
     /// If the future is dropped, the nodes may or may not have been created.
-    pub async fn initialize(&self, value: &T) -> Result<bool, Error> {
-        let (new, mut conflicts) = (self.to_json(value)?, ConflictCounter::default());
-        loop {
-            self.inner.tree_cache.sync().await?;
-            let tree = self.inner.tree_cache.watcher().with_tree(Tree::clone);
-            if !matches!(Content::from_entry(tree.root()), Content::Empty) {
-                return Ok(false);
+    pub fn initialize(&self, value: &T) -> Operation<'_, bool> {
+        let Inner {
+            user_client,
+            tree_cache,
+            ..
+        } = &*self.inner;
+        let new = self.to_json(value);
+        Operation::staged_write(user_client, self.path().as_str(), |flag| async move {
+            let (new, mut conflicts) = (new?, ConflictCounter::default());
+            loop {
+                tree_cache.sync().await?;
+                let tree = tree_cache.watcher().with_tree(Tree::clone);
+                if has_content(&tree) {
+                    return Ok(false);
+                }
+                let ops = plan(&tree, None, &new)?;
+                self.check_loadable(&tree, &ops)?;
+                if tree.root().is_none() {
+                    self.create_parent().await?;
+                }
+                if self.commit(&flag, &tree, ops, &mut conflicts).await? {
+                    return Ok(true);
+                }
+                flag.clear();
             }
-            if tree.root().is_none() {
-                self.create_parent().await?;
-            }
-            let ops = plan(&tree, None, &new)?;
-            self.check_readable(&tree, &ops)?;
-            if self.commit(&tree, ops, &mut conflicts).await? {
-                return Ok(true);
-            }
-        }
+        })
     }
 
     fn to_json(&self, value: &T) -> Result<serde_json::Value, Error> {
@@ -369,16 +480,13 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         })
     }
 
-    /// Checks that the tree would still deserialize after applying `ops`.
+    /// Checks that the tree would deserialize into a valid value after applying `ops`.
     ///
     /// Not every value round-trips: an infinite float, for example, becomes `null` in JSON. Writing
     /// such a value would block all further updates, because each one starts by reading the current
     /// value.
-    fn check_readable(&self, tree: &Tree, ops: &[Op]) -> Result<(), Error> {
-        if !ops.iter().any(Op::is_write) {
-            return Ok(());
-        }
-        let parsed = from_tree::<T>(&simulate(tree, ops));
+    fn check_loadable(&self, tree: &Tree, ops: &[Op]) -> Result<(), Error> {
+        let parsed = self.loader.load(&simulate(tree, ops));
         parsed.map(drop).map_err(|error| {
             let reason = match error.kind() {
                 ErrorKind::Deserialize(reason) => reason.clone(),
@@ -392,6 +500,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
     /// Commits `ops` atomically. Returns `false` on a conflict that the caller should retry.
     async fn commit(
         &self,
+        flag: &WriteFlag,
         tree: &Tree,
         ops: Vec<Op>,
         conflicts: &mut ConflictCounter,
@@ -409,6 +518,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
                 ops.iter().for_each(|op| op.add_to(multi));
             };
             let result = if ops.iter().any(Op::is_write) {
+                flag.set();
                 self.inner.commit_markers.commit_fenced(czxid, add).await
             } else {
                 let mut multi = client.multi();
@@ -516,6 +626,7 @@ async fn consistent_snapshot(
 /// Deserializes and publishes each consistent snapshot until the client is closed.
 async fn run_publisher<T: DeserializeOwned>(
     tree_cache: TreeCache,
+    loader: Loader<T>,
     publisher: watch::Sender<Published<T>>,
     mut fetch_rx: mpsc::UnboundedReceiver<FetchReply<T>>,
 ) {
@@ -526,12 +637,12 @@ async fn run_publisher<T: DeserializeOwned>(
             Ok(tree) => {
                 let is_new = |last_tree: &Tree| !has_same_keys(last_tree, &tree);
                 if last_tree.as_ref().is_none_or(is_new) {
-                    publish(&publisher, from_tree(&tree));
+                    publish_tree(&publisher, &loader, &tree);
                 }
                 last_tree = Some(tree);
             }
             Err(error) => {
-                publish(&publisher, Err(error));
+                publish_error(&publisher, error);
                 last_tree = None;
             }
         }
@@ -541,7 +652,7 @@ async fn run_publisher<T: DeserializeOwned>(
         }
         let is_running = tokio::select! {
             biased;
-            request = fetch_rx.recv() => {
+            request = next_fetch(&mut fetch_rx) => {
                 reply_tx = request;
                 reply_tx.is_some()
             }
@@ -549,34 +660,65 @@ async fn run_publisher<T: DeserializeOwned>(
         };
         if !is_running {
             // The tree cache stopped because the client was closed.
-            return publish(&publisher, Err(closed_error(watcher.path().as_path())));
+            return publish_error(&publisher, closed_error(watcher.path().as_path()));
         }
     }
 }
 
-fn publish<T>(publisher: &watch::Sender<Published<T>>, latest: Result<T, Error>) {
-    match latest {
-        Ok(value) => {
-            publisher.send_replace(Published {
-                last_good: Some(Arc::new(value)),
-                last_error: None,
-            });
-        }
-        Err(error) => {
-            tracing::warn!(
-                path = error.path(),
-                %error,
-                "failed to load configuration; keeping the last valid value, if any"
-            );
-            publisher.send_modify(|published| published.last_error = Some(error));
+/// Returns the next `fetch_latest` call that is still waiting. Calls that gave up during an outage
+/// would otherwise cost one round trip each.
+async fn next_fetch<T>(
+    fetch_rx: &mut mpsc::UnboundedReceiver<FetchReply<T>>,
+) -> Option<FetchReply<T>> {
+    loop {
+        let reply_tx = fetch_rx.recv().await?;
+        if !reply_tx.is_closed() {
+            return Some(reply_tx);
         }
     }
+}
+
+fn publish_tree<T: DeserializeOwned>(
+    publisher: &watch::Sender<Published<T>>,
+    loader: &Loader<T>,
+    tree: &Tree,
+) {
+    let had_content = publisher.borrow().had_content || has_content(tree);
+    let loaded = check_not_deleted(tree, had_content).and_then(|()| loader.load(tree));
+    // An empty configuration is normal until it has been initialized.
+    if had_content && let Err(error) = &loaded {
+        log_load_error(error);
+    }
+    publisher.send_modify(|published| {
+        published.had_content = had_content;
+        match loaded {
+            Ok(value) => {
+                (published.last_good, published.last_error) = (Some(Arc::new(value)), None)
+            }
+            Err(error) => published.last_error = Some(error),
+        }
+    });
+}
+
+fn publish_error<T>(publisher: &watch::Sender<Published<T>>, error: Error) {
+    if !error.is_closed() {
+        log_load_error(&error);
+    }
+    publisher.send_modify(|published| published.last_error = Some(error));
+}
+
+fn log_load_error(error: &Error) {
+    tracing::warn!(
+        path = error.path(),
+        %error,
+        "failed to load configuration; keeping the last valid value, if any"
+    );
 }
 
 /// A stream of [`Configuration`] values, returned by [`Configuration::changes`].
 ///
-/// The stream does not keep the configuration alive, and ends when the configuration is dropped. If
-/// the client is closed, the stream yields a [`Closed`](ErrorKind::Closed) error as its last item.
+/// The stream keeps the configuration running, even after the [`Configuration`] is dropped. If the
+/// client is closed, the stream yields a [`Closed`](ErrorKind::Closed) error as its last item.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct ConfigurationChanges<T> {
@@ -589,9 +731,9 @@ stream! {
 }
 
 async fn next_value<T>(
-    mut published: watch::Receiver<Published<T>>,
-) -> Option<(Result<Arc<T>, Error>, watch::Receiver<Published<T>>)> {
-    published.changed().await.ok()?;
-    let latest = published.borrow_and_update().latest()?;
-    Some((latest, published))
+    mut source: Configuration<T>,
+) -> Option<(Result<Arc<T>, Error>, Configuration<T>)> {
+    source.published.changed().await.ok()?;
+    let latest = source.published.borrow_and_update().latest()?;
+    Some((latest, source))
 }

@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -16,6 +17,8 @@ use crate::error::{Error, ErrorKind};
 use crate::kit::cache::wait_until;
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::Operation;
+use crate::sync::Mutex;
 use crate::values::DistributedAtomicValue;
 
 /// A node that holds a value of type `T`, encoded as JSON or in another [`Format`].
@@ -49,14 +52,24 @@ use crate::values::DistributedAtomicValue;
 /// A write is applied exactly once even if its reply is lost, as described for
 /// [`DistributedAtomicValue`](DistributedAtomicValue#lost-replies). This relies on ephemeral child
 /// nodes named `receipt-<uuid>`.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 #[doc(alias("ModeledFramework", "VersionedModeledFramework", "ModelSpec", "ZNode"))]
 pub struct Node<T, F = Json> {
     value: DistributedAtomicValue,
-    /// A client that retries requests indefinitely while disconnected.
     client: Client,
     format: F,
     value_type: PhantomData<fn() -> T>,
+}
+
+impl<T, F: Clone> Clone for Node<T, F> {
+    fn clone(&self) -> Self {
+        Self {
+            value: self.value.clone(),
+            client: self.client.clone(),
+            format: self.format.clone(),
+            value_type: PhantomData,
+        }
+    }
 }
 
 impl<T> Node<T>
@@ -88,7 +101,7 @@ impl<T, F: Format<T>> Node<T, F> {
     ) -> Result<Self, Error> {
         Ok(Self {
             value: DistributedAtomicValue::new(client, path)?,
-            client: with_unlimited_retry(client),
+            client: client.clone(),
             format,
             value_type: PhantomData,
         })
@@ -105,15 +118,19 @@ impl<T, F: Format<T>> Node<T, F> {
     ///
     /// * [`Deserialize`](ErrorKind::Deserialize) if the node does not hold a valid `T`.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if the request fails.
+    /// * [`Request`](ErrorKind::Request) if the request fails, or the [`Operation`] gives up.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn get(&self) -> Result<Option<T>, Error> {
-        let data = self.value.get().await?;
-        data.map(|data| deserialize(&self.format, self.path(), &data))
-            .transpose()
+    pub fn get(&self) -> Operation<'_, Option<T>>
+    where
+        T: Send,
+    {
+        self.value.get().and_then(|data| {
+            data.map(|data| deserialize(&self.format, self.path(), &data))
+                .transpose()
+        })
     }
 
     /// Sets the value unconditionally, creating the node if it does not exist.
@@ -126,8 +143,8 @@ impl<T, F: Format<T>> Node<T, F> {
     /// # Cancellation
     ///
     /// If the future is dropped, the value may or may not have been set.
-    pub async fn set(&self, value: &T) -> Result<(), Error> {
-        self.value.set(self.serialize(value)?).await
+    pub fn set(&self, value: &T) -> Operation<'_, ()> {
+        self.write(value, |data| self.value.set(data))
     }
 
     /// Creates the node with `value`. Returns `false` if the node already exists.
@@ -139,16 +156,15 @@ impl<T, F: Format<T>> Node<T, F> {
     /// # Cancellation
     ///
     /// If the future is dropped, the node may or may not have been created.
-    pub async fn initialize(&self, value: &T) -> Result<bool, Error> {
-        self.value.initialize(self.serialize(value)?).await
+    pub fn initialize(&self, value: &T) -> Operation<'_, bool> {
+        self.write(value, |data| self.value.initialize(data))
     }
 
     /// Atomically modifies the value and returns the new value, or `None` if the node does not
     /// exist.
     ///
     /// If another client writes first, `change` is called again with the newer value. If `change`
-    /// does not modify the value, nothing is written. If the client is disconnected, this method
-    /// waits until it reconnects.
+    /// does not modify the value, nothing is written.
     ///
     /// # Errors
     ///
@@ -157,17 +173,20 @@ impl<T, F: Format<T>> Node<T, F> {
     /// # Cancellation
     ///
     /// If the future is dropped, the update may or may not have been applied.
-    pub async fn update(&self, mut change: impl FnMut(&mut T) + Send) -> Result<Option<T>, Error>
+    pub fn update<'a>(
+        &'a self,
+        mut change: impl FnMut(&mut T) + Send + 'a,
+    ) -> Operation<'a, Option<T>>
     where
         T: Send,
     {
-        let changed = |value: Option<T>| {
+        let changed = move |value: Option<T>| {
             value.map(|mut value| {
                 change(&mut value);
                 value
             })
         };
-        self.try_update(changed).await
+        self.try_update(changed)
     }
 
     /// Atomically replaces the value with the result of `change`, and returns that result.
@@ -185,29 +204,30 @@ impl<T, F: Format<T>> Node<T, F> {
     /// * [`VersionWrapped`](crate::ValueError::VersionWrapped) if the node's version has wrapped to
     ///   -1, which happens once every 2^32 writes.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails. The error's
-    ///   [outcome](DistributedAtomicValue#lost-replies) indicates whether the update may have been
-    ///   applied.
+    /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up. The
+    ///   error's [outcome](DistributedAtomicValue#lost-replies) indicates whether the update may
+    ///   have been applied.
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the update may or may not have been applied.
-    pub async fn try_update(
-        &self,
-        mut change: impl FnMut(Option<T>) -> Option<T> + Send,
-    ) -> Result<Option<T>, Error>
+    pub fn try_update<'a>(
+        &'a self,
+        mut change: impl FnMut(Option<T>) -> Option<T> + Send + 'a,
+    ) -> Operation<'a, Option<T>>
     where
         T: Send,
     {
-        let mut new = None;
-        let updated = self.value.update(|current| {
+        let last_result = Arc::new(Mutex::new(None));
+        let result = Arc::clone(&last_result);
+        let updated = self.value.update(move |current| {
             let value = current.map(|current| deserialize(&self.format, self.path(), current));
-            new = change(value.transpose()?);
+            let new = change(value.transpose()?);
             let data = new.as_ref().map(|new| self.serialize(new)).transpose()?;
+            *result.lock() = new;
             Ok(data.filter(|data| current != Some(&data[..])))
         });
-        updated.await?;
-        Ok(new)
+        updated.and_then(move |_| Ok(last_result.lock().take()))
     }
 
     /// Deletes the node and returns whether it existed.
@@ -221,8 +241,8 @@ impl<T, F: Format<T>> Node<T, F> {
     /// # Cancellation
     ///
     /// If the future is dropped, the node may or may not have been deleted.
-    pub async fn delete(&self) -> Result<bool, Error> {
-        self.value.delete().await
+    pub fn delete(&self) -> Operation<'_, bool> {
+        self.value.delete()
     }
 
     /// Returns a stream that yields the current value and then each change.
@@ -233,7 +253,7 @@ impl<T, F: Format<T>> Node<T, F> {
     #[doc(alias = "CachedModeledFramework")]
     pub fn changes(&self) -> NodeChanges<T, F> {
         let source = (
-            self.client.clone(),
+            with_unlimited_retry(&self.client),
             self.path().to_owned(),
             LastYielded::Nothing,
         );
@@ -244,6 +264,19 @@ impl<T, F: Format<T>> Node<T, F> {
                 format: self.format.clone(),
                 value_type: PhantomData,
             },
+        }
+    }
+
+    /// Passes the serialized value to `write`, or returns an operation that reports why it cannot
+    /// be serialized.
+    fn write<'a, R: Send + 'a>(
+        &'a self,
+        value: &T,
+        write: impl FnOnce(Bytes) -> Operation<'a, R>,
+    ) -> Operation<'a, R> {
+        match self.serialize(value) {
+            Ok(data) => write(data),
+            Err(error) => Operation::read(&self.client, self.path().as_str(), async { Err(error) }),
         }
     }
 
@@ -271,7 +304,8 @@ fn deserialize<T>(format: &impl Format<T>, path: ZPath<'_>, data: &[u8]) -> Resu
 
 /// A stream of [`Node`] values, returned by [`Node::changes`].
 ///
-/// The stream ends after any error other than [`Deserialize`](ErrorKind::Deserialize).
+/// The stream continues after the `Node` is dropped. It ends after any error other than
+/// [`Deserialize`](ErrorKind::Deserialize).
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct NodeChanges<T, F = Json> {

@@ -5,6 +5,9 @@
 //! stored as a single node. Keys that are unknown to the application's type are preserved, because
 //! a newer version of the application may need them.
 //!
+//! A root node without keys or data looks like a recursive delete in progress. An update that
+//! removes the last key therefore writes `{}` to the root node, and the next key clears it again.
+//!
 //! The plan also checks the versions of keys that were read but not changed, so that an update is
 //! never based on stale data.
 
@@ -20,6 +23,8 @@ use crate::kit::cache::tree_cache::tree::{Entry, Tree, child_path};
 
 /// The wildcard version, which matches any node version.
 const ANY_VERSION: i32 = -1;
+
+const EMPTY_OBJECT: &str = "{}";
 
 /// A single operation in a multi.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,9 +85,34 @@ pub(super) fn plan(tree: &Tree, old: Option<&Value>, new: &Value) -> Result<Vec<
                 planner.create(key_path(&path, name)?, value);
             }
         }
+        (Some(root), Value::Object(keys))
+            if is_empty_object(root) && has_changed_key(old, keys) =>
+        {
+            planner.set(&path, root, String::new())?;
+            planner.diff_keys(&path, root, old, keys)?;
+        }
         (root, new) => planner.diff(&path, root, old, Some(new))?,
     }
+    if let Some(root) = tree.root()
+        && let Content::Keys(_) = Content::from_entry(Some(root))
+        && new.is_object()
+        && !matches!(
+            Content::from_entry(simulate(tree, &planner.0).root()),
+            Content::Keys(_)
+        )
+    {
+        planner.set(&path, root, EMPTY_OBJECT.to_owned())?;
+    }
     Ok(planner.0)
+}
+
+fn is_empty_object(entry: &Entry) -> bool {
+    matches!(Content::from_entry(Some(entry)), Content::Json(data) if data == EMPTY_OBJECT.as_bytes())
+}
+
+fn has_changed_key(old: Option<&Value>, new: &Map<String, Value>) -> bool {
+    new.iter()
+        .any(|(name, new)| old.and_then(|old| old.get(name)) != Some(new))
 }
 
 fn key_path(parent: &str, name: &str) -> Result<String, Error> {
@@ -153,38 +183,50 @@ impl Planner {
             (Content::Json(data), Some(new)) => {
                 let mut value = serde_json::from_slice(data).unwrap_or_default();
                 patch(&mut value, old, new);
-                self.set(path, version, &value)?;
+                self.set(path, entry, Value::to_string(&value))?;
             }
             (Content::Empty | Content::Keys(_), Some(Value::Object(new))) => {
-                let (empty, dir) = (Map::new(), entry.children.as_deref());
-                let old = old.and_then(Value::as_object).unwrap_or(&empty);
-                let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
-                for name in names {
-                    let (path, entry) = (key_path(path, name)?, dir.and_then(|dir| dir.get(name)));
-                    if entry.is_some_and(|entry| !is_key(entry)) {
-                        let kind = ErrorKind::NodeKindConflict { ephemeral: true };
-                        return Err(Error::new(path, kind));
-                    }
-                    self.diff(&path, entry, old.get(name), new.get(name))?;
-                }
+                self.diff_keys(path, entry, old, new)?;
             }
             (Content::Empty, Some(new)) if old == Some(new) => {}
             (Content::Empty | Content::Keys(_), Some(new)) => {
                 self.delete_descendants(path, entry);
-                self.set(path, version, new)?;
+                self.set(path, entry, new.to_string())?;
             }
         }
         Ok(())
     }
 
-    fn set(&mut self, path: &str, version: i32, value: &Value) -> Result<(), Error> {
+    fn diff_keys(
+        &mut self,
+        path: &str,
+        entry: &Entry,
+        old: Option<&Value>,
+        new: &Map<String, Value>,
+    ) -> Result<(), Error> {
+        let (empty, dir) = (Map::new(), entry.children.as_deref());
+        let old = old.and_then(Value::as_object).unwrap_or(&empty);
+        let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
+        for name in names {
+            let (path, entry) = (key_path(path, name)?, dir.and_then(|dir| dir.get(name)));
+            if entry.is_some_and(|entry| !is_key(entry)) {
+                let kind = ErrorKind::NodeKindConflict { ephemeral: true };
+                return Err(Error::new(path, kind));
+            }
+            self.diff(&path, entry, old.get(name), new.get(name))?;
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, path: &str, entry: &Entry, data: String) -> Result<(), Error> {
+        let version = entry.record.stat().version;
         if version == ANY_VERSION {
             return Err(Error::new(
                 path,
                 ErrorKind::Value(ValueError::VersionWrapped),
             ));
         }
-        self.add(path, OpKind::Set(version, value.to_string()));
+        self.add(path, OpKind::Set(version, data));
         Ok(())
     }
 

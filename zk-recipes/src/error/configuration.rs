@@ -1,0 +1,34 @@
+//! Errors that are specific to configurations.
+
+use std::fmt;
+
+/// A failure that is specific to a `Configuration`. See
+/// [`ErrorKind::Configuration`](crate::ErrorKind::Configuration).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ConfigurationError {
+    /// The validator rejected a stored value, or a value that was about to be written. Nothing was
+    /// written.
+    Rejected {
+        /// The validator's error message.
+        reason: String,
+    },
+    /// The configuration's root node, or every key under it, was deleted.
+    Deleted,
+}
+
+impl fmt::Display for ConfigurationError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Rejected { reason } => write!(
+                f,
+                "the validator rejected the configuration: {reason}; write a valid value"
+            ),
+            Self::Deleted => write!(
+                f,
+                "the configuration was deleted; restore its nodes, call initialize(), or write \
+                 {{}} to this node to use the defaults"
+            ),
+        }
+    }
+}
