@@ -10,10 +10,11 @@ use serde_json::{Value, json};
 
 use crate::awake::{self, IdleLoops};
 use crate::compare::{self, Plan};
-use crate::error::{BenchError, BenchResult, Context};
+use crate::error::{BenchError, BenchResult, Context, ensure};
 use crate::lifecycle::{self, Harness};
 use crate::limits::Limits;
-use crate::server::{Programs, ServerKind};
+use crate::scaling::{self, Library, scenarios};
+use crate::server::{Fsync, Programs, Server, ServerKind};
 use crate::table::{self, Table};
 use crate::workload::{self, Span, Target, Workload};
 use crate::{caches, client, curator, ensemble, members, mutex, null, procfs, recipes, shells};
@@ -250,6 +251,14 @@ enum Command {
         #[command(flatten)]
         peers: PeerArgs,
     },
+    /// Measure how the cost of each recipe grows with its size, in zk-recipes and Apache Curator.
+    ///
+    /// Counts requests, bytes and watch events on the wire, and measures client CPU time and the
+    /// longest executor stall. A scenario that fails or times out is reported without figures.
+    Scaling(ScalingArgs),
+    /// Read scenarios from stdin and run them with zk-recipes (used by `scaling`).
+    #[command(hide = true)]
+    ScalingWorker,
     /// Run the given number of servers in this process (used by `ensemble`).
     #[command(hide = true)]
     Serve {
@@ -317,6 +326,44 @@ impl PeerArgs {
     }
 }
 
+#[derive(Args)]
+struct ScalingArgs {
+    /// Scenarios to run, such as mutex or queue-idle [default: all]
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    scenario: Vec<String>,
+    /// Numbers of participants, each with its own session; 0 skips these runs.
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_value = "10,100,1000"
+    )]
+    participants: Vec<usize>,
+    /// Numbers of items or members, for runs with one participant; 0 skips these runs.
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_value = "1000,100000"
+    )]
+    items: Vec<usize>,
+    /// Time limit in seconds for one scenario at one size.
+    #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
+    timeout: f64,
+    /// Measure only zk-recipes, for machines without Java.
+    #[arg(long, conflicts_with = "only_curator")]
+    without_curator: bool,
+    /// Measure only Apache Curator.
+    #[arg(long)]
+    only_curator: bool,
+    /// Start Apache ZooKeeper instead of zk-server.
+    #[arg(long, conflicts_with = "connect")]
+    apache: bool,
+    /// Use a running server. Each scenario uses a dedicated subtree, which is deleted afterward.
+    #[arg(long, value_name = "HOST:PORT")]
+    connect: Option<String>,
+}
+
 /// Parses the command line and runs the subcommand.
 pub(crate) fn run() -> BenchResult<()> {
     let cli = Cli::parse();
@@ -328,6 +375,8 @@ pub(crate) fn run() -> BenchResult<()> {
             Ok(())
         }
         Command::Recipes => recipes::run_from_stdin(),
+        Command::Scaling(args) => common.run_scaling(args),
+        Command::ScalingWorker => scaling::worker::run_from_stdin(),
         Command::Serve { members, dir } => ensemble::serve(*members, dir.clone()),
         Command::Null { listen } => null::serve(*listen, |addr| println!("{addr}")),
         Command::List => {
@@ -344,15 +393,8 @@ pub(crate) fn run() -> BenchResult<()> {
             pid,
             span,
         } => {
-            let addr = connect
-                .to_socket_addrs()
-                .with_context(|| format!("resolve {connect}"))?
-                .next();
-            let addr = addr.ok_or_else(|| {
-                BenchError::Setup(format!("{connect} did not resolve to any address"))
-            })?;
             let target = Target {
-                addr,
+                addr: resolve(connect)?,
                 pid: *pid,
                 has_data_tree: true,
             };
@@ -596,6 +638,57 @@ impl CommonArgs {
         self.report(&curator::text(&rows), &curator::json(&rows))
     }
 
+    fn run_scaling(&self, args: &ScalingArgs) -> BenchResult<()> {
+        let selected = args.scenario.iter().map(|name| scenarios::find(name));
+        let mut selected = selected.collect::<BenchResult<Vec<_>>>()?;
+        if selected.is_empty() {
+            selected.extend(scenarios::ALL);
+        }
+        let dir = self.scratch_dir()?;
+        let scratch = tempfile::Builder::new().prefix("scaling-").tempdir_in(&dir);
+        let scratch =
+            scratch.with_context(|| format!("create a directory in {}", dir.display()))?;
+        let (server, addr, _process) = if let Some(connect) = &args.connect {
+            (connect.clone(), resolve(connect)?, None)
+        } else {
+            let kind = if args.apache {
+                ServerKind::Apache
+            } else {
+                ServerKind::Ours
+            };
+            let (programs, data_dir) = (self.programs()?, scratch.path().join("server"));
+            programs.require(&[kind])?;
+            let (process, _) = Server::start(kind, &programs, &data_dir, Fsync::Off)?;
+            (
+                format!("{kind}, {}", Fsync::Off),
+                process.target().addr,
+                Some(process),
+            )
+        };
+        let libraries = [
+            (!args.only_curator).then_some(Library::Ours),
+            (!args.without_curator).then_some(Library::Curator),
+        ];
+        let plan = scaling::Plan {
+            scenarios: selected,
+            participants: args.participants.clone(),
+            items: args.items.clone(),
+            libraries: libraries.into_iter().flatten().collect(),
+            timeout: duration(args.timeout)?,
+            server,
+            addr,
+        };
+        let bar = progress_bar();
+        let rows = scaling::run(&plan, scratch.path(), &bar)?;
+        bar.finish_and_clear();
+        self.report(&scaling::text(&plan, &rows), &scaling::json(&plan, &rows))?;
+        ensure!(
+            !scaling::has_failures(&rows),
+            "a zk-recipes scenario failed"
+        );
+        Ok(())
+    }
+
     fn run_lifecycle(
         &self,
         rounds: usize,
@@ -633,6 +726,12 @@ impl CommonArgs {
         std::fs::write(path, format!("{value:#}\n"))
             .with_context(|| format!("write {}", path.display()))
     }
+}
+
+fn resolve(address: &str) -> BenchResult<SocketAddr> {
+    let addrs = address.to_socket_addrs();
+    let addr = addrs.with_context(|| format!("resolve {address}"))?.next();
+    addr.ok_or_else(|| BenchError::Setup(format!("{address} did not resolve to any address")))
 }
 
 fn duration(seconds: f64) -> BenchResult<Duration> {

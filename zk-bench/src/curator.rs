@@ -11,7 +11,8 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
@@ -30,8 +31,8 @@ use crate::table::{self, Table};
 use crate::warm_up;
 use crate::workload::Span;
 
-const OURS: &str = "zk-recipes";
-const CURATOR: &str = "Curator 5.4";
+pub(crate) const OURS: &str = "zk-recipes";
+pub(crate) const CURATOR: &str = "Curator 5.4";
 const RAW: &str = "raw operations";
 
 /// A benchmark scenario: its label, the recipe to run and the number of contenders.
@@ -193,7 +194,7 @@ pub(crate) fn run(
 pub(crate) struct LoadProcess {
     child: Child,
     stdin: ChildStdin,
-    stdout: BufReader<ChildStdout>,
+    lines: Receiver<String>,
 }
 
 impl LoadProcess {
@@ -205,24 +206,46 @@ impl LoadProcess {
             .with_context(|| format!("start {command:?}"))?;
         let pipes = child.stdin.take().zip(child.stdout.take());
         let (stdin, stdout) = pipes.expect("stdin and stdout are piped");
+        let (sender, lines) = mpsc::channel();
+        std::thread::spawn(move || {
+            let mut output = BufReader::new(stdout).lines().map_while(Result::ok);
+            output.try_for_each(|line| sender.send(line))
+        });
         Ok(Self {
             child,
             stdin,
-            stdout: BufReader::new(stdout),
+            lines,
         })
     }
 
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    pub(crate) fn send(&mut self, line: &str) -> BenchResult<()> {
+        writeln!(self.stdin, "{line}")
+            .with_context(|| format!("send `{line}` to the client process"))
+    }
+
+    /// Returns the next line of output, parsed as JSON.
+    pub(crate) fn recv(&mut self, timeout: Duration) -> BenchResult<Value> {
+        match self.lines.recv_timeout(timeout) {
+            Ok(line) => serde_json::from_str(&line).map_err(|_| {
+                BenchError::Validation(format!("the client process printed `{line}`"))
+            }),
+            Err(RecvTimeoutError::Timeout) => Err(BenchError::TimedOut(
+                "waiting for the client process".into(),
+            )),
+            // The child has already printed the cause to stderr.
+            Err(RecvTimeoutError::Disconnected) => Err(BenchError::Validation(
+                "the client process exited without returning results".into(),
+            )),
+        }
+    }
+
     pub(crate) fn run(&mut self, load: &Load) -> BenchResult<Value> {
-        let mut line = String::new();
-        writeln!(self.stdin, "{load}")
-            .and_then(|()| self.stdout.read_line(&mut line))
-            .with_context(|| format!("run workload `{load}` in the client process"))?;
-        // If the child failed, it has already printed the cause to stderr.
-        serde_json::from_str(&line).map_err(|_| {
-            BenchError::Validation(format!(
-                "the client process returned no results for `{load}`"
-            ))
-        })
+        self.send(&load.to_string())?;
+        self.recv(Duration::MAX)
     }
 }
 
@@ -244,14 +267,24 @@ pub(crate) fn curator_jars() -> BenchResult<Vec<PathBuf>> {
 }
 
 pub(crate) fn start_curator(jars: &[PathBuf], dir: &Path) -> BenchResult<LoadProcess> {
-    let source = dir.join("CuratorLoad.java");
-    std::fs::write(&source, include_str!("../java/CuratorLoad.java"))
-        .with_context(|| format!("write {}", source.display()))?;
-    java::compile(&source, jars, dir).map_err(BenchError::Setup)?;
+    let source = include_str!("../java/CuratorLoad.java");
+    LoadProcess::start(&mut java_command("CuratorLoad", source, jars, dir)?)
+}
+
+/// Compiles the source code of `class` in `dir`, and returns the command that runs it.
+pub(crate) fn java_command(
+    class: &str,
+    source: &str,
+    jars: &[PathBuf],
+    dir: &Path,
+) -> BenchResult<Command> {
+    let file = dir.join(format!("{class}.java"));
+    std::fs::write(&file, source).with_context(|| format!("write {}", file.display()))?;
+    java::compile(&file, jars, dir).map_err(BenchError::Setup)?;
     let class_path = [jars, &[dir.to_owned()]].concat();
-    let java = java::runtime().map_err(BenchError::Setup)?;
-    let mut command = Command::new(java);
-    LoadProcess::start(command.args(["-cp", &java::class_path(&class_path), "CuratorLoad"]))
+    let mut command = Command::new(java::runtime().map_err(BenchError::Setup)?);
+    command.args(["-cp", &java::class_path(&class_path), class]);
+    Ok(command)
 }
 
 /// Returns the client's CPU time per lock acquisition or queue item, in microseconds.

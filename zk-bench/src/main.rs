@@ -20,6 +20,7 @@
 //! * `client`: benchmarks client libraries against the null server.
 //! * `recipes`, `elections`, `curator`: workloads for `zk-recipes`, and the comparison with Apache
 //!   Curator.
+//! * `scaling`: how the cost of each recipe grows with participants and items, next to Curator.
 //! * `mutex`, `raw_election`: compare `InterProcessMutex` and `LeaderLatch` with the same
 //!   algorithms implemented with raw ZooKeeper operations.
 //! * `shells`: compares `zk` with `zkCli.sh`.
@@ -49,6 +50,7 @@ mod queues;
 mod raw_election;
 mod recipes;
 mod sample;
+mod scaling;
 mod server;
 mod shells;
 mod table;

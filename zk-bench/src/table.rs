@@ -70,7 +70,8 @@ pub(crate) fn number(value: f64) -> String {
     }
 }
 
-fn with_thousands_separators(value: f64) -> String {
+/// Formats a number as an integer, such as `12,345`.
+pub(crate) fn with_thousands_separators(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut out = String::new();
     for (index, digit) in digits.chars().enumerate() {

@@ -34,6 +34,9 @@ pub(crate) const EVENT_DATA_CHANGED: i32 = 3;
 /// The xid that identifies a watch notification.
 pub(crate) const XID_NOTIFICATION: i32 = -1;
 
+/// The xid of a ping and its reply.
+pub(crate) const XID_PING: i32 = -2;
+
 /// The `NoNode` error code.
 pub(crate) const NO_NODE: i32 = -101;
 

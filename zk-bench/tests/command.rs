@@ -219,3 +219,84 @@ fn locks_command_suggests_installing_jdk_when_java_is_missing() {
         "{stderr}"
     );
 }
+
+/// Runs `scaling` against an embedded server, and returns its table and its JSON rows.
+fn scaling(args: &str) -> (String, Vec<serde_json::Value>) {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let server = runtime.block_on(ZkServer::builder().start()).unwrap();
+    let addr = server.addr().unwrap().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let json_path = dir.path().join("scaling.json");
+    let before = node_count(&addr);
+    let output = Command::new(env!("CARGO_BIN_EXE_zk-bench"))
+        .args(["scaling", "--connect", &addr])
+        .args(args.split(' '))
+        .arg("--dir")
+        .arg(dir.path())
+        .arg("--json")
+        .arg(&json_path)
+        .output()
+        .unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{text}{stderr}");
+    assert_eq!(node_count(&addr), before, "a run must delete its nodes");
+    runtime.block_on(server.stop());
+    let report: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(&json_path).unwrap()).unwrap();
+    (text, report["scaling"].as_array().unwrap().clone())
+}
+
+#[test]
+fn scaling_counts_requests_events_and_bytes() {
+    let (text, rows) = scaling(
+        "--without-curator --scenario cache,mutex,queue-backlog --participants 3 --items 5 \
+         --timeout 60",
+    );
+    assert_eq!(rows.len(), 5, "{text}");
+    for row in &rows {
+        let cost = &row["zk-recipes"];
+        assert_eq!(cost["status"], "ok", "{text}");
+        for field in ["requests", "sent_bytes", "received_bytes"] {
+            assert!(cost[field].as_u64().unwrap() > 0, "{text}");
+        }
+        assert!(cost["stall_ms"].is_number(), "{text}");
+    }
+    // Each of the three observers is notified of ten changes.
+    assert_eq!(rows[0]["zk-recipes"]["events"], 30, "{text}");
+}
+
+#[test]
+fn scaling_reports_a_timeout_without_figures_and_continues() {
+    let (text, rows) = scaling("--without-curator --scenario mutex --participants 2,3 --timeout 0");
+    assert_eq!(text.matches("timed out").count(), 2, "{text}");
+    for row in rows {
+        assert_eq!(row["zk-recipes"]["status"], "timed out");
+        assert!(row["zk-recipes"]["requests"].is_null());
+    }
+}
+
+#[test]
+#[ignore = "needs Curator"]
+fn every_scaling_scenario_passes_with_both_libraries() {
+    let (text, rows) = scaling("--participants 4 --items 150 --timeout 60");
+    assert!(
+        rows.iter().all(|row| row["zk-recipes"]["status"] == "ok"),
+        "{text}"
+    );
+    let without_curator = rows
+        .iter()
+        .filter(|row| row["Curator 5.4"]["status"] != "ok");
+    assert_eq!(
+        without_curator
+            .map(|row| &row["scenario"])
+            .collect::<Vec<_>>(),
+        [
+            "cyclic-barrier",
+            "two-phase-commit",
+            "configuration",
+            "configuration"
+        ],
+        "{text}"
+    );
+}
