@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::ops::BitOr;
+use std::ops::{BitAnd, BitOr, BitOrAssign};
 
 use bytes::BytesMut;
 
@@ -16,6 +16,11 @@ use crate::jute::{
 ///
 /// Unknown permission bits are preserved, as they are by ZooKeeper servers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize, serde::Deserialize),
+    serde(transparent)
+)]
 pub struct Perms(pub i32);
 
 impl Perms {
@@ -54,21 +59,24 @@ impl BitOr for Perms {
     }
 }
 
+impl BitOrAssign for Perms {
+    fn bitor_assign(&mut self, other: Self) {
+        self.0 |= other.0;
+    }
+}
+
+impl BitAnd for Perms {
+    type Output = Self;
+
+    fn bitand(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+}
+
 impl fmt::Debug for Perms {
     /// Formats the permissions as `zkCli.sh` does, for example `cdrwa`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let letters = [
-            (Self::CREATE, 'c'),
-            (Self::DELETE, 'd'),
-            (Self::READ, 'r'),
-            (Self::WRITE, 'w'),
-            (Self::ADMIN, 'a'),
-        ];
-        let text: String = letters
-            .iter()
-            .filter(|(perm, _)| self.contains(*perm))
-            .map(|(_, letter)| letter)
-            .collect();
+        let text = self.to_string();
         if self.0 & !Self::ALL.0 == 0 {
             write!(f, "{text:?}")
         } else {
@@ -83,6 +91,7 @@ newtype_field!(Perms, i32);
 ///
 /// The `Debug` output redacts the hash of a `digest` id and the password in `auth:user:password`.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Id {
     /// The scheme: `world`, `ip`, `digest`, `auth`, `x509`, `sasl`, or a custom one.
     pub scheme: Cow<'static, str>,
@@ -148,6 +157,7 @@ impl Id {
 /// assert!(acl[1].perms.contains(Perms::WRITE));
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Acl {
     /// The permissions granted.
     pub perms: Perms,

@@ -24,6 +24,7 @@ macro_rules! codes {
     ($(#[$meta:meta])* $name:ident, $unknown:literal, { $($(#[$doc:meta])* $constant:ident = $value:literal $(, $java:literal)?;)* }) => {
         $(#[$meta])*
         #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
+        #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
         pub struct $name(pub i32);
 
         impl $name {

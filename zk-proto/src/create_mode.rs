@@ -14,6 +14,11 @@ use crate::ids::SessionId;
 /// assert_eq!(CreateMode::default(), CreateMode::Persistent);
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize, serde::Deserialize),
+    serde(rename_all = "snake_case")
+)]
 pub enum CreateMode {
     /// A node that exists until it is explicitly deleted.
     #[default]

@@ -9,6 +9,11 @@ use crate::jute::{Field, Reader};
 
 /// A client-assigned request id, which the server treats as opaque and echoes in the reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize, serde::Deserialize),
+    serde(transparent)
+)]
 pub struct Xid(pub i32);
 
 impl Xid {

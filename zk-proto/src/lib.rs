@@ -35,6 +35,10 @@
 //! Decoding never copies node data: strings borrow from the frame, and buffers share its memory.
 //! Unknown codes are preserved rather than rejected. No input can cause a panic or an allocation
 //! larger than the frame. The crate performs no I/O and never reads a clock.
+//!
+//! The `serde` feature implements `Serialize` and `Deserialize` for ids, paths, ACLs, codes and
+//! [`Stat`]. In human-readable formats, zxids and session ids are hexadecimal strings, because many
+//! JSON parsers round 64-bit integers.
 
 pub mod acl;
 pub mod code;
@@ -49,6 +53,7 @@ pub mod quorum;
 pub mod quota;
 pub mod session;
 pub mod stat;
+mod text;
 pub mod txn;
 
 pub use acl::{Acl, Id, Perms};
@@ -58,3 +63,4 @@ pub use error::{DecodeError, DecodeErrorKind};
 pub use ids::{SessionId, Xid, Zxid};
 pub use path::{PathError, PathErrorKind, ZPath, ZPathBuf};
 pub use stat::{Stat, StatPersisted};
+pub use text::ParseError;

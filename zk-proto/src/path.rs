@@ -168,6 +168,7 @@ const fn is_illegal_char(bytes: &[u8], pos: usize) -> bool {
 /// # Ok::<(), zk_proto::PathError>(())
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(transparent))]
 #[doc(alias("ZKPaths", "PathUtils"))]
 pub struct ZPath<'a>(&'a str);
 
@@ -344,6 +345,7 @@ impl<'a> From<&'a ZPathBuf> for ZPath<'a> {
 
 /// An owned, validated absolute node path.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(transparent))]
 pub struct ZPathBuf(String);
 
 impl ZPathBuf {
@@ -426,6 +428,28 @@ impl std::str::FromStr for ZPathBuf {
     type Err = PathError;
     fn from_str(path: &str) -> Result<Self, PathError> {
         Self::new(path)
+    }
+}
+
+impl TryFrom<String> for ZPathBuf {
+    type Error = PathError;
+
+    fn try_from(path: String) -> Result<Self, PathError> {
+        Self::new(path)
+    }
+}
+
+/// Validates the path.
+#[cfg(feature = "serde")]
+impl<'de> serde::Deserialize<'de> for ZPathBuf {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::new(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    }
+}
+
+impl From<ZPathBuf> for String {
+    fn from(path: ZPathBuf) -> Self {
+        path.0
     }
 }
 

@@ -6,6 +6,7 @@ use crate::jute::record;
 record! {
     /// A node's metadata as returned to clients (68 bytes on the wire).
     #[derive(Copy, Hash)]
+    #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
     #[doc(alias = "ZnodeStat")]
     pub struct Stat {
         /// The zxid of the transaction that created the node.
