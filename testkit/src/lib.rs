@@ -34,6 +34,7 @@ pub mod java;
 pub mod line_process;
 pub mod log;
 pub mod lossy_disk;
+pub mod metrics;
 pub mod options;
 pub mod ports;
 pub mod process;

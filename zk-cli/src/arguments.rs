@@ -9,12 +9,13 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser};
 use secrecy::{ExposeSecret as _, SecretString};
+use zk_client::{ClientConfig, Credentials};
 
 use crate::command::Command;
 use crate::failure::Failure;
 use crate::output::{Format, Output};
 use crate::redact::{HIDDEN, suggests_credentials};
-use crate::session::{Session, Settings};
+use crate::session::Session;
 
 pub(crate) mod help;
 mod suggestions;
@@ -29,6 +30,8 @@ pub(crate) struct Invocation {
 
 /// The help heading for options that are accepted both before and after the subcommand.
 const GLOBAL_OPTIONS_HEADING: &str = "Global options";
+/// Shorter than the library's default, so that the locks of a killed command are released sooner.
+const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 const SERVERS: &str = "servers";
 const SERVERS_HELP: &str =
     "Connect string, as host:port[,host:port…][/chroot] [default: $ZK_SERVERS]";
@@ -64,16 +67,15 @@ struct Arguments {
     /// Suppress status messages, such as "acquired" and "waiting for"
     #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     quiet: bool,
-    /// Session timeout; locks are lost when the session expires
+    /// Session timeout; locks are lost on expiry [default: $ZK_SESSION_TIMEOUT or 30s]
     #[arg(
         long,
         global = true,
         help_heading = GLOBAL_OPTIONS_HEADING,
         value_parser = parse_duration,
-        default_value = "30s",
         value_name = "DURATION"
     )]
-    session_timeout: Duration,
+    session_timeout: Option<Duration>,
     /// Credentials, such as digest:user:password [default: $ZK_AUTH]
     ///
     /// Repeat the option to add more credentials, or put one entry per line in ZK_AUTH.
@@ -158,7 +160,7 @@ fn hide_input(error: &mut clap::Error, definition: &clap::Command) {
 }
 
 /// Builds the session settings from the options, falling back to environment variables.
-fn session_settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Settings, Failure> {
+fn session_settings(arguments: &Arguments, matches: &ArgMatches) -> Result<ClientConfig, Failure> {
     let mut subcommand_servers = None;
     let mut inner = matches.subcommand();
     while let Some((_, command)) = inner {
@@ -168,44 +170,39 @@ fn session_settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Setti
             .or(subcommand_servers);
         inner = command.subcommand();
     }
-    let servers = subcommand_servers
+    // An option replaces its variables, even if they are invalid.
+    let is_replaced = |name: &str| match name {
+        "ZK_AUTH" => !arguments.auth.is_empty(),
+        "ZK_SESSION_TIMEOUT" => arguments.session_timeout.is_some(),
+        _ => name.starts_with("ZK_TLS") && arguments.client_configuration.is_some(),
+    };
+    let vars = std::env::vars_os().filter(|(name, _)| !name.to_str().is_some_and(is_replaced));
+    let mut config = ClientConfig::default()
+        .with_vars(vars)
+        .map_err(Failure::usage)?;
+    config.servers = subcommand_servers
         .or_else(|| arguments.servers.clone())
-        .or_else(|| env_var("ZK_SERVERS"));
-    let configuration = arguments.client_configuration.clone();
-    Ok(Settings {
-        servers,
-        session_timeout: arguments.session_timeout,
-        auth: parse_credentials(&arguments.auth, "ZK_AUTH")?,
-        read_only: arguments.read_only,
-        tls_config_file: configuration
-            .or_else(|| env_var("ZK_CLIENT_CONFIGURATION").map(PathBuf::from)),
-    })
+        .or(config.servers);
+    let session_timeout = arguments.session_timeout.or(config.session_timeout);
+    config.session_timeout = session_timeout.or(Some(DEFAULT_SESSION_TIMEOUT));
+    config.auth.extend(parse_credentials(&arguments.auth)?);
+    if arguments.read_only {
+        config.allow_read_only = Some(true);
+    }
+    if let Some(file) = &arguments.client_configuration {
+        config.client_configuration = Some(file.clone());
+    }
+    Ok(config)
 }
 
-/// Parses `scheme:credentials` entries into `(scheme, credentials)` pairs.
-///
-/// The entries are taken from `explicit`. If `explicit` is empty, they are read from the
-/// environment variable `env_name`, one per line.
-pub(crate) fn parse_credentials(
-    explicit: &[SecretString],
-    env_name: &str,
-) -> Result<Vec<(String, SecretString)>, Failure> {
-    let lines = match explicit {
-        [] => env_var(env_name).unwrap_or_default(),
-        explicit => {
-            let lines: Vec<_> = explicit.iter().map(|line| line.expose_secret()).collect();
-            lines.join("\n")
-        }
-    };
-    let credentials = lines.lines().map(|line| match line.split_once(':') {
-        Some((scheme, auth)) => Ok((scheme.to_owned(), auth.into())),
-        None => {
-            let message = "credentials are missing a scheme; expected SCHEME:CREDENTIALS, such as \
-                digest:user:password";
-            Err(Failure::usage(message))
-        }
-    });
-    credentials.collect()
+/// Parses `scheme:credentials` entries. Each value may contain several, one per line.
+pub(crate) fn parse_credentials(values: &[SecretString]) -> Result<Vec<Credentials>, Failure> {
+    let lines = values
+        .iter()
+        .flat_map(|value| value.expose_secret().lines());
+    lines
+        .map(|line| line.parse().map_err(Failure::usage))
+        .collect()
 }
 
 /// Builds a session from the connection options of an incomplete command line, for tab completion.
@@ -271,11 +268,6 @@ fn add_servers_arg(command: clap::Command) -> clap::Command {
     command.arg(servers).mut_subcommands(add_servers_arg)
 }
 
-/// Returns the value of an environment variable, treating an empty value as unset.
-fn env_var(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
-}
-
 /// Converts a clap error into a [`Failure`] with a one-line message and a hint.
 ///
 /// clap also reports `--help` and `--version` as errors. In those cases, this function prints the
@@ -335,19 +327,7 @@ fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
 
 /// Parses a duration such as `500ms`, `5s`, `1m30s` or `30d`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    // humantime reads `M` as months, and panics on some sums of very long numbers.
-    let is_plausible = !text.contains('M') && text.len() <= 20;
-    let duration = is_plausible
-        .then(|| humantime::parse_duration(text).ok())
-        .flatten();
-    // Servers only accept whole milliseconds. The value must also fit in a `u64`, so that adding it
-    // to an `Instant` cannot overflow.
-    duration
-        .filter(|duration| {
-            u64::try_from(duration.as_millis())
-                .is_ok_and(|ms| Duration::from_millis(ms) == *duration)
-        })
-        .ok_or_else(|| "expected a duration such as 500ms, 5s or 2m".to_owned())
+    ClientConfig::parse_duration(text).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -21,7 +21,6 @@ mod permissions;
 mod redact;
 mod session;
 mod shell;
-mod tls;
 mod watches;
 
 use std::process::ExitCode;

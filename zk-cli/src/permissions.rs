@@ -4,35 +4,12 @@ use zk_client::{Acl, Id, Perms};
 
 use crate::redact::suggests_credentials;
 
-const PERM_LETTERS: [(Perms, char); 5] = [
-    (Perms::CREATE, 'c'),
-    (Perms::DELETE, 'd'),
-    (Perms::READ, 'r'),
-    (Perms::WRITE, 'w'),
-    (Perms::ADMIN, 'a'),
-];
-
-/// Formats permissions as a subset of the letters `cdrwa`.
-pub(crate) fn format_perms(perms: Perms) -> String {
-    let letters = PERM_LETTERS
-        .iter()
-        .filter(|(perm, _)| perms.contains(*perm));
-    letters.map(|(_, letter)| letter).collect()
-}
-
 /// Parses permissions from a subset of the letters `cdrwa`.
 pub(crate) fn parse_perms(letters: &str) -> Result<Perms, String> {
     letters.chars().try_fold(Perms::default(), |perms, letter| {
-        let known = PERM_LETTERS.iter().find(|(_, known)| *known == letter);
-        let (perm, _) = known.ok_or_else(|| format!("unknown permission {letter:?}"))?;
-        Ok(perms | *perm)
+        let perm = letter.to_string().parse();
+        Ok(perms | perm.map_err(|_| format!("unknown permission {letter:?}"))?)
     })
-}
-
-/// Formats an ACL entry as `scheme:id:perms`.
-pub(crate) fn format_entry(acl: &Acl) -> String {
-    let Acl { perms, id } = acl;
-    format!("{}:{}:{}", id.scheme, id.id, format_perms(*perms))
 }
 
 /// Parses a comma-separated list of ACL entries.
@@ -76,7 +53,7 @@ mod tests {
     fn parse_acl_accepts_formatted_entries_and_rejects_invalid_ones() {
         let text = "world:anyone:r,digest:bob:Fvm=:cdrwa,ip:::1:rw,auth::cdrwa";
         let acl = parse_acl(text).unwrap();
-        let formatted: Vec<_> = acl.iter().map(format_entry).collect();
+        let formatted: Vec<_> = acl.iter().map(ToString::to_string).collect();
         assert_eq!(
             formatted,
             [

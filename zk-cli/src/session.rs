@@ -4,45 +4,26 @@
 
 use std::cell::{OnceCell, RefCell};
 use std::io;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use secrecy::{ExposeSecret as _, SecretString};
-use zk_client::rustls::ClientConfig;
-use zk_client::{Client, ClientBuilder, ErrorCode, Host, Transport};
+use zk_client::{Client, ClientBuilder, ClientConfig, Credentials, ErrorCode, Host, Transport};
 
 use crate::failure::Failure;
-use crate::tls;
 use crate::watches::Watches;
 
-/// How long a request waits for a connection before it fails.
-const DEFAULT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time to wait for a session to close. After that, the session is left to expire.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Connection and authentication settings.
-#[derive(Clone, Debug)]
-pub(crate) struct Settings {
-    pub(crate) servers: Option<String>,
-    pub(crate) session_timeout: Duration,
-    /// `(scheme, credentials)` pairs.
-    pub(crate) auth: Vec<(String, SecretString)>,
-    /// Whether the client may connect to a read-only server.
-    pub(crate) read_only: bool,
-    /// The path of the Java client properties file that configures TLS. If `None`, connections use
-    /// plaintext.
-    pub(crate) tls_config_file: Option<PathBuf>,
-}
 
 /// A ZooKeeper client that is started on first use, along with its connection settings.
 #[derive(Debug)]
 pub(crate) struct Session {
-    settings: Settings,
+    settings: ClientConfig,
     /// Credentials added with `addauth`.
-    added_auth: RefCell<Vec<(String, SecretString)>>,
+    added_auth: RefCell<Vec<Credentials>>,
     client: OnceCell<Client>,
-    tls: OnceCell<Option<Arc<ClientConfig>>>,
+    /// Cached, so that the TLS files are read only once.
+    builder: OnceCell<ClientBuilder>,
     /// A second session with the same servers but no chroot.
     root_session: OnceCell<Box<Self>>,
     /// The watches that stay active between commands in `zk shell`. `None` outside the shell.
@@ -51,19 +32,19 @@ pub(crate) struct Session {
 
 impl Session {
     /// Creates a session without connecting.
-    pub(crate) fn new(settings: Settings) -> Self {
+    pub(crate) fn new(settings: ClientConfig) -> Self {
         Self {
             settings,
             added_auth: RefCell::default(),
             client: OnceCell::new(),
-            tls: OnceCell::new(),
+            builder: OnceCell::new(),
             root_session: OnceCell::new(),
             watches: None,
         }
     }
 
     /// Creates a `zk shell` session without connecting.
-    pub(crate) fn for_shell(settings: Settings, watches: Watches) -> Self {
+    pub(crate) fn for_shell(settings: ClientConfig, watches: Watches) -> Self {
         Self {
             watches: Some(watches),
             ..Self::new(settings)
@@ -72,27 +53,18 @@ impl Session {
 
     /// Creates a separate session that connects to `servers` with the same credentials.
     pub(crate) fn with_servers(&self, servers: &str) -> Self {
-        Self::new(Settings {
-            servers: Some(servers.to_owned()),
-            ..self.settings()
-        })
+        self.with_servers_and_auth(servers, self.settings().auth)
     }
 
     /// Creates a separate session that connects to `servers` and authenticates only with `auth`.
-    pub(crate) fn with_servers_and_auth(
-        &self,
-        servers: &str,
-        auth: Vec<(String, SecretString)>,
-    ) -> Self {
-        Self::new(Settings {
-            servers: Some(servers.to_owned()),
-            auth,
-            ..self.settings.clone()
-        })
+    pub(crate) fn with_servers_and_auth(&self, servers: &str, auth: Vec<Credentials>) -> Self {
+        let mut settings = self.settings.clone();
+        (settings.servers, settings.auth) = (Some(servers.to_owned()), auth);
+        Self::new(settings)
     }
 
     /// Returns the settings, including credentials added with [`add_auth`](Self::add_auth).
-    pub(crate) fn settings(&self) -> Settings {
+    pub(crate) fn settings(&self) -> ClientConfig {
         let mut settings = self.settings.clone();
         settings
             .auth
@@ -105,10 +77,10 @@ impl Session {
     /// The credentials are tested in a temporary session first. A server that rejects credentials
     /// closes the connection, which would end this session.
     pub(crate) async fn add_auth(&self, scheme: &str, auth: &SecretString) -> Result<(), Failure> {
-        let probe = Self::new(Settings {
-            auth: vec![(scheme.to_owned(), auth.clone())],
-            ..self.settings.clone()
-        });
+        let added = Credentials::new(scheme, auth.expose_secret());
+        let mut settings = self.settings.clone();
+        settings.auth = vec![added.clone()];
+        let probe = Self::new(settings);
         let result = probe.client()?.who_am_i().await;
         probe.close().await;
         // Servers before 3.7 lack `whoAmI`, but any reply shows that they accepted the credentials.
@@ -126,7 +98,6 @@ impl Session {
                 .add_auth(scheme, auth.expose_secret().to_owned())
                 .await?;
         }
-        let added = (scheme.to_owned(), auth.clone());
         self.added_auth.borrow_mut().push(added);
         Ok(())
     }
@@ -140,7 +111,7 @@ impl Session {
     ///
     /// The client connects in the background. Must be called within a Tokio runtime.
     pub(crate) fn client(&self) -> Result<&Client, Failure> {
-        self.client_with_timeout(DEFAULT_CONNECTION_TIMEOUT)
+        self.start_client(|builder| builder)
     }
 
     /// Like [`client`](Self::client), but with a custom connection timeout.
@@ -150,18 +121,17 @@ impl Session {
         &self,
         connection_timeout: Duration,
     ) -> Result<&Client, Failure> {
+        self.start_client(|builder| builder.connection_timeout(connection_timeout))
+    }
+
+    fn start_client(
+        &self,
+        configure: impl FnOnce(ClientBuilder) -> ClientBuilder,
+    ) -> Result<&Client, Failure> {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }
-        let builder = self
-            .builder()?
-            .session_timeout(self.settings.session_timeout);
-        let mut builder = builder
-            .connection_timeout(connection_timeout)
-            .allow_read_only(self.settings.read_only);
-        for (scheme, auth) in &self.settings.auth {
-            builder = builder.auth(scheme, auth.expose_secret().to_owned());
-        }
+        let mut builder = configure(self.builder()?.clone());
         if self.watches.is_some() {
             // Keep the session alive while the shell is blocked on output, for example after
             // Ctrl-S.
@@ -210,28 +180,19 @@ impl Session {
         Some(format!("zk -s {} create -p {chroot}", hosts.join(",")))
     }
 
-    fn builder(&self) -> Result<ClientBuilder, Failure> {
-        let Some(servers) = &self.settings.servers else {
+    fn builder(&self) -> Result<&ClientBuilder, Failure> {
+        if let Some(builder) = self.builder.get() {
+            return Ok(builder);
+        }
+        if self.settings.servers.is_none() {
             let message = "no servers specified; use `zk -s host:port COMMAND` or set ZK_SERVERS";
             return Err(Failure::usage(message));
-        };
-        let builder = Client::builder(servers).map_err(Failure::usage)?;
-        Ok(match self.tls_config()? {
-            Some(config) => builder.tls(config),
-            None => builder,
-        })
-    }
-
-    /// Returns the TLS configuration, or `None` for plaintext. The result is cached.
-    fn tls_config(&self) -> Result<Option<Arc<ClientConfig>>, Failure> {
-        if let Some(config) = self.tls.get() {
-            return Ok(config.clone());
         }
-        let config = match &self.settings.tls_config_file {
-            Some(file) => tls::load_config(file)?,
-            None => None,
-        };
-        Ok(self.tls.get_or_init(|| config).clone())
+        // This fails only if another session has already installed the provider.
+        #[cfg(feature = "aws-lc-rs")]
+        drop(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider().install_default());
+        let builder = self.settings.builder().map_err(Failure::usage)?;
+        Ok(self.builder.get_or_init(|| builder))
     }
 
     /// Closes the session. This deletes its ephemeral nodes and releases its locks.

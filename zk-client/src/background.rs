@@ -78,8 +78,11 @@ impl fmt::Display for BackgroundError {
     }
 }
 
-/// `source` returns `None` because the message already includes the underlying error.
-impl StdError for BackgroundError {}
+impl StdError for BackgroundError {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        Some(&*self.error)
+    }
+}
 
 /// The list of subscribers that receive background errors. The list is `None` once the client is
 /// closed.

@@ -22,12 +22,13 @@ use crate::driver::dedicated_thread::DedicatedThread;
 use crate::driver::mailbox::EventSinks;
 use crate::driver::publisher::Publisher;
 use crate::driver::request_queue::request_channel;
-#[cfg(feature = "rustls")]
+#[cfg(feature = "rustls-no-provider")]
 use crate::driver::tls::Tls;
 use crate::driver::transport::{Connector, Transport, time_is_paused};
 use crate::driver::{Driver, DriverChannels, watchdog};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
+use crate::health::SessionMonitor;
 use crate::hosts::ensemble;
 use crate::hosts::list::ServerList;
 use crate::hosts::{ConnectString, Host};
@@ -66,19 +67,27 @@ const REQUEST_QUEUE_CAPACITY: usize = 1024;
 const DEFAULT_RECONNECT_JITTER: Duration = Duration::from_millis(100);
 
 /// Determines what the client does when its session expires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Hash)]
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize, serde::Deserialize),
+    serde(rename_all = "snake_case")
+)]
 #[non_exhaustive]
 pub enum ExpiryPolicy {
     /// Open a new session automatically, as Curator does.
     ///
     /// The old session's watches, ephemeral nodes and locks are gone. The new session has a
     /// different session id.
+    #[default]
     NewSession,
     /// Close the client and fail all further requests, as Apache ZooKeeper's client does.
     Close,
 }
 
 /// A builder for a [`Client`] with custom options, created by [`Client::builder`].
+///
+/// To take the options from the environment or a file, use [`ClientConfig`](crate::ClientConfig).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -96,6 +105,7 @@ pub enum ExpiryPolicy {
 /// # client.close().await?;
 /// # Ok(()) }
 /// ```
+#[derive(Clone)]
 #[must_use = "a builder does nothing until you call `connect` or `start`"]
 #[doc(alias("CuratorFrameworkFactory", "ZKClientConfig"))]
 pub struct ClientBuilder {
@@ -423,35 +433,27 @@ impl ClientBuilder {
     /// The connect string must use the servers' TLS ports (`secureClientPort`). `config` supplies
     /// the trusted CAs and the client certificate, which servers require unless they set
     /// `ssl.clientAuth=none`. The server certificate's `subjectAltName` must match the host in the
-    /// connect string. The rustls types are re-exported as `zk_client::rustls`.
+    /// connect string.
     ///
     /// ```no_run
     /// # async fn connect() -> Result<(), Box<dyn std::error::Error>> {
-    /// use zk_client::Client;
-    /// use zk_client::rustls::pki_types::pem::PemObject;
-    /// use zk_client::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-    /// use zk_client::rustls::{ClientConfig, RootCertStore};
+    /// use zk_client::{Client, TlsConfig};
     ///
-    /// let mut roots = RootCertStore::empty();
-    /// roots.add(CertificateDer::from_pem_file("ca.pem")?)?;
-    /// let chain = CertificateDer::pem_file_iter("client.pem")?.collect::<Result<_, _>>()?;
-    /// let key = PrivateKeyDer::from_pem_file("client.pem")?;
-    /// // Uses the process-wide default crypto provider, or the only one compiled in.
-    /// let config = ClientConfig::builder()
-    ///     .with_root_certificates(roots)
-    ///     .with_client_auth_cert(chain, key)?;
-    ///
-    /// let client = Client::builder("zk1.example.com:2281")?.tls(config).connect().await?;
+    /// let tls = TlsConfig::new("ca.pem").identity("client.pem", "client.key").load()?;
+    /// let client = Client::builder("zk1.example.com:2281")?.tls(tls).connect().await?;
     /// # client.close().await?;
     /// # Ok(()) }
     /// ```
+    ///
+    /// For anything that [`TlsConfig`](crate::TlsConfig) does not cover, build the configuration
+    /// with rustls, which is re-exported as `zk_client::rustls`.
     ///
     /// This replaces any previously set [`connector`](Self::connector).
     ///
     /// The ensemble configuration lists only plaintext ports. To combine TLS with
     /// [`follow_ensemble`](Self::follow_ensemble), the servers must also accept TLS on those ports
     /// (`client.portUnification=true`).
-    #[cfg(feature = "rustls")]
+    #[cfg(feature = "rustls-no-provider")]
     #[doc(alias("secureClientPort", "zookeeper.client.secure"))]
     pub fn tls(mut self, config: impl Into<Arc<tokio_rustls::rustls::ClientConfig>>) -> Self {
         self.connector = Connector::Tls(Tls::new(config.into()));
@@ -562,7 +564,8 @@ impl ClientBuilder {
             state.is_connected() || matches!(state, SessionState::AuthFailed | SessionState::Closed)
         });
         let Ok(state) = tokio::time::timeout(timeout, resolved).await else {
-            return Err(failed(client.unreachable_error(timeout).await));
+            let error = failed(client.unreachable_error(timeout).await);
+            return Err(client.shared().monitor.add_io_cause(error));
         };
         match state {
             Some(SessionState::AuthFailed) => Err(failed(ErrorKind::AuthFailed)),
@@ -645,6 +648,7 @@ impl ClientBuilder {
         let (credentials_sender, credentials) = watch::channel(None);
         let (reaper, jobs) = Reaper::new();
         let guards = Arc::default();
+        let monitor = Arc::new(SessionMonitor::new());
         let shared = Arc::new(Shared {
             request_queue,
             control: control.clone(),
@@ -654,6 +658,7 @@ impl ClientBuilder {
             credentials,
             guards: Arc::clone(&guards),
             error_context,
+            monitor: Arc::clone(&monitor),
             #[cfg(feature = "gzip")]
             max_reply_bytes: self.max_reply_bytes,
             servers: ServerList::new(Arc::clone(&hosts)),
@@ -668,6 +673,7 @@ impl ClientBuilder {
             liveness,
             credentials: credentials_sender,
             sinks: EventSinks::default(),
+            monitor,
         });
         // Skip the watchdog if tokio's time is paused. The watchdog thread reads the system clock,
         // so it would expire sessions whenever a test runs slowly or stops in a debugger.
@@ -730,7 +736,7 @@ impl ClientBuilder {
     }
 }
 
-fn invalid_config(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+pub(crate) fn invalid_config(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     let kind = ErrorKind::InvalidRequest(cause.into().into());
     Error::new(OpCode::CREATE_SESSION, None, kind, Outcome::NotDone)
 }

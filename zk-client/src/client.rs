@@ -22,6 +22,7 @@ use crate::driver::request_queue::RequestSender;
 use crate::driver::shutdown::{GuardRegistry, SessionGuard};
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::error_context::ErrorContext;
+use crate::health::SessionMonitor;
 use crate::hosts::list::ServerList;
 use crate::liveness::{Liveness, read_consistent};
 use crate::reaper::queue::Reaper;
@@ -134,6 +135,7 @@ pub(crate) struct Shared {
     pub(crate) credentials: watch::Receiver<Option<(SessionId, Password)>>,
     pub(crate) guards: Arc<GuardRegistry>,
     pub(crate) error_context: ErrorContext,
+    pub(crate) monitor: Arc<SessionMonitor>,
     pub(crate) connection_timeout: Duration,
     #[cfg(feature = "gzip")]
     pub(crate) max_reply_bytes: usize,
@@ -392,8 +394,8 @@ impl Client {
     ///
     /// The close request is sent after all previously submitted requests. The state changes to
     /// [`Closed`](SessionState::Closed) before the server is notified. If the client is
-    /// disconnected, it first tries to reconnect. The call takes at most a third of the session
-    /// timeout. Calling `close` again returns the same result.
+    /// disconnected, it first tries to reconnect. The call takes at most three seconds, or a third
+    /// of the session timeout if that is shorter. Calling `close` again returns the same result.
     ///
     /// # Errors
     ///
@@ -419,6 +421,8 @@ impl Client {
                 _ = closed => {}
                 () = stalled => {}
             }
+        } else {
+            tokio::task::coop::consume_budget().await;
         }
         if liveness.is_close_confirmed() {
             return Ok(());

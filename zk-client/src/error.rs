@@ -6,6 +6,7 @@
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::io;
 use std::sync::Arc;
 
 use zk_proto::{DecodeError, ErrorCode, OpCode, PathError};
@@ -17,7 +18,12 @@ mod display;
 pub(crate) use display::MethodName;
 
 /// Whether a failed operation took effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize, serde::Deserialize),
+    serde(rename_all = "snake_case")
+)]
 pub enum Outcome {
     /// The operation did not take effect and never will.
     NotDone,
@@ -28,6 +34,16 @@ pub enum Outcome {
     /// The server confirmed that the operation took effect, but the client could not read the
     /// result, for example because the reply was too large.
     Done,
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::NotDone => "not done",
+            Self::Unknown => "unknown",
+            Self::Done => "done",
+        })
+    }
 }
 
 /// The cause of an [`Error`].
@@ -135,6 +151,8 @@ struct ErrorInner {
     /// The zero-based index of the failed operation in a multi, and the total operation count.
     multi_position: Option<(usize, usize)>,
     hints: Hints,
+    /// The I/O error that ended the connection or the latest connection attempt.
+    io_cause: Option<Arc<io::Error>>,
 }
 
 /// Extra client-side details to include in the message for a server error.
@@ -279,6 +297,7 @@ impl Error {
             permanent: false,
             multi_position: None,
             hints: Hints::default(),
+            io_cause: None,
         }))
     }
 
@@ -328,6 +347,11 @@ impl Error {
 
     pub(crate) fn with_reason(mut self, reason: Option<Arc<str>>) -> Self {
         self.0.reason = reason;
+        self
+    }
+
+    pub(crate) fn with_io_cause(mut self, cause: Option<Arc<io::Error>>) -> Self {
+        self.0.io_cause = cause;
         self
     }
 
@@ -415,9 +439,18 @@ impl Error {
     }
 }
 
-/// `source` returns `None` because the message already includes the cause. Otherwise, error
-/// reporters would print the cause twice. Use [`kind`](Error::kind) to inspect it.
-impl StdError for Error {}
+/// The message is complete without the source, which is the underlying [`io::Error`], if any. If no
+/// server is reachable, that is the most recent one. Use [`kind`](Error::kind) for other causes.
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        match &self.0.kind {
+            ErrorKind::InvalidRequest(cause) if cause.is::<io::Error>() => Some(&**cause),
+            // Skip the cause itself, whose text makes up nearly all of this error's message.
+            ErrorKind::InvalidRequest(cause) => cause.source(),
+            _ => Some(self.0.io_cause.as_deref()?),
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {

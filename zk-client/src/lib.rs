@@ -26,22 +26,30 @@
 //! # Where to start
 //!
 //! * Connect: [`Client::connect`], or [`ClientBuilder`] to set options.
+//! * Read the options from the environment or a file: [`ClientConfig`].
 //! * Read and write nodes: each operation is a method on [`Client`].
 //! * Change several nodes atomically: [`Client::multi`].
 //! * Watch for changes: [`OneshotWatch`] fires once and [`PersistentWatch`] keeps firing. The
 //!   [`watch`] module compares them.
-//! * Monitor the session: [`Client::state`] and [`Client::state_changes`].
+//! * Monitor the session: [`Client::state`], [`Client::state_changes`] and [`Client::health`].
 //! * Retry requests after connection loss: the [`retry`] module.
 //! * Receive errors from background tasks: [`Client::background_errors`].
 //! * Check whether a failed request took effect: [`Error::outcome`].
 //! * Control access to nodes: [`Acl`], [`Client::add_auth`] and `digest_id`.
 //! * Choose ACLs by path: [`Client::with_acl_by_path`].
 //! * Validate requests before they are sent: [`SchemaSet`].
-//! * Connect over TLS: `ClientBuilder::tls`.
+//! * Connect over TLS: [`TlsConfig`].
 //! * Compress data in a Curator-compatible format: `Client::with_gzip`.
 //! * Track ensemble membership changes: [`ClientBuilder::follow_ensemble`] and
 //!   [`Client::update_hosts`].
 //! * Shut down: [`Client::close`]. See [`Client`] for what happens if you don't call it.
+//!
+//! # Operations are futures
+//!
+//! An operation such as [`GetData`] is both a builder and a [`Future`], so it works with `select!`,
+//! `timeout`, `try_join_all` and `instrument`. It starts when it is first polled, and options set
+//! after that have no effect. Polling it allocates once; its `send` method returns an equivalent
+//! future that is not boxed.
 //!
 //! # Logging
 //!
@@ -54,7 +62,13 @@
 //!
 //! No features are enabled by default.
 //!
-//! * `rustls` enables `ClientBuilder::tls`.
+//! * `rustls` enables TLS, with `ring` as the crypto provider unless the application installs
+//!   another. `rustls-no-provider` enables TLS without compiling `ring`.
+//! * `serde` implements `Serialize` and `Deserialize` for [`ClientConfig`], [`Health`] and other
+//!   plain data.
+//! * `metrics` records request latency, reconnects and session losses through the
+//!   [`metrics`](https://docs.rs/metrics) crate. Install the recorder before starting a client. The
+//!   metrics are listed in `docs/operations/monitoring.md` in the repository.
 //! * `gzip` enables `Client::with_gzip`.
 //! * `digest` enables `digest_id`.
 //!
@@ -67,6 +81,7 @@
 mod background;
 mod builder;
 mod client;
+mod config;
 mod core;
 #[cfg(feature = "digest")]
 mod digest;
@@ -75,15 +90,19 @@ mod error;
 mod error_context;
 #[cfg(feature = "gzip")]
 mod gzip;
+mod health;
 mod hosts;
 mod liveness;
 mod local_address;
+mod metrics;
 mod namespace;
 mod ops;
 mod reaper;
 pub mod retry;
 mod safety;
 mod schema;
+#[cfg(feature = "serde")]
+mod serde_with;
 mod session;
 mod sync;
 mod view;
@@ -92,20 +111,22 @@ pub mod watch;
 pub use background::{BackgroundError, BackgroundErrors};
 pub use builder::{ClientBuilder, ExpiryPolicy};
 pub use client::Client;
+pub use config::{ClientConfig, ConfigError, Credentials, TlsConfig, TlsVersion};
 #[cfg(feature = "digest")]
 pub use digest::digest_id;
 pub use driver::shutdown::SessionGuard;
 pub use driver::transport::Transport;
 pub use error::{Error, ErrorKind, Outcome};
+pub use health::Health;
 pub use hosts::{DEFAULT_PORT, Host, HostsError};
 pub use ops::*;
 pub use safety::QuorumHeartbeat;
 pub use schema::{Allowance, Schema, SchemaSet, SchemaViolation};
 pub use session::{SessionState, StateChanges};
-#[cfg(feature = "rustls")]
+#[cfg(feature = "rustls-no-provider")]
 pub use tokio_rustls::rustls;
 pub use watch::{EventKind, OneshotWatch, PersistentWatch, WatchedEvent};
 pub use zk_proto::{
-    Acl, CreateMode, ErrorCode, Id, OpCode, PathError, Perms, SessionId, Stat, ZPath, ZPathBuf,
-    Zxid, zpath,
+    Acl, CreateMode, ErrorCode, Id, OpCode, ParseError, PathError, Perms, SessionId, Stat, ZPath,
+    ZPathBuf, Zxid, zpath,
 };

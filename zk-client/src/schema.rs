@@ -10,7 +10,7 @@ use bytes::Bytes;
 use zk_proto::{CreateMode, PathError, ZPath};
 
 /// Whether a [`Schema`] allows, requires or forbids a node property, such as being ephemeral.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Allowance {
     /// The property is optional.
     #[default]

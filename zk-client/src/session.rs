@@ -24,7 +24,12 @@ use zk_proto::SessionId;
 ///                   |             |
 ///                   '-- Closed, AuthFailed (terminal)
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize, serde::Deserialize),
+    serde(tag = "state", rename_all = "snake_case")
+)]
 #[non_exhaustive]
 #[doc(alias("ConnectionState", "KeeperState", "KazooState", "States"))]
 pub enum SessionState {
@@ -80,6 +85,23 @@ impl SessionState {
             Self::Connected { session, .. } | Self::Suspended { session } => Some(session),
             _ => None,
         }
+    }
+}
+
+/// Formats the state without its session id, for example as `connected`.
+impl fmt::Display for SessionState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Connecting => "connecting",
+            Self::Connected {
+                read_only: false, ..
+            } => "connected",
+            Self::Connected { .. } => "connected (read-only)",
+            Self::Suspended { .. } => "suspended",
+            Self::Lost { .. } => "lost",
+            Self::AuthFailed => "authentication failed",
+            Self::Closed => "closed",
+        })
     }
 }
 

@@ -46,6 +46,11 @@ use crate::view::View;
 ///
 /// An event describes a change either to a node or to the state of the watch itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize, serde::Deserialize),
+    serde(rename_all = "snake_case")
+)]
 #[doc(alias = "EventType")]
 pub enum EventKind {
     /// The node was created.
@@ -70,8 +75,22 @@ pub enum EventKind {
     Closed,
 }
 
+impl std::fmt::Display for EventKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(match self {
+            Self::Created => "created",
+            Self::Deleted => "deleted",
+            Self::DataChanged => "data changed",
+            Self::ChildrenChanged => "children changed",
+            Self::Gap => "gap",
+            Self::Closed => "closed",
+        })
+    }
+}
+
 /// An event delivered by a watch.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 #[doc(alias = "CuratorEvent")]
 pub struct WatchedEvent {

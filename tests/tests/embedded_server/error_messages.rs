@@ -19,11 +19,14 @@ async fn start() -> (ZkServer, Client) {
 
 /// Returns the error's message.
 ///
-/// Panics if the error has a `source()`. This ensures that the message is everything a user would
-/// see.
+/// Panics if the message omits the text of the error's `source()`, because logs show only the
+/// message.
 fn message(error: impl StdError) -> String {
-    assert!(error.source().is_none(), "{error}");
-    error.to_string()
+    let message = error.to_string();
+    if let Some(source) = error.source() {
+        assert!(message.contains(&source.to_string()), "{message}: {source}");
+    }
+    message
 }
 
 fn error_message<T: std::fmt::Debug>(result: Result<T, Error>) -> String {

@@ -13,6 +13,7 @@ mod error_messages;
 mod fencing;
 mod hosts;
 mod leader_churn;
+mod monitoring;
 mod mutex;
 mod mutex_chaos;
 mod paused_time;

@@ -58,9 +58,9 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 5] = [
 /// with good reason.
 const TREE_LIMITS: [(&str, &[&str], usize); 6] = [
     ("zk-proto", &[], 7),
-    ("zk-client", &[], 22),
-    ("zk-recipes", &[], 25),
-    ("zk-recipes", &["--features", "discovery"], 32),
+    ("zk-client", &[], 24),
+    ("zk-recipes", &[], 27),
+    ("zk-recipes", &["--features", "discovery"], 34),
     ("zk-server-lite", &[], 64),
     ("zk-server-lite", &["--no-default-features"], 48),
 ];

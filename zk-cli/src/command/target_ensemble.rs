@@ -1,5 +1,7 @@
 //! The `--to` and `--to-auth` options of commands that work across two ensembles.
 
+use std::env::VarError;
+
 use clap::Args;
 use secrecy::SecretString;
 
@@ -27,7 +29,14 @@ impl TargetEnsemble {
         let Some(servers) = &self.servers else {
             return Ok(None);
         };
-        let auth = parse_credentials(&self.to_auth, "ZK_TO_AUTH")?;
+        let auth = match std::env::var("ZK_TO_AUTH") {
+            Ok(lines) if self.to_auth.is_empty() => parse_credentials(&[lines.into()])?,
+            // Ignoring the variable would send the first ensemble's credentials to the second.
+            Err(VarError::NotUnicode(_)) if self.to_auth.is_empty() => {
+                return Err(Failure::usage("ZK_TO_AUTH: the value is not valid UTF-8"));
+            }
+            _ => parse_credentials(&self.to_auth)?,
+        };
         Ok(Some(match auth.is_empty() {
             true => session.with_servers(servers),
             false => session.with_servers_and_auth(servers, auth),

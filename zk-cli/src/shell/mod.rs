@@ -21,18 +21,17 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::FutureExt as _;
-use secrecy::ExposeSecret as _;
 use tokio::process::Command as Process;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, LocalSet};
-use zk_client::{Client, SessionState};
+use zk_client::{Client, ClientConfig, SessionState};
 
 use crate::command::{Command, TerminalUse};
 use crate::failure::{EXIT_FAILURE, EXIT_SIGNAL_BASE, EXIT_UNREACHABLE, Failure};
 use crate::input::LineReader;
 use crate::output::{Output, view};
-use crate::session::{Session, Settings};
+use crate::session::Session;
 use crate::watches::{Notifier, Watches};
 use editor::{Editor, EditorInput};
 #[cfg(test)]
@@ -88,7 +87,7 @@ impl Shell {
 
 /// The shell state that persists between lines.
 struct Repl {
-    settings: Settings,
+    settings: ClientConfig,
     session: Session,
     output: Output,
     notifier: Notifier,
@@ -109,7 +108,7 @@ enum LineOutcome {
 }
 
 impl Repl {
-    fn new(settings: Settings, output: Output, notifier: Notifier) -> Self {
+    fn new(settings: ClientConfig, output: Output, notifier: Notifier) -> Self {
         let session = Session::for_shell(settings.clone(), Watches::new(notifier.clone()));
         Self {
             settings,
@@ -376,11 +375,8 @@ impl Repl {
     /// Starts a new session that connects to `servers`. Existing credentials are discarded, because
     /// they were meant for the previous servers.
     async fn connect(&mut self, servers: String) -> Result<(), Failure> {
-        let settings = Settings {
-            servers: Some(servers),
-            auth: Vec::new(),
-            ..self.settings.clone()
-        };
+        let mut settings = self.settings.clone();
+        (settings.servers, settings.auth) = (Some(servers), Vec::new());
         // Validate first, so that an invalid connect string leaves the current session intact.
         Session::new(settings.clone()).hosts()?;
         self.settings = settings;
@@ -426,18 +422,11 @@ impl Repl {
     /// Runs the command with history number `number` in a `zk` subprocess and returns its exit
     /// status.
     async fn run_in_subprocess(&mut self, number: usize, output: &Output) -> Result<u8, Failure> {
-        // Destructure the settings, so that adding a field causes a compile error here. Every
-        // setting must be passed to the subprocess.
-        let Settings {
-            servers,
-            session_timeout,
-            auth,
-            read_only,
-            tls_config_file,
-        } = self.session.settings();
-        let credentials: Vec<_> = auth
-            .iter()
-            .map(|(scheme, auth)| format!("{scheme}:{}", auth.expose_secret()))
+        // Pass every setting that an option or a shell command can change. The subprocess inherits
+        // the others from the environment.
+        let settings = self.session.settings();
+        let credentials: Vec<_> = (settings.auth.iter())
+            .map(|auth| format!("{}:{}", auth.scheme(), auth.expose_secret()))
             .collect();
         let spawn_failure = |error| {
             Failure::new(format!(
@@ -447,19 +436,22 @@ impl Repl {
         };
         let mut process = Process::new(std::env::current_exe().map_err(spawn_failure)?);
         process
-            .env("ZK_SERVERS", servers.unwrap_or_default())
+            .env("ZK_SERVERS", settings.servers.unwrap_or_default())
             // Pass credentials in the environment, because other users can see the command line.
             .env("ZK_AUTH", credentials.join("\n"))
-            .env(
-                "ZK_CLIENT_CONFIGURATION",
-                tls_config_file.unwrap_or_default(),
-            )
-            .args(output.to_args())
-            .arg(format!(
-                "--session-timeout={}ms",
-                session_timeout.as_millis()
-            ))
-            .args(read_only.then_some("--read-only"))
+            .args(output.to_args());
+        if let Some(file) = &settings.client_configuration {
+            // The variable reaches the subprocess's children, and the option overrides `ZK_TLS_*`.
+            process.env("ZK_CLIENT_CONFIGURATION", file);
+            if settings.tls.is_none() {
+                process.arg("--client-configuration").arg(file);
+            }
+        }
+        if let Some(timeout) = settings.session_timeout {
+            process.arg(format!("--session-timeout={}ms", timeout.as_millis()));
+        }
+        process
+            .args((settings.allow_read_only == Some(true)).then_some("--read-only"))
             .args(tokenizer::split(&self.history[number]).map_err(Failure::usage)?);
         if self.interrupts.is_none() {
             process.stdin(Stdio::null());

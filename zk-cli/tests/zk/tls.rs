@@ -1,4 +1,4 @@
-//! Tests for TLS connections that are configured with a Java client properties file.
+//! Tests for TLS connections that are configured with variables or a Java properties file.
 //!
 //! The tests run against a TLS proxy and against Apache ZooKeeper's secure client port.
 
@@ -69,6 +69,28 @@ async fn sessions_and_four_letter_words_work_over_tls() {
         "/a",
     ];
     assert_eq!(fixture.zk_without_env(&zkcli_args).stdout_text(), "one");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tls_variables_apply_unless_an_option_replaces_them() {
+    let (certificates, fixture) = (Certificates::generate(), Fixture::start());
+    let proxy = TlsProxy::start(&certificates, &certificates.server(), fixture.addr).await;
+    let (_dir, file) = write_config(&certificates, "");
+    let with_option = ["--client-configuration", file.to_str().unwrap(), "shell"];
+    for (args, ca) in [
+        (&["shell"][..], certificates.ca()),
+        (&with_option, "/missing".into()),
+    ] {
+        let mut command = zk(proxy.addr(), args);
+        command
+            .env("ZK_TLS_CA_FILE", ca)
+            .env("ZK_TLS_CERT_FILE", certificates.client());
+        let mut shell = Process::spawn(command);
+        shell.write_stdin(b"lock /a --timeout 10s -- echo locked\n");
+        shell.close_stdin();
+        let output = shell.finish();
+        assert_eq!(output.stdout_text(), "locked\n", "{}", output.stderr);
+    }
 }
 
 /// The shell runs `lock` in a child process, which must not fall back to plaintext.
@@ -267,7 +289,7 @@ fn invalid_or_ineffective_properties_are_rejected() {
         (&encrypted, no_key.as_str()),
         (
             "zookeeper.client.secure=true\nzookeeper.ssl.trustStore.location=trust.jks",
-            "trust.jks is a Java keystore (JKS), but zk only reads PEM files; to export",
+            "trust.jks is a Java keystore (JKS), but only PEM files can be read; to export",
         ),
         (
             "zookeeper.client.secure=true\nzookeeper.ssl.trustStore.location=/missing.pem",

@@ -29,6 +29,8 @@ const MAX_PING_INTERVAL_MS: u64 = 10_000;
 /// close it, even though it serves later connections. Without this limit, a client with one host
 /// and a long session timeout would keep waiting long after the server is up.
 const MAX_CONNECT_TIMEOUT_MS: u64 = 10_000;
+/// The longest that closing a session may take, so that an outage does not hold up a shutdown.
+const MAX_CLOSE_TIMEOUT_MS: u64 = 3_000;
 
 /// The most recent request that is known to have renewed the session.
 #[derive(Clone, Copy, Debug)]
@@ -148,7 +150,7 @@ impl Keepalive {
 
     /// Returns the timeout for closing the session, including any reconnect.
     pub(crate) fn close_timeout_ms(&self) -> u64 {
-        (self.timeout_ms / 3).max(1)
+        (self.timeout_ms / 3).clamp(1, MAX_CLOSE_TIMEOUT_MS)
     }
 
     /// Returns how long the session task can be delayed without putting the session at risk.

@@ -17,7 +17,10 @@ impl Driver {
             }
             match output {
                 Output::Reply(slot, result) => {
-                    let result = result.map(|reply| self.raw_reply(reply));
+                    let result = match result {
+                        Ok(reply) => Ok(self.raw_reply(reply)),
+                        Err(error) => Err(self.publisher.monitor.add_io_cause(error)),
+                    };
                     self.replies.push((slot, result));
                 }
                 Output::Event {
@@ -50,6 +53,7 @@ impl Driver {
                     let timeout = Duration::from_millis(timeout_ms);
                     let name = self.hosts[host].clone();
                     tracing::debug!(host = %name, "connecting to server");
+                    self.publisher.monitor.on_connecting(&name);
                     let connecting = self.connector.open(name, timeout, self.attempts);
                     self.attempts = self.attempts.wrapping_add(1);
                     self.connection = Connection::Connecting(connecting);

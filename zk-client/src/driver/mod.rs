@@ -17,7 +17,7 @@ pub(crate) mod mailbox;
 pub(crate) mod publisher;
 pub(crate) mod request_queue;
 pub(crate) mod shutdown;
-#[cfg(feature = "rustls")]
+#[cfg(feature = "rustls-no-provider")]
 pub(crate) mod tls;
 pub(crate) mod transport;
 pub(crate) mod watchdog;
@@ -371,7 +371,9 @@ impl Driver {
             }
             Err(error) => {
                 self.connection = Connection::None;
-                self.handle(Input::Disconnected(error.to_string()));
+                let input = Input::Disconnected(error.to_string());
+                self.publisher.monitor.on_io_error(error);
+                self.handle(input);
             }
         }
         true
@@ -407,8 +409,7 @@ impl Driver {
                 }
                 Poll::Ready(result) => {
                     total += 1;
-                    self.connection = Connection::None;
-                    self.handle(disconnect_input(result));
+                    self.on_disconnected(result);
                 }
             }
         }
@@ -440,13 +441,22 @@ impl Driver {
                 Poll::Pending => return false,
                 Poll::Ready(Ok(count)) if count > 0 => self.unflushed = true,
                 Poll::Ready(result) => {
-                    self.connection = Connection::None;
-                    self.handle(disconnect_input(result));
+                    self.on_disconnected(result);
                     return true;
                 }
             }
         }
         false
+    }
+
+    /// Handles the EOF or I/O error that ended the connection.
+    fn on_disconnected(&mut self, result: std::io::Result<usize>) {
+        self.connection = Connection::None;
+        let input = disconnect_input(&result);
+        if let Err(error) = result {
+            self.publisher.monitor.on_io_error(error);
+        }
+        self.handle(input);
     }
 
     fn poll_probe(&mut self, cx: &mut Context<'_>) -> bool {
@@ -535,7 +545,7 @@ fn submit(
 }
 
 /// Converts an EOF or I/O error into the matching core input.
-fn disconnect_input(result: std::io::Result<usize>) -> Input<'static, ReplySlot> {
+fn disconnect_input(result: &std::io::Result<usize>) -> Input<'static, ReplySlot> {
     match result {
         Ok(_) => Input::Disconnected("the server closed the connection".to_owned()),
         // The TLS layer uses this error kind when the server explicitly rejects the connection.

@@ -11,6 +11,7 @@ use zk_proto::session::Password;
 
 use super::mailbox::EventSinks;
 use crate::core::stall_reason;
+use crate::health::SessionMonitor;
 use crate::liveness::Liveness;
 use crate::session::{SessionState, StateHistory};
 
@@ -20,10 +21,12 @@ pub(crate) struct Publisher {
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) credentials: watch::Sender<Option<(SessionId, Password)>>,
     pub(crate) sinks: EventSinks,
+    pub(crate) monitor: Arc<SessionMonitor>,
 }
 
 impl Publisher {
-    /// Publishes `state`, and notifies subscribers if it changed. `reason` is only used for `Lost`.
+    /// Publishes `state`, and notifies subscribers if it changed. `reason` explains the latest
+    /// connection loss or session loss.
     pub(crate) fn publish(
         &self,
         state: SessionState,
@@ -31,6 +34,7 @@ impl Publisher {
         reason: Option<Arc<str>>,
     ) {
         self.credentials.send_replace(credentials);
+        self.monitor.on_state(state, reason.as_ref());
         self.states.send_if_modified(|states| {
             if let (SessionState::Lost { session }, Some(reason)) = (state, reason) {
                 states.set_loss_reason(session, reason);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 
-#[cfg(feature = "rustls")]
+#[cfg(feature = "rustls-no-provider")]
 use super::tls::Tls;
 use crate::hosts::Host;
 
@@ -75,7 +75,7 @@ type ConnectFuture = Pin<Box<dyn Future<Output = io::Result<Stream>> + Send>>;
 #[derive(Clone)]
 pub(crate) enum Connector {
     Tcp,
-    #[cfg(feature = "rustls")]
+    #[cfg(feature = "rustls-no-provider")]
     Tls(Tls),
     Custom(Arc<dyn Fn(Host) -> ConnectFuture + Send + Sync>),
 }
@@ -84,7 +84,7 @@ impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Tcp => "Tcp",
-            #[cfg(feature = "rustls")]
+            #[cfg(feature = "rustls-no-provider")]
             Self::Tls(_) => "Tls",
             Self::Custom(_) => "Custom",
         })
@@ -113,7 +113,7 @@ impl Connector {
     ) -> ConnectFuture {
         match self {
             Self::Tcp => Box::pin(connect_tcp(host, timeout, first_address)),
-            #[cfg(feature = "rustls")]
+            #[cfg(feature = "rustls-no-provider")]
             Self::Tls(tls) => Box::pin(tls.clone().open(host, timeout, first_address)),
             Self::Custom(connect) => connect(host),
         }

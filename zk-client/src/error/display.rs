@@ -601,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn error_includes_cause_in_message_and_has_no_source() {
+    fn cause_that_is_part_of_the_kind_is_not_repeated_as_source() {
         let bad = || ZPath::new("a").unwrap_err();
         let chroot = crate::hosts::ConnectString::parse("host/a/").unwrap_err();
         for (error, text) in [

@@ -14,7 +14,7 @@ pub const DEFAULT_PORT: u16 = 2181;
 /// The address of a ZooKeeper server.
 ///
 /// Host names are resolved again on every connection attempt.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[doc(alias = "HostProvider")]
 pub struct Host {
     /// The host name or IP address. IPv6 addresses have no brackets.
@@ -30,6 +30,18 @@ impl fmt::Display for Host {
         } else {
             write!(f, "{}:{}", self.name, self.port)
         }
+    }
+}
+
+/// Parses one entry of a connect string, such as `zk1`, `zk1:2181` or `[::1]:2181`.
+impl std::str::FromStr for Host {
+    type Err = HostsError;
+
+    fn from_str(text: &str) -> Result<Self, HostsError> {
+        if text.contains([',', '/']) {
+            return Err(HostsError::BadAddress(text.to_owned()));
+        }
+        parse_host(text.trim())
     }
 }
 

@@ -10,13 +10,14 @@ use zk_proto::{Acl, OpCode, Stat};
 use super::call::{Call, ViewPath};
 use super::create_options::CreateOptionsError;
 use super::error_hints::await_reply;
-use super::into_future;
+use super::future::{InFlight, impl_future, resume};
 use super::multi::ANY_VERSION;
 use crate::client::Client;
 use crate::error::Error;
 
 /// A node's ACL and metadata, read atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct AclList {
     /// The ACL entries. The server masks digests unless the client has the ADMIN permission.
@@ -32,11 +33,16 @@ pub struct AclList {
 pub struct GetAcl<'a> {
     client: &'a Client,
     path: Cow<'a, str>,
+    in_flight: InFlight<'a, AclList>,
 }
 
 impl<'a> GetAcl<'a> {
     pub(super) fn new(client: &'a Client, path: Cow<'a, str>) -> Self {
-        Self { client, path }
+        Self {
+            client,
+            path,
+            in_flight: InFlight::Idle,
+        }
     }
 
     /// Returns the node's ACL and metadata.
@@ -49,7 +55,8 @@ impl<'a> GetAcl<'a> {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn send(self) -> Result<AclList, Error> {
+    pub async fn send(mut self) -> Result<AclList, Error> {
+        resume!(self);
         let path = ViewPath::new(self.client, OpCode::GET_ACL, self.path)?;
         let call = Call::read(self.client, OpCode::GET_ACL, Some(&path));
         let reply = await_reply!(self.client, call.send(&path.request()));
@@ -61,7 +68,7 @@ impl<'a> GetAcl<'a> {
     }
 }
 
-into_future!(GetAcl => AclList);
+impl_future!(GetAcl { path } => AclList);
 
 /// Builder for replacing a node's ACL, created by [`Client::set_acl`].
 ///
@@ -86,6 +93,7 @@ pub struct SetAcl<'a> {
     path: Cow<'a, str>,
     acl: Vec<Acl>,
     version: i32,
+    in_flight: InFlight<'a, Stat>,
 }
 
 impl<'a> SetAcl<'a> {
@@ -95,6 +103,7 @@ impl<'a> SetAcl<'a> {
             path,
             acl,
             version: ANY_VERSION,
+            in_flight: InFlight::Idle,
         }
     }
 
@@ -122,7 +131,8 @@ impl<'a> SetAcl<'a> {
     ///
     /// If the future is dropped, the ACL may or may not have been replaced. Read the ACL again to
     /// find out.
-    pub async fn send(self) -> Result<Stat, Error> {
+    pub async fn send(mut self) -> Result<Stat, Error> {
+        resume!(self);
         let path = ViewPath::new(self.client, OpCode::SET_ACL, self.path)?;
         if self.acl.is_empty() {
             return Err(Error::invalid_request(
@@ -142,4 +152,4 @@ impl<'a> SetAcl<'a> {
     }
 }
 
-into_future!(SetAcl => Stat);
+impl_future!(SetAcl { path, acl } => Stat);

@@ -10,7 +10,7 @@ use zk_proto::{ErrorCode, OpCode, ZPathBuf, session};
 use super::call::{Call, NoBody, ViewPath};
 use super::data::NodeData;
 use super::error_hints::await_reply;
-use super::into_future;
+use super::future::{InFlight, impl_future, resume};
 use super::path::IntoPath;
 use crate::client::Client;
 use crate::error::Error;
@@ -19,7 +19,8 @@ use crate::error::Error;
 pub(crate) const CONFIG_PATH: &str = "/zookeeper/config";
 
 /// An identity that the server associates with this connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 #[doc(alias = "ClientInfo")]
 pub struct Identity {
@@ -31,6 +32,11 @@ pub struct Identity {
 
 /// The kind of watch that [`Client::check_watches`] looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize, serde::Deserialize),
+    serde(rename_all = "snake_case")
+)]
 pub enum WatcherType {
     /// Child watches, set by [`GetChildren::watch`](super::GetChildren::watch).
     Children,
@@ -194,6 +200,7 @@ impl Client {
             leaving: None,
             members: None,
             from_config: -1,
+            in_flight: InFlight::Idle,
         }
     }
 
@@ -245,6 +252,7 @@ pub struct Reconfig<'a> {
     leaving: Option<String>,
     members: Option<String>,
     from_config: i64,
+    in_flight: InFlight<'a, NodeData>,
 }
 
 impl<'a> Reconfig<'a> {
@@ -290,7 +298,8 @@ impl<'a> Reconfig<'a> {
     ///
     /// If the future is dropped, the change may or may not be applied. Use
     /// [`get_config`](Client::get_config) to find out.
-    pub async fn send(self) -> Result<NodeData, Error> {
+    pub async fn send(mut self) -> Result<NodeData, Error> {
+        resume!(self);
         let text =
             |text: Option<String>| text.map_or_else(zk_proto::jute::Ustring::null, Into::into);
         let request = ReconfigRequest {
@@ -308,4 +317,4 @@ impl<'a> Reconfig<'a> {
     }
 }
 
-into_future!(Reconfig => NodeData);
+impl_future!(Reconfig { joining, leaving, members } => NodeData);

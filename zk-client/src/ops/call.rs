@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::BytesMut;
+use tokio::task::coop;
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 use zk_proto::jute::{Decode, Encode, Reader};
@@ -25,6 +26,7 @@ use crate::core::WatchKind;
 use crate::driver::mailbox::{RawReply, Registration};
 use crate::driver::request_queue::{PendingReply, Permit, Request, TryReserveError};
 use crate::error::{Error, Outcome};
+use crate::metrics::RequestTimer;
 use crate::retry::{RetryBudget, RetryDecision, RetryMode, RetryWhen};
 use crate::schema::SchemaAction;
 use crate::view::validate_path;
@@ -340,6 +342,7 @@ struct Attempt<'a, 's, R> {
     call: Call<'a>,
     request: &'s R,
     state: AttemptState<'a>,
+    timer: RequestTimer<'a>,
 }
 
 enum AttemptState<'a> {
@@ -357,6 +360,12 @@ impl<'a, 's, R: Encode> Attempt<'a, 's, R> {
             call: *call,
             request,
             state: AttemptState::New,
+            timer: call
+                .client
+                .shared()
+                .monitor
+                .metrics()
+                .request_timer(call.op),
         }
     }
 
@@ -392,12 +401,8 @@ impl<'a, 's, R: Encode> Attempt<'a, 's, R> {
         } = self.call;
         client.terminated_error(op, owned_client_path(path))
     }
-}
 
-impl<'a, R: Encode> Future for Attempt<'a, '_, R> {
-    type Output = Result<Reply<'a>, Error>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+    fn poll_state(&mut self, cx: &mut Context<'_>) -> Poll<Result<Reply<'a>, Error>> {
         loop {
             self.state = match &mut self.state {
                 AttemptState::New => {
@@ -412,6 +417,8 @@ impl<'a, R: Encode> Future for Attempt<'a, '_, R> {
                             AttemptState::AwaitingPermit(Box::pin(queue.reserve()), loss_count)
                         }
                         Err(TryReserveError::Closed) => {
+                            // A loop of requests on a closed client must not starve the runtime.
+                            ready!(coop::poll_proceed(cx)).made_progress();
                             return Poll::Ready(Err(self.terminated_error()));
                         }
                     }
@@ -442,6 +449,16 @@ impl<'a, R: Encode> Future for Attempt<'a, '_, R> {
                 }
             }
         }
+    }
+}
+
+impl<'a, R: Encode> Future for Attempt<'a, '_, R> {
+    type Output = Result<Reply<'a>, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = ready!(self.poll_state(cx));
+        self.timer.finish(result.as_ref().err());
+        Poll::Ready(result)
     }
 }
 

@@ -10,13 +10,14 @@ use zk_proto::{OpCode, Stat};
 
 use super::call::{Call, Reply, ViewPath};
 use super::error_hints::await_reply;
-use super::into_future;
+use super::future::{InFlight, impl_future, resume};
 use super::watch::WatchedGetChildren;
 use crate::client::Client;
 use crate::error::Error;
 
 /// A node's child names and metadata, read atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct Children {
     /// The child names, relative to the parent and in no particular order.
@@ -64,11 +65,16 @@ pub(super) fn decode_names(reply: &Reply<'_>) -> Result<Vec<String>, Error> {
 pub struct GetChildren<'a> {
     client: &'a Client,
     path: Cow<'a, str>,
+    in_flight: InFlight<'a, Children>,
 }
 
 impl<'a> GetChildren<'a> {
     pub(super) fn new(client: &'a Client, path: Cow<'a, str>) -> Self {
-        Self { client, path }
+        Self {
+            client,
+            path,
+            in_flight: InFlight::Idle,
+        }
     }
 
     /// Sets a one-shot watch that fires when a child is created or deleted, or the node is deleted.
@@ -89,7 +95,8 @@ impl<'a> GetChildren<'a> {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn send(self) -> Result<Children, Error> {
+    pub async fn send(mut self) -> Result<Children, Error> {
+        resume!(self);
         let path = ViewPath::new(self.client, OpCode::GET_CHILDREN2, self.path)?;
         let call = Call::read(self.client, OpCode::GET_CHILDREN2, Some(&path));
         Children::from_reply(&await_reply!(
@@ -99,4 +106,4 @@ impl<'a> GetChildren<'a> {
     }
 }
 
-into_future!(GetChildren => Children);
+impl_future!(GetChildren { path } => Children);

@@ -18,8 +18,9 @@ use zk_proto::{Acl, CreateMode, ErrorCode, OpCode, SessionId, Stat, ZPathBuf, Zx
 use super::call::{Call, ViewPath};
 use super::children::decode_names;
 use super::create_options::{CheckedOptions, CreateOptions};
+use super::future::{InFlight, impl_future, resume};
 use super::multi::ANY_VERSION;
-use super::{into_future, join, parents, protected};
+use super::{join, parents, protected};
 use crate::client::Client;
 use crate::error::{Error, Outcome};
 use crate::reaper::queue::{CleanupGuard, Job};
@@ -28,6 +29,7 @@ use crate::schema::SchemaAction;
 
 /// The result of a successful create.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 #[doc(alias = "storingStatIn")]
 pub struct Created {
@@ -78,6 +80,7 @@ pub struct Create<'a> {
     protection: Option<Uuid>,
     idempotent: bool,
     or_set_data: bool,
+    in_flight: InFlight<'a, Created>,
 }
 
 impl<'a> Create<'a> {
@@ -92,6 +95,7 @@ impl<'a> Create<'a> {
             protection: None,
             idempotent: false,
             or_set_data: false,
+            in_flight: InFlight::Idle,
         }
     }
 
@@ -226,7 +230,8 @@ impl<'a> Create<'a> {
     /// background. Otherwise, the node may or may not be created. A non-sequential node can be
     /// looked up by its path, but a sequential one cannot be distinguished from its siblings.
     #[doc(alias = "forPath")]
-    pub async fn send(self) -> Result<Created, Error> {
+    pub async fn send(mut self) -> Result<Created, Error> {
+        resume!(self);
         if self.or_set_data {
             self.create_or_set().await
         } else {
@@ -330,7 +335,7 @@ impl<'a> Create<'a> {
     }
 }
 
-into_future!(Create => Created);
+impl_future!(Create { path, data, options, parents_acl } => Created);
 
 /// An invalid combination of create options.
 #[derive(Clone, Copy, Debug, thiserror::Error)]

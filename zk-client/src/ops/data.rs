@@ -10,7 +10,7 @@ use zk_proto::{OpCode, Stat};
 
 use super::call::{Call, Reply, ViewPath};
 use super::error_hints::await_reply;
-use super::into_future;
+use super::future::{InFlight, impl_future, resume};
 use super::multi::ANY_VERSION;
 use super::watch::{WatchedExists, WatchedGetData};
 use crate::client::Client;
@@ -20,11 +20,13 @@ use crate::schema::SchemaAction;
 
 /// A node's data and metadata, read atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct NodeData {
     /// The node's data, or an empty buffer if the data is null.
     ///
     /// The buffer shares its memory with the reply frame.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serde_with::bytes"))]
     pub data: Bytes,
     /// The node's metadata.
     pub stat: Stat,
@@ -72,11 +74,16 @@ impl NodeData {
 pub struct Exists<'a> {
     client: &'a Client,
     path: Cow<'a, str>,
+    in_flight: InFlight<'a, Option<Stat>>,
 }
 
 impl<'a> Exists<'a> {
     pub(super) fn new(client: &'a Client, path: Cow<'a, str>) -> Self {
-        Self { client, path }
+        Self {
+            client,
+            path,
+            in_flight: InFlight::Idle,
+        }
     }
 
     /// Sets a one-shot watch that fires when the node is created or deleted, or its data is set.
@@ -98,7 +105,8 @@ impl<'a> Exists<'a> {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn send(self) -> Result<Option<Stat>, Error> {
+    pub async fn send(mut self) -> Result<Option<Stat>, Error> {
+        resume!(self);
         let path = ViewPath::new(self.client, OpCode::EXISTS, self.path)?;
         match Call::read(self.client, OpCode::EXISTS, Some(&path))
             .send(&path.unwatched_request())
@@ -111,7 +119,7 @@ impl<'a> Exists<'a> {
     }
 }
 
-into_future!(Exists => Option<Stat>);
+impl_future!(Exists { path } => Option<Stat>);
 
 /// Builder for reading a node's data, created by [`Client::get_data`].
 ///
@@ -135,11 +143,16 @@ into_future!(Exists => Option<Stat>);
 pub struct GetData<'a> {
     client: &'a Client,
     path: Cow<'a, str>,
+    in_flight: InFlight<'a, NodeData>,
 }
 
 impl<'a> GetData<'a> {
     pub(super) fn new(client: &'a Client, path: Cow<'a, str>) -> Self {
-        Self { client, path }
+        Self {
+            client,
+            path,
+            in_flight: InFlight::Idle,
+        }
     }
 
     /// Sets a one-shot watch that fires when the node's data is set or the node is deleted.
@@ -160,7 +173,8 @@ impl<'a> GetData<'a> {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn send(self) -> Result<NodeData, Error> {
+    pub async fn send(mut self) -> Result<NodeData, Error> {
+        resume!(self);
         let path = ViewPath::new(self.client, OpCode::GET_DATA, self.path)?;
         let call = Call::read(self.client, OpCode::GET_DATA, Some(&path));
         let node = NodeData::from_reply(&await_reply!(
@@ -171,7 +185,7 @@ impl<'a> GetData<'a> {
     }
 }
 
-into_future!(GetData => NodeData);
+impl_future!(GetData { path } => NodeData);
 
 /// Builder for replacing a node's data, created by [`Client::set_data`].
 ///
@@ -196,6 +210,7 @@ pub struct SetData<'a> {
     data: Bytes,
     version: i32,
     idempotent: bool,
+    in_flight: InFlight<'a, Stat>,
 }
 
 impl<'a> SetData<'a> {
@@ -206,6 +221,7 @@ impl<'a> SetData<'a> {
             data,
             version: ANY_VERSION,
             idempotent: false,
+            in_flight: InFlight::Idle,
         }
     }
 
@@ -241,7 +257,8 @@ impl<'a> SetData<'a> {
     ///
     /// If the future is dropped, the write may or may not be applied. If there are no other
     /// writers, you can check the node's version to find out.
-    pub async fn send(self) -> Result<Stat, Error> {
+    pub async fn send(mut self) -> Result<Stat, Error> {
+        resume!(self);
         let path = ViewPath::new(self.client, OpCode::SET_DATA, Cow::Borrowed(&*self.path))?;
         let mut budget = self.client.retry_budget();
         let retry_when = if self.idempotent {
@@ -308,4 +325,4 @@ impl<'a> SetData<'a> {
     }
 }
 
-into_future!(SetData => Stat);
+impl_future!(SetData { path, data } => Stat);

@@ -13,8 +13,9 @@ use zk_proto::{ErrorCode, OpCode, Zxid};
 
 use super::call::{Call, ViewPath};
 use super::children::decode_names;
+use super::future::{InFlight, impl_future, resume};
+use super::join;
 use super::multi::ANY_VERSION;
-use super::{into_future, join};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::reaper::queue::{Job, is_retryable};
@@ -61,6 +62,7 @@ pub struct Delete<'a> {
     batch: usize,
     identity: NodeIdentity,
     unique_name: bool,
+    in_flight: InFlight<'a, ()>,
 }
 
 /// The czxid of the node to delete, once it is known.
@@ -89,6 +91,7 @@ impl<'a> Delete<'a> {
             batch: DEFAULT_BATCH_NODES,
             identity: NodeIdentity::default(),
             unique_name: false,
+            in_flight: InFlight::Idle,
         }
     }
 
@@ -212,7 +215,8 @@ impl<'a> Delete<'a> {
     /// If the future is dropped, a [guaranteed](Self::guaranteed) delete is completed in the
     /// background, even if it is recursive. Otherwise, the node may or may not be deleted, and a
     /// recursive delete may leave the subtree partially deleted. Read the node to find out.
-    pub async fn send(self) -> Result<(), Error> {
+    pub async fn send(mut self) -> Result<(), Error> {
+        resume!(self);
         let path = ViewPath::new(self.client, OpCode::DELETE, Cow::Borrowed(&*self.path))?;
         let invalid =
             |cause: InvalidDelete| Error::invalid_request(OpCode::DELETE, &self.path, cause);
@@ -404,7 +408,7 @@ impl<'a> Delete<'a> {
     }
 }
 
-into_future!(Delete => ());
+impl_future!(Delete { path, identity } => ());
 
 async fn delete(
     client: &Client,

@@ -9,6 +9,7 @@
 //! | `watch` | one-shot and persistent watches |
 //! | `admin` | sync, identities, ephemerals, configuration |
 //! | `call` | sending and retrying requests |
+//! | `future` | polling a builder as a future |
 //! | `error_hints` | adding context to server errors |
 //!
 //! A builder does nothing until it, or the future returned by its `send` method, is awaited.
@@ -24,6 +25,7 @@ mod create_options;
 mod data;
 pub(crate) mod delete;
 mod error_hints;
+mod future;
 mod into_data;
 mod multi;
 mod multi_read;
@@ -55,24 +57,8 @@ pub(crate) use parents::make_path;
 
 use crate::client::Client;
 
-/// The boxed future that an operation builder turns into when awaited.
+/// A boxed future that can be sent to another thread.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-
-/// Implements `IntoFuture` for a builder. Awaiting the builder is equivalent to `.send().await`,
-/// but boxes the future.
-macro_rules! into_future {
-    ($builder:ident => $output:ty) => {
-        impl<'a> IntoFuture for $builder<'a> {
-            type Output = Result<$output, $crate::error::Error>;
-            type IntoFuture = $crate::ops::BoxFuture<'a, Self::Output>;
-
-            fn into_future(self) -> Self::IntoFuture {
-                Box::pin(self.send())
-            }
-        }
-    };
-}
-use into_future;
 
 /// Joins `parent` and `name` into a path.
 ///

@@ -162,7 +162,7 @@ impl<'c> MultiRead<'c> {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum ReadResult {
     Data(NodeData),
     Children(Vec<String>),
@@ -170,7 +170,7 @@ enum ReadResult {
 }
 
 /// The results of a batch of reads, accessed by [`Handle`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct MultiReadResults {
     id: u64,
     results: Vec<ReadResult>,

@@ -61,6 +61,7 @@ pub(super) fn next_id() -> u64 {
 
 /// The result of a create in a multi.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct MultiCreated {
     /// The node's path, including any sequence number.
@@ -70,10 +71,10 @@ pub struct MultiCreated {
 }
 
 /// The empty result of a successful delete or check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Hash)]
 pub struct Done;
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum OpResult {
     Created(MultiCreated),
     Set(Stat),
@@ -81,7 +82,7 @@ pub(super) enum OpResult {
 }
 
 /// The results of a successful multi, indexed by handle: `results[handle]`.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(alias("OpResult", "CuratorTransactionResult"))]
 pub struct MultiResults {
     pub(super) id: u64,
@@ -232,6 +233,8 @@ impl fmt::Display for MultiError {
     }
 }
 
-/// `source` returns `None`, because the message already includes the [underlying
-/// error](MultiError::error).
-impl std::error::Error for MultiError {}
+impl std::error::Error for MultiError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&self.error)
+    }
+}

@@ -15,7 +15,7 @@ use super::call::{Call, ViewPath};
 use super::children::Children;
 use super::data::NodeData;
 use super::error_hints::await_reply;
-use super::into_future;
+use super::future::{InFlight, impl_future, resume};
 use super::path::IntoPath;
 use crate::client::Client;
 use crate::core::WatchKind;
@@ -24,18 +24,19 @@ use crate::schema::SchemaAction;
 use crate::watch::{OneshotWatch, PersistentWatch};
 
 macro_rules! watched {
-    ($(#[$doc:meta])* $name:ident) => {
+    ($(#[$doc:meta])* $name:ident => $output:ty) => {
         $(#[$doc])*
         #[derive(Debug)]
         #[must_use = "a read does nothing until it is awaited"]
         pub struct $name<'a> {
             client: &'a Client,
             path: Cow<'a, str>,
+            in_flight: InFlight<'a, $output>,
         }
 
         impl<'a> $name<'a> {
             pub(super) fn new(client: &'a Client, path: Cow<'a, str>) -> Self {
-                Self { client, path }
+                Self { client, path, in_flight: InFlight::Idle }
             }
         }
     };
@@ -44,17 +45,17 @@ macro_rules! watched {
 watched! {
     /// An `exists` request that also sets a watch, created by
     /// [`Exists::watch`](super::Exists::watch).
-    WatchedExists
+    WatchedExists => (Option<Stat>, OneshotWatch)
 }
 watched! {
     /// A `get_data` request that also sets a watch, created by
     /// [`GetData::watch`](super::GetData::watch).
-    WatchedGetData
+    WatchedGetData => (NodeData, OneshotWatch)
 }
 watched! {
     /// A `get_children` request that also sets a watch, created by
     /// [`GetChildren::watch`](super::GetChildren::watch).
-    WatchedGetChildren
+    WatchedGetChildren => (Children, OneshotWatch)
 }
 
 impl WatchedExists<'_> {
@@ -67,7 +68,8 @@ impl WatchedExists<'_> {
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
-    pub async fn send(self) -> Result<(Option<Stat>, OneshotWatch), Error> {
+    pub async fn send(mut self) -> Result<(Option<Stat>, OneshotWatch), Error> {
+        resume!(self);
         let path = ViewPath::new(self.client, OpCode::EXISTS, self.path)?;
         path.check_schema(self.client, OpCode::EXISTS, SchemaAction::Watch)?;
         let request = PathWatchRequest {
@@ -88,7 +90,7 @@ impl WatchedExists<'_> {
     }
 }
 
-into_future!(WatchedExists => (Option<Stat>, OneshotWatch));
+impl_future!(WatchedExists { path } => (Option<Stat>, OneshotWatch));
 
 impl WatchedGetData<'_> {
     /// Returns the node's data and metadata, along with the watch.
@@ -100,7 +102,8 @@ impl WatchedGetData<'_> {
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
-    pub async fn send(self) -> Result<(NodeData, OneshotWatch), Error> {
+    pub async fn send(mut self) -> Result<(NodeData, OneshotWatch), Error> {
+        resume!(self);
         let path = ViewPath::new(self.client, OpCode::GET_DATA, self.path)?;
         path.check_schema(self.client, OpCode::GET_DATA, SchemaAction::Watch)?;
         let request = PathWatchRequest {
@@ -118,7 +121,7 @@ impl WatchedGetData<'_> {
     }
 }
 
-into_future!(WatchedGetData => (NodeData, OneshotWatch));
+impl_future!(WatchedGetData { path } => (NodeData, OneshotWatch));
 
 impl WatchedGetChildren<'_> {
     /// Returns the child names and the node's metadata, along with the watch.
@@ -130,7 +133,8 @@ impl WatchedGetChildren<'_> {
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
-    pub async fn send(self) -> Result<(Children, OneshotWatch), Error> {
+    pub async fn send(mut self) -> Result<(Children, OneshotWatch), Error> {
+        resume!(self);
         let path = ViewPath::new(self.client, OpCode::GET_CHILDREN2, self.path)?;
         path.check_schema(self.client, OpCode::GET_CHILDREN2, SchemaAction::Watch)?;
         let request = PathWatchRequest {
@@ -149,7 +153,7 @@ impl WatchedGetChildren<'_> {
     }
 }
 
-into_future!(WatchedGetChildren => (Children, OneshotWatch));
+impl_future!(WatchedGetChildren { path } => (Children, OneshotWatch));
 
 /// Builder for a persistent watch, created by [`Client::watch`].
 ///
@@ -183,6 +187,7 @@ pub struct Watch<'a> {
     path: Cow<'a, str>,
     recursive: bool,
     buffer: Option<usize>,
+    in_flight: InFlight<'a, PersistentWatch>,
 }
 
 impl Watch<'_> {
@@ -216,7 +221,8 @@ impl Watch<'_> {
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
-    pub async fn send(self) -> Result<PersistentWatch, Error> {
+    pub async fn send(mut self) -> Result<PersistentWatch, Error> {
+        resume!(self);
         let path = ViewPath::new(self.client, OpCode::ADD_WATCH, self.path)?;
         path.check_schema(self.client, OpCode::ADD_WATCH, SchemaAction::Watch)?;
         let (mode, kind) = if self.recursive {
@@ -241,7 +247,7 @@ impl Watch<'_> {
     }
 }
 
-into_future!(Watch => PersistentWatch);
+impl_future!(Watch { path } => PersistentWatch);
 
 impl Client {
     /// Sets a persistent watch on a path, whether or not the node exists.
@@ -265,6 +271,7 @@ impl Client {
             path: path.into_path(),
             recursive: false,
             buffer: None,
+            in_flight: InFlight::Idle,
         }
     }
 }

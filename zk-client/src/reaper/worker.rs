@@ -85,8 +85,9 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: W
         tokio::select! {
             biased;
             Some(finished) = running.join_next() => {
-                if let Err(error) = finished {
-                    tracing::error!(%error, "background delete task panicked or was canceled");
+                // A task is canceled only when the runtime shuts down.
+                if let Err(error) = finished && error.is_panic() {
+                    tracing::error!(%error, "background delete task panicked");
                 }
             }
             job = jobs.recv(), if running.len() < MAX_CONCURRENT_JOBS => match job {

@@ -16,7 +16,7 @@ use crate::error::{Error, ErrorKind, Outcome};
 use crate::liveness::Liveness;
 
 /// The condition under which an operation may be retried after a transient error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RetryWhen {
     /// Retry only if the failed attempt was definitely not applied.
     IfNotDone,
@@ -93,7 +93,7 @@ impl Retry {
     /// use zk_client::retry::{Retry, RetryNTimes};
     ///
     /// let retry = Retry::new(RetryNTimes::new(3, Duration::from_millis(100)));
-    /// let stat = retry.run(|| client.set_data("/counter", "7").version(0).send()).await?;
+    /// let stat = retry.run(|| client.set_data("/counter", "7").version(0)).await?;
     /// assert_eq!(stat.version, 1);
     /// # Ok(()) }
     /// ```
@@ -110,7 +110,7 @@ impl Retry {
     #[doc(alias = "callWithRetry")]
     pub async fn run<T, Fut>(&self, attempt: impl FnMut() -> Fut) -> Result<T, Error>
     where
-        Fut: Future<Output = Result<T, Error>>,
+        Fut: IntoFuture<Output = Result<T, Error>>,
     {
         self.run_with(RetryWhen::IfNotDone, attempt).await
     }
@@ -127,7 +127,7 @@ impl Retry {
     /// Dropping the future drops the current attempt, so this is cancel safe if `attempt` is.
     pub async fn run_idempotent<T, Fut>(&self, attempt: impl FnMut() -> Fut) -> Result<T, Error>
     where
-        Fut: Future<Output = Result<T, Error>>,
+        Fut: IntoFuture<Output = Result<T, Error>>,
     {
         self.run_with(RetryWhen::Always, attempt).await
     }
@@ -138,12 +138,12 @@ impl Retry {
         mut attempt: impl FnMut() -> Fut,
     ) -> Result<T, Error>
     where
-        Fut: Future<Output = Result<T, Error>>,
+        Fut: IntoFuture<Output = Result<T, Error>>,
     {
         let mut budget = RetryBudget::on_current_runtime(RetryMode::Policy(self.clone()));
         let mut maybe_applied = false;
         loop {
-            let error = match budget.run_until_deadline(attempt()).await {
+            let error = match budget.run_until_deadline(attempt().into_future()).await {
                 Ok(Ok(value)) => return Ok(value),
                 Ok(Err(error)) => error,
                 Err(DeadlineExceeded) => return Err(Error::deadline_exceeded(OpCode::ERROR, None)),

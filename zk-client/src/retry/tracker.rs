@@ -149,7 +149,9 @@ impl RetryTracker {
             Ok(kind) if !is_writable(&self.client.state()) => kind,
             _ => ErrorKind::DeadlineExceeded,
         };
-        Error::new(OpCode::ERROR, None, kind, outcome).with_method("operation abandoned")
+        let error =
+            Error::new(OpCode::ERROR, None, kind, outcome).with_method("operation abandoned");
+        self.client.shared().monitor.add_io_cause(error)
     }
 }
 

@@ -5,9 +5,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
+mod config;
 mod ops_cancel;
 mod ops_create;
 mod ops_data;
+mod ops_futures;
 mod ops_watch;
 mod session_backoff;
 mod session_close;
@@ -15,6 +17,7 @@ mod session_dedicated_thread;
 mod session_faults;
 mod session_hosts;
 mod session_logs;
+mod session_monitoring;
 mod session_pause;
 mod session_runtime;
 mod session_teardown;

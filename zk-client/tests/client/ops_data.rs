@@ -491,7 +491,8 @@ async fn failed_multi_changes_nothing_and_reports_which_operation_failed() {
         error.to_string(),
         "multi, operation 2 of 3: set_data \"/missing\": the node does not exist (NoNode)"
     );
-    assert!(std::error::Error::source(&error).is_none());
+    let source = std::error::Error::source(&error).unwrap();
+    assert!(source.is::<zk_client::Error>());
     let error = zk_client::Error::from(error);
     assert!(error.to_string().contains("/missing"), "{error}");
     assert_eq!(fake.children("/"), [""; 0]);

@@ -1,9 +1,12 @@
 //! Tests of sessions over TLS connections.
 
+use std::sync::Arc;
+
 use testkit::fake::FakeServer;
 use testkit::tls::{Certificates, TlsProxy};
 use testkit::wait::with_timeout;
-use zk_client::{Client, CreateMode};
+use zk_client::rustls::crypto::CryptoProvider;
+use zk_client::{Client, ClientConfig, CreateMode, TlsConfig};
 
 #[tokio::test]
 async fn tls_session_survives_reconnects() {
@@ -27,4 +30,69 @@ async fn tls_session_survives_reconnects() {
         assert_eq!(client.session_id(), session);
         client.close().await.unwrap();
     }
+}
+
+/// This is the only test in the binary that may install a default provider.
+#[tokio::test]
+async fn pem_files_work_with_and_without_an_installed_provider() {
+    let certificates = Certificates::generate();
+    let fake = FakeServer::start().await;
+    let proxy = TlsProxy::start(&certificates, &certificates.server(), fake.addr).await;
+    let identity = certificates.client();
+    let tls = TlsConfig::new(certificates.ca()).identity(&identity, &identity);
+    let mut config = ClientConfig::new(proxy.addr().to_string());
+    config.tls = Some(tls.clone());
+    let client = with_timeout(config.connect()).await.unwrap();
+    client.create("/a", "").await.unwrap();
+    // rustls' own selection, which panics if both of its providers are compiled in, would have
+    // installed one.
+    assert!(CryptoProvider::get_default().is_none());
+
+    let mut provider = CryptoProvider::clone(tls.load().unwrap().crypto_provider());
+    provider.cipher_suites.truncate(1);
+    provider.install_default().unwrap();
+    let installed = CryptoProvider::get_default().unwrap();
+    assert!(Arc::ptr_eq(
+        tls.load().unwrap().crypto_provider(),
+        installed
+    ));
+    let client = with_timeout(config.connect()).await.unwrap();
+    client.get_data("/a").await.unwrap();
+}
+
+#[tokio::test]
+async fn pem_files_reject_untrusted_servers() {
+    let (certificates, other) = (Certificates::generate(), Certificates::generate());
+    let fake = FakeServer::start().await;
+    let wrong_host = certificates.server_wrong_host();
+    for (trusted, server, expected) in [
+        (certificates.ca(), wrong_host.clone(), "subjectAltName"),
+        (
+            other.ca(),
+            certificates.server(),
+            "invalid peer certificate",
+        ),
+        (wrong_host, certificates.server_forged(), "UnknownIssuer"),
+    ] {
+        let proxy = TlsProxy::start(&certificates, &server, fake.addr).await;
+        let builder = Client::builder(proxy.addr().to_string()).unwrap();
+        let builder = builder.tls(TlsConfig::new(trusted).load().unwrap());
+        let error = builder.open(&builder.hosts()[0]).await.err().unwrap();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn incomplete_or_mismatched_identity_is_rejected() {
+    let certificates = Certificates::generate();
+    let mut tls = TlsConfig::new(certificates.ca());
+    tls.key_file = Some(certificates.server());
+    assert!(
+        tls.load()
+            .unwrap_err()
+            .to_string()
+            .contains("has no certificate")
+    );
+    tls.cert_file = Some(certificates.client());
+    assert!(tls.load().unwrap_err().to_string().contains("KeyMismatch"));
 }

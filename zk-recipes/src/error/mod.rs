@@ -467,8 +467,13 @@ impl fmt::Display for Error {
     }
 }
 
-/// `source` returns `None`, because the message already includes the underlying client error.
-impl std::error::Error for Error {}
+/// The message is complete without the source, which is the [client error](Error::client_error) if
+/// a request failed. Use [`kind`](Error::kind) for other causes.
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self.client_error()?)
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -11,7 +11,6 @@ use zk_client::Acl;
 
 use super::node::acl_json;
 use super::{View, colorize, with_bytes};
-use crate::permissions;
 
 /// How long to search for a minimal diff before falling back to an approximate one.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
@@ -65,9 +64,7 @@ impl View for Difference<'_> {
             },
             DifferenceKind::Acl(acls) => {
                 let [left, right] = acls.map(|entries| {
-                    let lines = entries
-                        .iter()
-                        .map(|acl| permissions::format_entry(acl) + "\n");
+                    let lines = entries.iter().map(|acl| format!("{acl}\n"));
                     lines.collect::<String>()
                 });
                 let name = |name| format!("{name} (ACL)");

@@ -10,7 +10,6 @@ use zk_client::{Acl, Identity, Stat};
 
 use super::timestamp::Timestamp;
 use super::{View, join_lines, with_bytes, with_optional};
-use crate::permissions;
 
 /// A node's data, with its stat if requested.
 #[derive(Debug)]
@@ -234,7 +233,7 @@ pub(crate) struct NodeAcl<'a> {
 
 impl View for NodeAcl<'_> {
     fn text(&self) -> Vec<u8> {
-        let entries: Vec<_> = self.acl.iter().map(permissions::format_entry).collect();
+        let entries: Vec<_> = self.acl.iter().map(Acl::to_string).collect();
         with_stat(join_lines(&entries), self.stat.as_ref())
     }
 
@@ -264,7 +263,7 @@ impl View for Identities<'_> {
 
 pub(crate) fn acl_json(acl: &[Acl]) -> Value {
     let entries = acl.iter().map(
-        |Acl { perms, id }| json!({ "scheme": id.scheme, "id": id.id, "perms": permissions::format_perms(*perms) }),
+        |Acl { perms, id }| json!({ "scheme": id.scheme, "id": id.id, "perms": perms.to_string() }),
     );
     entries.collect()
 }

@@ -1,0 +1,377 @@
+//! Client settings as plain data, for reading from the environment or a configuration file.
+
+mod env;
+#[cfg(feature = "rustls-no-provider")]
+mod pem;
+mod properties;
+mod tls;
+
+use std::error::Error as StdError;
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use tls::{TlsConfig, TlsVersion};
+
+use crate::builder::{ClientBuilder, invalid_config};
+use crate::client::Client;
+use crate::error::{Error, ErrorKind};
+
+/// The settings of a [`Client`] that vary between deployments.
+///
+/// Read them with [`from_env`](Self::from_env), or from any file format with the `serde` feature.
+/// A field that is `None` keeps the default of [`ClientBuilder`]. Options that the application's
+/// logic depends on, such as the retry policy, are set on the [`builder`](Self::builder).
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let hosts = server.connect_string();
+/// use zk_client::ClientConfig;
+///
+/// // Connects to `hosts` unless `ZK_SERVERS` is set.
+/// let client = ClientConfig::new(hosts).with_env()?.connect().await?;
+/// # client.close().await?;
+/// # Ok(()) }
+/// ```
+///
+/// # Serialized form
+///
+/// Durations are strings with a unit. Unknown keys are rejected, unless the configuration is
+/// embedded with `#[serde(flatten)]`. Credentials are read but never written.
+///
+/// ```toml
+/// servers = "zk1:2281,zk2:2281,zk3:2281/app"
+/// session_timeout = "30s"
+/// auth = ["digest:app:secret"]
+/// tls = { ca_file = "ca.pem", cert_file = "client.pem", key_file = "client.key" }
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Serialize, serde::Deserialize),
+    serde(default, deny_unknown_fields)
+)]
+#[non_exhaustive]
+pub struct ClientConfig {
+    /// The connect string, such as `zk1:2181,zk2:2181/app`. Required. See [`Client::connect`].
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub servers: Option<String>,
+    /// See [`ClientBuilder::session_timeout`].
+    #[cfg_attr(
+        feature = "serde",
+        serde(
+            skip_serializing_if = "Option::is_none",
+            with = "crate::serde_with::duration"
+        )
+    )]
+    pub session_timeout: Option<Duration>,
+    /// See [`ClientBuilder::connection_timeout`].
+    #[cfg_attr(
+        feature = "serde",
+        serde(
+            skip_serializing_if = "Option::is_none",
+            with = "crate::serde_with::duration"
+        )
+    )]
+    pub connection_timeout: Option<Duration>,
+    /// See [`ClientBuilder::reconnect_jitter`].
+    #[cfg_attr(
+        feature = "serde",
+        serde(
+            skip_serializing_if = "Option::is_none",
+            with = "crate::serde_with::duration"
+        )
+    )]
+    pub reconnect_jitter: Option<Duration>,
+    /// The credentials to send on every connection. They are never serialized.
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing, deserialize_with = "crate::serde_with::credentials")
+    )]
+    pub auth: Vec<Credentials>,
+    /// The TLS settings. Without these or a `client_configuration`, connections use plaintext.
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub tls: Option<TlsConfig>,
+    /// A Java client properties file with TLS settings, as an alternative to [`tls`](Self::tls).
+    ///
+    /// This is the file that `zkCli.sh -client-configuration` reads. Its key store and trust store
+    /// must be PEM files, and unsupported properties are rejected.
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub client_configuration: Option<PathBuf>,
+    /// See [`ClientBuilder::allow_read_only`].
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub allow_read_only: Option<bool>,
+    /// See [`ClientBuilder::follow_ensemble`].
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub follow_ensemble: Option<bool>,
+    /// See [`ClientBuilder::quorum_heartbeat`].
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub quorum_heartbeat: Option<bool>,
+    /// See [`ClientBuilder::dedicated_thread`].
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub dedicated_thread: Option<bool>,
+    /// See [`ClientBuilder::max_request_bytes`].
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub max_request_bytes: Option<usize>,
+    /// See [`ClientBuilder::max_reply_bytes`].
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub max_reply_bytes: Option<usize>,
+    /// See [`ClientBuilder::max_in_flight`].
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub max_in_flight: Option<usize>,
+}
+
+impl ClientConfig {
+    /// Creates a configuration with the given connect string and default options.
+    #[must_use]
+    pub fn new(servers: impl Into<String>) -> Self {
+        Self {
+            servers: Some(servers.into()),
+            ..Self::default()
+        }
+    }
+
+    /// Returns a builder with these settings. Reads any TLS files, with blocking I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connect string is missing or malformed, or if the TLS settings are invalid.
+    /// Requesting TLS without the `rustls` feature is an error; the client never falls back to
+    /// plaintext.
+    pub fn builder(&self) -> Result<ClientBuilder, ConfigError> {
+        // Destructure, so that a field that is not applied causes a warning.
+        let Self {
+            servers,
+            session_timeout,
+            connection_timeout,
+            reconnect_jitter,
+            auth,
+            tls,
+            client_configuration,
+            allow_read_only,
+            follow_ensemble,
+            quorum_heartbeat,
+            dedicated_thread,
+            max_request_bytes,
+            max_reply_bytes,
+            max_in_flight,
+        } = self;
+        let servers = servers.as_ref().ok_or_else(|| {
+            ConfigError::new(
+                "no servers specified; set ZK_SERVERS or `servers` to a connect string, such as \
+                 zk1:2181,zk2:2181",
+            )
+        })?;
+        let mut builder = Client::builder(servers).map_err(|error| match error.kind() {
+            ErrorKind::BadHosts(error) => ConfigError::new(error.to_string()),
+            _ => ConfigError::new(error.to_string()),
+        })?;
+        macro_rules! apply {
+            ($($option:ident),*) => {
+                $(if let Some(value) = *$option {
+                    builder = builder.$option(value);
+                })*
+            };
+        }
+        apply!(session_timeout, connection_timeout, reconnect_jitter);
+        apply!(allow_read_only, follow_ensemble, quorum_heartbeat);
+        apply!(max_request_bytes, max_reply_bytes, max_in_flight);
+        if *dedicated_thread == Some(true) {
+            builder = builder.dedicated_thread();
+        }
+        for Credentials { scheme, secret } in auth {
+            builder = builder.auth(scheme, secret.clone());
+        }
+        match (tls, client_configuration) {
+            (None, None) => Ok(builder),
+            (Some(tls), None) => with_tls(builder, tls),
+            (None, Some(file)) => match properties::read(file)? {
+                Some(tls) => with_tls(builder, &tls),
+                None => Ok(builder),
+            },
+            (Some(_), Some(_)) => Err(ConfigError::new(
+                "TLS is configured twice; set either `tls` (ZK_TLS_CA_FILE) or \
+                 `client_configuration` (ZK_CLIENT_CONFIGURATION)",
+            )),
+        }
+    }
+
+    /// Starts a client with these settings and waits until it is connected.
+    ///
+    /// # Errors
+    ///
+    /// Fails for any reason listed under [`builder`](Self::builder) or [`ClientBuilder::connect`].
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. If a session was already established, it is closed in the background.
+    pub async fn connect(&self) -> Result<Client, Error> {
+        self.builder()?.connect().await
+    }
+
+    /// Parses a duration as it is written in a configuration, such as `500ms`, `5s` or `1m30s`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the unit is missing, or if the duration is not a whole number of milliseconds.
+    pub fn parse_duration(text: &str) -> Result<Duration, ConfigError> {
+        // humantime reads `M` as months, and panics on some sums of very long numbers.
+        let mut numbers = text.split(|char: char| char.is_alphabetic());
+        let is_plausible = !text.contains('M')
+            && (text.len() <= 20 || text.len() <= 64 && numbers.all(|number| number.len() <= 6));
+        let duration = is_plausible
+            .then(|| humantime::parse_duration(text).ok())
+            .flatten();
+        // Servers only accept whole milliseconds. The value must also fit in a `u64`, so that
+        // adding it to an `Instant` cannot overflow.
+        duration
+            .filter(|duration| {
+                u64::try_from(duration.as_millis())
+                    .is_ok_and(|ms| Duration::from_millis(ms) == *duration)
+            })
+            .ok_or_else(|| ConfigError::new("expected a duration such as 500ms, 5s or 2m"))
+    }
+}
+
+#[cfg(feature = "rustls-no-provider")]
+fn with_tls(builder: ClientBuilder, tls: &TlsConfig) -> Result<ClientBuilder, ConfigError> {
+    Ok(builder.tls(tls.load()?))
+}
+
+#[cfg(not(feature = "rustls-no-provider"))]
+fn with_tls(_: ClientBuilder, _: &TlsConfig) -> Result<ClientBuilder, ConfigError> {
+    Err(ConfigError::new(
+        "TLS is configured, but this program was built without it; enable the `rustls` feature of \
+         zk-client",
+    ))
+}
+
+fn parse_bool(text: &str) -> Result<bool, &'static str> {
+    (text.to_ascii_lowercase().parse()).map_err(|_| "expected true or false")
+}
+
+/// An authentication scheme and its secret, written as `scheme:secret`.
+///
+/// `Debug` shows only the scheme, and the type cannot be serialized.
+///
+/// ```
+/// let credentials: zk_client::Credentials = "digest:bob:hunter2".parse()?;
+/// assert_eq!(credentials.scheme(), "digest");
+/// assert!(!format!("{credentials:?}").contains("hunter2"));
+/// # Ok::<(), zk_client::ConfigError>(())
+/// ```
+#[derive(Clone, PartialEq, Eq)]
+#[doc(alias = "AuthInfo")]
+pub struct Credentials {
+    scheme: String,
+    secret: String,
+}
+
+impl Credentials {
+    /// Creates credentials. For the `digest` scheme, `secret` is `user:password`.
+    #[must_use]
+    pub fn new(scheme: impl Into<String>, secret: impl Into<String>) -> Self {
+        Self {
+            scheme: scheme.into(),
+            secret: secret.into(),
+        }
+    }
+
+    /// Returns the scheme, such as `digest`.
+    #[must_use]
+    pub fn scheme(&self) -> &str {
+        &self.scheme
+    }
+
+    /// Returns the secret. Do not log it.
+    #[must_use]
+    pub fn expose_secret(&self) -> &str {
+        &self.secret
+    }
+
+    pub(crate) fn parse_lines(text: &str) -> Result<Vec<Self>, ConfigError> {
+        text.lines().map(str::parse).collect()
+    }
+}
+
+impl FromStr for Credentials {
+    type Err = ConfigError;
+
+    fn from_str(text: &str) -> Result<Self, ConfigError> {
+        match text.split_once(':') {
+            Some((scheme, secret)) => Ok(Self::new(scheme, secret)),
+            None => Err(ConfigError::new(
+                "credentials are missing a scheme; expected SCHEME:CREDENTIALS, such as \
+                 digest:user:password",
+            )),
+        }
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials")
+            .field("scheme", &self.scheme)
+            .finish_non_exhaustive()
+    }
+}
+
+/// An invalid setting, or a file that could not be read.
+///
+/// The message never contains credentials. If reading a file failed, the source is the
+/// [`io::Error`].
+#[derive(Clone)]
+pub struct ConfigError {
+    message: String,
+    io_cause: Option<Arc<io::Error>>,
+}
+
+impl ConfigError {
+    fn new(message: impl Into<String>) -> Self {
+        Self {
+            message: message.into(),
+            io_cause: None,
+        }
+    }
+
+    fn in_file(file: &Path, reason: impl fmt::Display) -> Self {
+        Self::new(format!("{}: {reason}", file.display()))
+    }
+
+    fn io(file: &Path, contents: &str, cause: io::Error) -> Self {
+        let mut error = Self::in_file(file, format!("failed to read {contents}: {cause}"));
+        error.io_cause = Some(Arc::new(cause));
+        error
+    }
+}
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+/// Prints the same message as `Display`, so that it is readable when `main` returns the error.
+impl fmt::Debug for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl StdError for ConfigError {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        Some(self.io_cause.as_deref()?)
+    }
+}
+
+/// Converts to an error of kind [`InvalidRequest`](ErrorKind::InvalidRequest).
+impl From<ConfigError> for Error {
+    fn from(error: ConfigError) -> Self {
+        invalid_config(error)
+    }
+}

@@ -1,0 +1,100 @@
+//! Lets an operation builder be polled as a future.
+//!
+//! `IntoFuture` is not enough, because combinators such as `instrument` and `try_join_all` need a
+//! `Future`. The type of the future that `send` returns cannot be named, so the first poll moves
+//! the builder's options into a boxed future, which the builder then holds. Calling `send` directly
+//! avoids that allocation.
+
+use std::fmt;
+use std::task::{Context, Poll, ready};
+
+use sync_wrapper::SyncWrapper;
+
+use super::BoxFuture;
+use crate::error::Error;
+
+/// The progress of a builder that is polled as a future.
+pub(super) enum InFlight<'a, T> {
+    Idle,
+    /// The wrapper keeps the builder `Sync`. A mutex would also make it invariant in `'a`.
+    Started(SyncWrapper<BoxFuture<'a, Result<T, Error>>>),
+    Done,
+}
+
+impl<'a, T: Send + 'a> InFlight<'a, T> {
+    pub(super) fn is_idle(&self) -> bool {
+        matches!(self, Self::Idle)
+    }
+
+    pub(super) fn start<F>(send: impl FnOnce() -> F + Send + 'a) -> Self
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'a,
+    {
+        Self::Started(SyncWrapper::new(Box::pin(async move {
+            let error = match send().await {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            // An invalid request fails at once, and a loop of them must not starve the runtime.
+            // Yielding before the request instead could change the order of requests.
+            tokio::task::coop::consume_budget().await;
+            Err(error)
+        })))
+    }
+
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, Error>> {
+        let Self::Started(future) = self else {
+            panic!("operation polled after completion");
+        };
+        let result = ready!(future.get_mut().as_mut().poll(cx));
+        *self = Self::Done;
+        Poll::Ready(result)
+    }
+}
+
+impl<T> fmt::Debug for InFlight<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Idle => "Idle",
+            Self::Started(_) => "Started",
+            Self::Done => "Done",
+        })
+    }
+}
+
+/// Implements `Future` for a builder. The braces list its fields that are not `Copy`.
+macro_rules! impl_future {
+    ($builder:ident { $($field:ident),* } => $output:ty) => {
+        impl Future for $builder<'_> {
+            type Output = Result<$output, $crate::error::Error>;
+
+            fn poll(
+                self: std::pin::Pin<&mut Self>,
+                cx: &mut std::task::Context<'_>,
+            ) -> std::task::Poll<Self::Output> {
+                let this = self.get_mut();
+                if this.in_flight.is_idle() {
+                    let builder = Self {
+                        $($field: std::mem::take(&mut this.$field),)*
+                        in_flight: InFlight::Idle,
+                        ..*this
+                    };
+                    this.in_flight = InFlight::start(move || builder.send());
+                }
+                this.in_flight.poll(cx)
+            }
+        }
+    };
+}
+pub(super) use impl_future;
+
+/// Makes `send` finish the operation if the builder was already polled, instead of sending it
+/// again.
+macro_rules! resume {
+    ($builder:ident) => {
+        if !$builder.in_flight.is_idle() {
+            return std::future::poll_fn(|cx| $builder.in_flight.poll(cx)).await;
+        }
+    };
+}
+pub(super) use resume;
