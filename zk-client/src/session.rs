@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use tokio::sync::watch;
+use tokio::task::coop;
 use zk_proto::SessionId;
 
 /// The state of a client's session.
@@ -252,12 +253,15 @@ impl StateChanges {
     ///
     /// Cancel safe. No change is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<SessionState> {
-        loop {
-            if let Some(state) = self.try_next() {
-                return Some(state);
+        let next = async {
+            loop {
+                if let Some(state) = self.try_next() {
+                    return Some(state);
+                }
+                self.history.changed().await.ok()?;
             }
-            self.history.changed().await.ok()?;
-        }
+        };
+        coop::cooperative(next).await
     }
 
     /// Waits for a state that satisfies `predicate` and returns it.
@@ -291,7 +295,10 @@ impl StateChanges {
     }
 
     /// Returns the next state if one is available without waiting.
-    fn try_next(&mut self) -> Option<SessionState> {
+    ///
+    /// Use this instead of polling [`next`](Self::next) once, which may yield to other tasks even
+    /// though a state is available.
+    pub fn try_next(&mut self) -> Option<SessionState> {
         if let Some(current) = self.current.take() {
             self.last = Some(current);
             return self.last;
@@ -334,10 +341,12 @@ impl Stream for StateChanges {
     type Item = SessionState;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<SessionState>> {
+        let budget = ready!(coop::poll_proceed(cx));
         loop {
             // The stored `changed` future has its own receiver, so it may complete for a state that
             // `try_next` has already returned. In that case, the loop waits again.
             if let Some(state) = self.try_next() {
+                budget.made_progress();
                 return Poll::Ready(Some(state));
             }
             let mut history = self.history.clone();
@@ -349,6 +358,7 @@ impl Stream for StateChanges {
             );
             self.changed = None;
             if !more {
+                budget.made_progress();
                 return Poll::Ready(None);
             }
         }

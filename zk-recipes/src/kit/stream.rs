@@ -1,11 +1,15 @@
 //! Streams whose items are produced by calling an async function repeatedly.
 
 use std::fmt;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use futures_util::stream::{BoxStream, StreamExt as _, unfold};
+use tokio::task::coop;
 
 /// A boxed [`unfold`] stream that can be polled again after it has ended.
+///
+/// Each item, and each poll after the end, consumes tokio's cooperative budget. A loop over a stream
+/// that is always ready therefore lets other tasks run.
 pub(crate) struct Unfold<T>(BoxStream<'static, T>);
 
 impl<T> Unfold<T> {
@@ -18,7 +22,10 @@ impl<T> Unfold<T> {
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
-        self.0.poll_next_unpin(cx)
+        let budget = ready!(coop::poll_proceed(cx));
+        let item = ready!(self.0.poll_next_unpin(cx));
+        budget.made_progress();
+        Poll::Ready(item)
     }
 }
 

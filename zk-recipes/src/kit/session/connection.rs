@@ -2,8 +2,6 @@
 //!
 //! This is the only module that reads the client's session state. It does not deal with nodes.
 
-use std::pin::pin;
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use zk_client::{Client, Error, SessionState, StateChanges};
@@ -178,14 +176,14 @@ impl ConnectionMonitor {
 
     /// Marks all state changes so far as seen.
     pub(crate) fn mark_seen(&mut self) {
-        while try_next(&mut self.changes).is_some() {}
+        while self.changes.try_next().is_some() {}
     }
 
     /// Returns whether `session` has stayed connected since the last
     /// [`mark_seen`](Self::mark_seen).
     pub(crate) fn has_stayed_connected(&self, session: SessionId) -> bool {
         self.state() == ConnectionState::Connected(session)
-            && try_next(&mut self.changes.clone()).is_none()
+            && self.changes.clone().try_next().is_none()
     }
 
     /// Waits for a state change that this monitor has not seen yet, then returns the current state.
@@ -194,7 +192,9 @@ impl ConnectionMonitor {
     ///
     /// Cancel safe.
     pub(crate) async fn changed(&mut self) -> ConnectionState {
-        if self.changes.next().await.is_none() {
+        // Report a buffered change even if the task's cooperative budget is exhausted. Callers rely
+        // on this branch of a `select!` to take priority.
+        if self.changes.try_next().is_none() && self.changes.next().await.is_none() {
             return ConnectionState::Closed;
         }
         self.mark_seen();
@@ -286,14 +286,6 @@ impl ConnectionMonitor {
             state = self.changed().await;
         }
         state
-    }
-}
-
-/// Returns the next buffered state change without waiting.
-fn try_next(changes: &mut StateChanges) -> Option<SessionState> {
-    match pin!(changes.next()).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(change) => change,
-        Poll::Pending => None,
     }
 }
 
