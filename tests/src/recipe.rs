@@ -6,6 +6,7 @@
 //!   `conformance/one_at_a_time.rs` use it.
 //! * [`TimedRecipe`] is implemented by recipes that return guards.
 
+use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use zk_client::{Client, SessionId};
 use zk_recipes::{
     Contenders, Error, FencingToken, Guard, GuardWatcher, InterProcessMultiLock, InterProcessMutex,
     InterProcessReadWriteLock, InterProcessSemaphoreMutex, InterProcessSemaphoreV2, LeaderLatch,
-    LeaderSelector, Participant, ReadLock,
+    LeaderSelector, LeaderTerm, Participant, ReadLock,
 };
 
 use crate::recipe_fixture::{RecipeFixture, synced_stat};
@@ -347,7 +348,7 @@ impl TimedRecipe for LatchRecipe {
     async fn acquire_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
         self.wait_old_nodes_deleted().await;
         let latch = self.start()?;
-        let guard = latch.leadership_timeout(timeout).await?;
+        let guard = unless_timed_out(latch.leadership_timeout(timeout).await)?;
         match &guard {
             Some(guard) => self.terms().push(guard.watcher()),
             None => latch.close().await?,
@@ -377,7 +378,7 @@ pub struct SelectorRecipe {
     path: String,
 }
 
-type RunFuture = Pin<Box<dyn Future<Output = Result<Result<(), ()>, Error>> + Send>>;
+type RunFuture = Pin<Box<dyn Future<Output = Result<Result<(), Infallible>, Error>> + Send>>;
 
 /// A handle to the leadership acquired through a [`SelectorRecipe`].
 ///
@@ -419,10 +420,10 @@ impl LockRecipe for SelectorRecipe {
         let selector = LeaderSelector::new(&self.client, &self.path)?;
         let (terms_tx, mut terms) = mpsc::unbounded_channel();
         let mut run: RunFuture = Box::pin(async move {
-            let work = |term| {
+            let work = |term: LeaderTerm| {
                 let (done, done_rx) = oneshot::channel();
                 terms_tx
-                    .send((term, done))
+                    .send((term.watcher().clone(), done))
                     .expect("`acquire` should be waiting to receive the leadership term");
                 async move {
                     done_rx

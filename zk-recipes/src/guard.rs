@@ -584,7 +584,9 @@ impl Guard {
         Operation::detached(&client, path, self.release_nodes())
     }
 
-    async fn release_nodes(self) -> Result<(), Error> {
+    /// Like [`release`](Self::release), but waits until the delete is confirmed or the session
+    /// ends.
+    pub(crate) async fn release_nodes(self) -> Result<(), Error> {
         // If several guards are released concurrently, `into_inner` succeeds for exactly one of
         // them.
         let Some(inner) = Arc::into_inner(self.inner) else {

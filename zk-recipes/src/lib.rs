@@ -54,6 +54,7 @@
 //!
 //! * [`LeaderLatch`] elects one leader among its participants.
 //! * [`LeaderSelector`] runs a job whenever this process is the leader.
+//!   [`spawn`](LeaderSelector::spawn) runs it in the background and supports graceful shutdown.
 //! * [`LeaderObserver`] tracks the leader without joining the election.
 //! * [`LeaderLatch::hand_over`] and [`LeaderSelector::hand_over`] transfer leadership to a specific
 //!   participant. [`LeaderObserver::set_successor`] chooses the next leader.
@@ -110,27 +111,33 @@
 //! leader shuts down, the next replica takes over immediately.
 //!
 //! ```no_run
-//! # type BoxError = Box<dyn std::error::Error + Send + Sync>;
-//! # async fn job(token: zk_recipes::FencingToken) -> Result<(), std::io::Error> { Ok(()) }
-//! use zk_recipes::LeaderSelector;
+//! use zk_recipes::{Error, LeaderSelector, LeaderTerm};
 //!
 //! /// Runs the job whenever this replica leads, until `shutdown` is ready.
-//! async fn serve(
-//!     selector: &LeaderSelector,
-//!     shutdown: impl Future<Output = ()>,
-//! ) -> Result<(), BoxError> {
+//! async fn serve(selector: &LeaderSelector, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
+//!     let handle = selector.spawn(job);
 //!     tokio::select! {
-//!         // Cancels the job at its current await point, then releases leadership.
-//!         () = shutdown => Ok(()),
-//!         // The job is also canceled before another replica can lead, and restarts in the next
-//!         // term. With `auto_requeue`, this returns only if the election or the job fails.
-//!         result = selector.run(|term| job(term.fencing_token())) => Ok(result??),
+//!         // Signals the job, gives it a grace period to finish, and then releases leadership.
+//!         () = shutdown => handle.shutdown().await,
+//!         // With `auto_requeue`, the selector restarts the job after a failure or a lost term. It
+//!         // stops by itself only if the election fails.
+//!         result = handle.stopped() => result,
 //!     }
+//! }
+//!
+//! async fn job(term: LeaderTerm) -> Result<(), std::io::Error> {
+//!     while !term.is_cancelled() {
+//!         // Do one step of the work, and send `term.fencing_token()` with every write.
+//! #       tokio::task::yield_now().await;
+//!     }
+//!     Ok(())
 //! }
 //! ```
 //!
 //! Build the selector with [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), and make
-//! `shutdown` complete on SIGTERM or SIGINT. After `serve` returns, call
+//! `shutdown` complete on SIGTERM or SIGINT. If your service already has a [`CancellationToken`],
+//! pass it to [`shutdown_token`](LeaderSelectorBuilder::shutdown_token) instead. The shutdown takes
+//! at most five seconds by default, even during an outage. After `serve` returns, call
 //! [`Client::close`](zk_client::Client::close) to close the session, which also releases
 //! leadership. A process that exits without handling these signals blocks the next leader until its
 //! session times out. See `examples/src/bin/service.rs` in the repository for the full program and
@@ -237,7 +244,7 @@ pub use kit::hold::stop::StopWhen;
 pub use kit::managed_node::NodeState;
 pub use leader::{
     LeaderChanges, LeaderLatch, LeaderLatchBuilder, LeaderObserver, LeaderSelector,
-    LeaderSelectorBuilder, LeaderState, LeaderStateChanges,
+    LeaderSelectorBuilder, LeaderSelectorHandle, LeaderState, LeaderStateChanges, LeaderTerm,
 };
 pub use locks::{
     InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
@@ -257,6 +264,8 @@ pub use queues::{
     QueuedItem, ShardedConsumer, SimpleDistributedQueue,
 };
 pub use revocation::{REVOKE_MESSAGE, Revocations, Revoker};
+#[doc(no_inline)]
+pub use tokio_util::sync::CancellationToken;
 pub use transactions::{
     AbortReason, DecidedTransaction, Transaction, TransactionBuilder, TransactionCoordinator,
     TransactionDecision, TransactionParticipant, TransactionTask, VoteRequest,

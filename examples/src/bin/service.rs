@@ -4,7 +4,7 @@
 //! the next replica takes over immediately. After a crash, failover takes up to the session timeout
 //! plus one server tick.
 //!
-//! The exit status is 0 after a requested shutdown, 1 if the job or the election failed (a restart
+//! The exit status is 0 after a requested shutdown, 1 if the election failed (a restart
 //! may help), and 2 for invalid arguments. See `docs/operations/deployment.md` for a systemd unit
 //! and Kubernetes probes.
 
@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 use zk_client::Client;
-use zk_recipes::{FencingToken, LeaderSelector, LeaderState};
+use zk_recipes::{Error, LeaderSelector, LeaderState, LeaderTerm};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -77,12 +77,6 @@ async fn run(settings: &Settings) -> Result<(), BoxError> {
     // the session expires.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let shutdown = async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    };
 
     // `start` does not wait for a connection, so the replica can start and stop during an outage.
     let client = Client::builder(&settings.connect)?
@@ -98,9 +92,21 @@ async fn run(settings: &Settings) -> Result<(), BoxError> {
             None => std::future::pending().await,
         }
     };
-    let result = tokio::select! {
-        result = serve(&selector, shutdown) => result,
-        result = health => result,
+    let mut health_result = Ok(());
+    let shutdown = async {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+            result = health => health_result = result,
+        }
+    };
+    let result = match serve(&selector, shutdown).await {
+        // The job has stopped, and the node is deleted when the session ends.
+        Err(error) if error.is_unreachable() => {
+            tracing::warn!(%error, "failed to leave the election");
+            Ok(())
+        }
+        result => result,
     };
     if let Some(file) = &settings.health_file {
         // The file may not have been created yet.
@@ -111,30 +117,36 @@ async fn run(settings: &Settings) -> Result<(), BoxError> {
         Ok(()) => tracing::info!("session closed"),
         Err(error) => tracing::warn!(%error, "failed to close the session"),
     }
-    result
+    result?;
+    health_result
 }
 
 /// Runs the job whenever this replica leads, until `shutdown` is ready.
-async fn serve(
-    selector: &LeaderSelector,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), BoxError> {
+async fn serve(selector: &LeaderSelector, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
+    let handle = selector.spawn(job);
     tokio::select! {
-        // Cancels the job at its current await point, then releases leadership.
-        () = shutdown => Ok(()),
-        // The job is also canceled before another replica can lead, and restarts in the next
-        // term. With `auto_requeue`, this returns only if the election or the job fails.
-        result = selector.run(|term| job(term.fencing_token())) => Ok(result??),
+        // Signals the job, gives it a grace period to finish, and then releases leadership.
+        () = shutdown => handle.shutdown().await,
+        // With `auto_requeue`, the selector restarts the job after a failure or a lost term. It
+        // stops by itself only if the election fails.
+        result = handle.stopped() => result,
     }
 }
 
-/// The leader's job. Send `token` with every write, so that storage can reject a stale leader.
-async fn job(token: FencingToken) -> Result<(), io::Error> {
+/// The leader's job. Send the fencing token with every write, so that storage can reject a stale
+/// leader.
+async fn job(term: LeaderTerm) -> Result<(), io::Error> {
+    let token = term.fencing_token();
     tracing::info!(%token, "job started");
     loop {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::select! {
+            () = term.cancelled() => break,
+            () = tokio::time::sleep(Duration::from_secs(1)) => {}
+        }
         tracing::debug!(%token, "job is running");
     }
+    tracing::info!(%token, "job stopped");
+    Ok(())
 }
 
 /// Keeps the health file up to date. Returns only if writing the file fails.

@@ -64,7 +64,7 @@ async fn acquire_fails_when_another_recipe_uses_path() {
             assert_conflict(with_timeout(mutex.try_acquire()).await.map(drop)).await;
             assert_conflict(with_timeout(mutex.acquire()).await.map(drop)).await;
             assert_conflict(
-                with_timeout(selector.run(async |_| Ok::<_, ()>(())))
+                with_timeout(selector.run(async |_| Ok::<_, String>(())))
                     .await
                     .map(drop),
             )

@@ -1,5 +1,7 @@
 //! Tests for handing leadership over to a participant that is not next in the queue.
 
+use std::time::Duration;
+
 use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::{Proxy, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
@@ -164,7 +166,7 @@ async fn selector_requeues_after_hand_over() {
     let (client, other) = (fixture.client().await, fixture.client().await);
     let selector = |client, id| {
         let builder = LeaderSelector::builder(client, &fixture.path).id(id);
-        builder.auto_requeue().build().unwrap()
+        builder.grace_period(Duration::ZERO).build().unwrap()
     };
     let [first, second, successor] = [
         selector(&client, "first"),
@@ -184,6 +186,7 @@ async fn selector_requeues_after_hand_over() {
             return Err::<(), _>("enough");
         }
         wait_queue_len(3).await;
+        assert!(first.requeue());
         first.hand_over("named").await.unwrap();
         // The hand-over cancels the work, so it never gets past this point.
         std::future::pending().await
@@ -276,7 +279,7 @@ async fn set_successor_fails_if_it_would_skip_a_waiting_mutex() {
     let waiting = with_timeout(mutex.build().unwrap().enter()).await.unwrap();
     let selector = LeaderSelector::builder(&client, &fixture.path).id("selector");
     let selector = selector.build().unwrap();
-    let run = selector.run(async |_| Ok::<_, ()>(()));
+    let run = selector.run(async |_| Ok::<_, String>(()));
     let set_successor = async {
         let observer = LeaderObserver::new(&client, &fixture.path).unwrap();
         eventually("the selector is queued", WAIT_TIMEOUT, async || {

@@ -63,7 +63,7 @@ async fn latches_report_participants_and_leader() {
     let states = [&first, &second, &third].map(LeaderLatch::is_leading);
     assert_eq!(states, [true, false, false]);
     let timed_wait = second.leadership_timeout(Duration::from_millis(50));
-    assert!(with_timeout(timed_wait).await.unwrap().is_none());
+    assert!(with_timeout(timed_wait).await.unwrap_err().is_timed_out());
     // The second latch kept its queue position when its wait timed out, so it becomes leader next.
     with_timeout(first.close()).await.unwrap();
     drop(with_timeout(second.leadership()).await.unwrap());

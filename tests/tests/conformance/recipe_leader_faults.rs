@@ -11,7 +11,9 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use zk_client::{Client, OpCode};
-use zk_recipes::{GuardWatcher, LeaderLatch, LeaderObserver, LeaderSelector, LeaderState};
+use zk_recipes::{
+    GuardWatcher, LeaderLatch, LeaderObserver, LeaderSelector, LeaderState, LeaderTerm,
+};
 
 /// How long the proxy delays replies, so that a test can act while a request is in flight.
 const REPLY_DELAY: Duration = Duration::from_millis(20);
@@ -260,7 +262,7 @@ async fn fs_r16_observer_reports_current_leader_after_reconnect() {
 /// value makes the work return that value.
 type WorkHandle = (GuardWatcher, oneshot::Sender<u32>);
 
-type RunResult = Result<Result<u32, ()>, zk_recipes::Error>;
+type RunResult = Result<Result<u32, oneshot::error::RecvError>, zk_recipes::Error>;
 
 /// Runs `selector` on a new task and returns a channel that yields a handle for each term.
 fn spawn_selector(
@@ -269,12 +271,12 @@ fn spawn_selector(
     let (handles_tx, handles) = mpsc::unbounded_channel();
     let selector = selector.clone();
     let running = tokio::spawn(async move {
-        let work = |term| {
+        let work = |term: LeaderTerm| {
             let (finish_tx, finish_rx) = oneshot::channel();
             handles_tx
-                .send((term, finish_tx))
+                .send((term.watcher().clone(), finish_tx))
                 .expect("the test holds the receiver");
-            async move { finish_rx.await.map_err(drop) }
+            finish_rx
         };
         selector.run(work).await
     });

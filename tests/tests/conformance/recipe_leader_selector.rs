@@ -6,38 +6,38 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
-use testkit::log::{Level, LogCapture};
 use testkit::proxy::Direction;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{RecipeFixture, SHORT_SESSION};
 use tokio::sync::{Notify, mpsc};
-use zk_client::Client;
+use zk_client::{BoxFuture, Client};
 use zk_recipes::{
     ElectionError, ErrorKind, GuardWatcher, HoldState, LeaderLatch, LeaderObserver, LeaderSelector,
-    LeaderState, LossReason,
+    LeaderState, LeaderTerm, LossReason,
 };
 
 fn selector(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderSelector {
     let builder = LeaderSelector::builder(client, &fixture.path).id(id);
-    builder.build().unwrap()
+    builder.grace_period(Duration::ZERO).build().unwrap()
 }
 
 fn requeuing_selector(client: &Client, fixture: &RecipeFixture) -> LeaderSelector {
     let builder = LeaderSelector::builder(client, &fixture.path).auto_requeue();
-    builder.build().unwrap()
+    let delay = Duration::from_millis(1);
+    let builder = builder.requeue_delay(delay, delay);
+    builder.grace_period(Duration::ZERO).build().unwrap()
 }
 
 /// Returns a closure for `LeaderSelector::run` that never completes. At the start of each term, the
 /// closure sends the `GuardWatcher` to `terms`.
 fn endless_work(
     terms: &mpsc::UnboundedSender<GuardWatcher>,
-) -> impl FnMut(GuardWatcher) -> std::pin::Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + use<>
-{
+) -> impl Fn(LeaderTerm) -> BoxFuture<'static, Result<(), String>> + Clone + use<> {
     let terms = terms.clone();
     move |term| {
         let terms = terms.clone();
         Box::pin(async move {
-            terms.send(term).unwrap();
+            terms.send(term.watcher().clone()).unwrap();
             std::future::pending().await
         })
     }
@@ -45,37 +45,33 @@ fn endless_work(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn selectors_take_turns_and_never_run_concurrently() {
+    const SELECTORS: usize = 5;
     const TERMS: usize = 15;
     let fixture = RecipeFixture::new("selector-turns").await;
     let active = Arc::new(AtomicUsize::new(0));
-    let mut running = Vec::new();
-    for _ in 0..5 {
+    let (sender, mut terms) = mpsc::unbounded_channel();
+    let mut handles = Vec::new();
+    for index in 0..SELECTORS {
         let selector = requeuing_selector(&fixture.client().await, &fixture);
-        let active = Arc::clone(&active);
-        running.push(tokio::spawn(async move {
-            let (mut terms, mut last) = (0, None);
-            let done = selector.run(|term| {
-                terms += 1;
-                assert!(last < Some(term.fencing_token()));
-                last = Some(term.fencing_token());
-                let (active, is_last_term) = (Arc::clone(&active), terms == TERMS);
-                async move {
-                    assert_eq!(
-                        active.fetch_add(1, Ordering::SeqCst),
-                        0,
-                        "two leaders at once"
-                    );
-                    tokio::task::yield_now().await;
-                    active.fetch_sub(1, Ordering::SeqCst);
-                    if is_last_term { Err("enough") } else { Ok(()) }
-                }
-            });
-            assert_eq!(done.await.unwrap(), Err("enough"));
-            assert_eq!(selector.state(), LeaderState::Closed);
+        let (active, sender) = (Arc::clone(&active), sender.clone());
+        handles.push(selector.spawn(async move |term| {
+            let others = active.fetch_add(1, Ordering::SeqCst);
+            let sent = sender.send((index, term.fencing_token(), others));
+            tokio::task::yield_now().await;
+            active.fetch_sub(1, Ordering::SeqCst);
+            sent
         }));
     }
-    for selector in running {
-        with_timeout(selector).await.unwrap();
+    let (mut counts, mut last) = ([0; SELECTORS], None);
+    while counts.iter().any(|count| *count < TERMS) {
+        let (index, token, others) = with_timeout(terms.recv()).await.unwrap();
+        assert_eq!(others, 0, "two leaders at once");
+        assert!(last.replace(token) < Some(token));
+        counts[index] += 1;
+    }
+    for handle in handles {
+        handle.shutdown().timeout(WAIT_TIMEOUT).await.unwrap();
+        assert_eq!(handle.state(), LeaderState::Closed);
     }
     fixture.wait_clean(&fixture.client().await).await;
 }
@@ -140,13 +136,10 @@ async fn pending_requeue_is_discarded_when_run_is_cancelled() {
     assert!(selector.requeue());
     running.abort();
     assert!(running.await.unwrap_err().is_cancelled());
-    let mut terms = 0;
-    let done = selector.run(|_| {
-        terms += 1;
-        async { Ok::<_, ()>(()) }
-    });
+    let terms = AtomicUsize::new(0);
+    let done = selector.run(async |_| Ok::<_, String>(terms.fetch_add(1, Ordering::SeqCst)));
     with_timeout(done).await.unwrap().unwrap();
-    assert_eq!(terms, 1);
+    assert_eq!(terms.into_inner(), 1);
 }
 
 /// The timeout limits only the wait for the first term. A selector that times out leaves the queue.
@@ -162,14 +155,14 @@ async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
     });
     with_timeout(terms.recv()).await.unwrap();
 
-    let late = requeuing_selector(&client, &fixture);
+    let late = selector(&client, &fixture, "late");
     let timeouts = [0, 30].map(Duration::from_millis);
     // The second case reuses the selector that currently leads.
     for selector in [&late, &leader] {
         for timeout in timeouts {
             let never = |_| async { panic!("two leaders at once") };
-            let result = with_timeout(selector.run_timeout::<(), (), _>(timeout, never)).await;
-            assert_eq!(result.unwrap(), None);
+            let result = with_timeout(selector.run_timeout::<(), String, _>(timeout, never)).await;
+            assert!(result.unwrap_err().is_timed_out());
             assert_eq!(fixture.children(&client).await.len(), 1);
         }
     }
@@ -187,6 +180,7 @@ async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
         if terms.fetch_add(1, Ordering::SeqCst) == 1 {
             return Err("enough");
         }
+        assert!(late.requeue());
         is_leading.notify_one();
         fixture.wait_children(&client, 2).await;
         Ok(())
@@ -200,12 +194,12 @@ async fn run_timeout_skips_work_when_leadership_is_not_acquired() {
                 async || (late.position().await.unwrap() == Some(1)).then_some(()),
             )
             .await;
-            Ok::<_, ()>(())
+            Ok::<_, String>(())
         });
         run_next.await
     };
     let (result, between) = with_timeout(async { tokio::join!(two_terms, between) }).await;
-    assert_eq!(result.unwrap(), Some(Err("enough")));
+    assert_eq!(result.unwrap(), Err("enough"));
     assert_eq!(between.unwrap(), Ok(()));
 }
 
@@ -215,11 +209,11 @@ async fn cancelled_run_timeout_leaks_nothing() {
     let (client, watcher) = (fixture.client().await, fixture.client().await);
     let selector = selector(&client, &fixture, "one");
     for polls in 1.. {
-        let run = selector.run_timeout(Duration::ZERO, async |_| Ok::<_, ()>(()));
+        let run = selector.run_timeout(Duration::ZERO, async |_| Ok::<_, String>(()));
         let result = with_timeout(drop_after(run, polls)).await;
         fixture.wait_clean(&watcher).await;
         if let Some(result) = result {
-            assert_eq!(result.unwrap(), Some(Ok(())));
+            assert_eq!(result.unwrap(), Ok(()));
             assert!(
                 polls > 1,
                 "the run finished on its first poll, so no cancellation was tested"
@@ -233,20 +227,20 @@ async fn cancelled_run_timeout_leaks_nothing() {
 async fn fs_r9_leadership_is_released_if_work_fails_or_panics() {
     let fixture = RecipeFixture::new("selector-panic").await;
     let (client, other) = (fixture.client().await, fixture.client().await);
-    let first = requeuing_selector(&client, &fixture);
+    let first = selector(&client, &fixture, "first");
     let failed = with_timeout(first.run(async |_| Err::<(), _>("no disk"))).await;
     assert_eq!(failed.unwrap(), Err("no disk"));
     assert_eq!(fixture.children(&client).await.len(), 0);
 
     let panics = tokio::spawn(async move {
         first
-            .run(async |_| -> Result<(), ()> { panic!("intentional panic in the work") })
+            .run(async |_| -> Result<(), String> { panic!("intentional panic in the work") })
             .await
     });
     let panicked = with_timeout(panics).await.unwrap_err();
     assert!(panicked.is_panic());
     let second = selector(&other, &fixture, "second");
-    let done = with_timeout(second.run(async |_| Ok::<_, ()>(7))).await;
+    let done = with_timeout(second.run(async |_| Ok::<_, String>(7))).await;
     assert_eq!(done.unwrap(), Ok(7));
     fixture.wait_clean(&client).await;
 }
@@ -288,8 +282,8 @@ async fn work_is_cancelled_when_leader_node_is_deleted() {
 
     let once = self::selector(&client, &fixture, "once");
     let stopped = with_timeout(once.run(async |term| {
-        operator.delete(term.path()).await.unwrap();
-        std::future::pending::<Result<(), ()>>().await
+        operator.delete(term.watcher().path()).await.unwrap();
+        std::future::pending::<Result<(), String>>().await
     }));
     let stopped = stopped.await.unwrap_err();
     assert!(
@@ -307,7 +301,7 @@ async fn partitioned_leader_cancels_its_work_before_next_leader_starts() {
     let (client, proxy) = fixture.proxied(SHORT_SESSION).await;
     let (sender, mut terms) = mpsc::unbounded_channel();
     let work_marker = Arc::new(());
-    let mut work = endless_work(&sender);
+    let work = endless_work(&sender);
     let marker = Arc::clone(&work_marker);
     let running = tokio::spawn({
         let selector = requeuing_selector(&client, &fixture);
@@ -334,7 +328,7 @@ async fn partitioned_leader_cancels_its_work_before_next_leader_starts() {
             2,
             "the old leader's work is still running"
         );
-        Ok::<_, ()>(term.fencing_token())
+        Ok::<_, String>(term.fencing_token())
     }));
     let token = token.await.unwrap().unwrap();
     assert!(token > first.fencing_token());
@@ -353,7 +347,7 @@ async fn selector_fails_with_recipe_conflict_if_path_is_used_by_latch() {
     let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
     drop(with_timeout(latch.leadership()).await.unwrap());
     let selector = selector(&client, &fixture, "late");
-    let result = with_timeout(selector.run(async |_| Ok::<_, ()>(()))).await;
+    let result = with_timeout(selector.run(async |_| Ok::<_, String>(()))).await;
     let error = result.unwrap_err();
     assert!(
         matches!(error.kind(), ErrorKind::RecipeConflict { node } if node.contains("latch-")),
@@ -377,7 +371,7 @@ async fn observer_is_notified_when_leader_data_changes() {
     let done = selector.run(async |term| {
         for data in ["first", "second", "third"] {
             if data != "first" {
-                client.set_data(term.path(), data).await.unwrap();
+                client.set_data(term.watcher().path(), data).await.unwrap();
             }
             let mut leaders = leaders.lock().await;
             let leader = with_timeout(leaders.next())
@@ -385,9 +379,12 @@ async fn observer_is_notified_when_leader_data_changes() {
                 .unwrap()
                 .unwrap()
                 .unwrap();
-            assert_eq!((leader.path.as_path(), &*leader.id()), (term.path(), data));
+            assert_eq!(
+                (leader.path.as_path(), &*leader.id()),
+                (term.watcher().path(), data)
+            );
         }
-        Ok::<_, ()>(())
+        Ok::<_, String>(())
     });
     with_timeout(done).await.unwrap().unwrap();
     let mut leaders = leaders.into_inner();
@@ -447,26 +444,4 @@ async fn observer_tracks_leaders_without_participating() {
             .is_closed()
     );
     assert!(with_timeout(leaders.next()).await.is_none());
-}
-
-/// Unlike Curator, a selector with `auto_requeue` leaves the election when its work returns an
-/// error. It logs a warning so that the difference does not go unnoticed.
-#[tokio::test]
-async fn selector_with_auto_requeue_logs_warning_if_work_fails() {
-    let (log, _guard) = LogCapture::start(Level::WARN);
-    let fixture = RecipeFixture::new("selector-error").await;
-    let client = fixture.client().await;
-    let warnings = || {
-        log.lines_with("leaving the election without requeuing")
-            .len()
-    };
-    for (auto_requeue, expected) in [(false, 0), (true, 1)] {
-        let mut selector = LeaderSelector::builder(&client, &fixture.path);
-        if auto_requeue {
-            selector = selector.auto_requeue();
-        }
-        let selector = selector.build().unwrap();
-        let result = with_timeout(selector.run(async |_| Err::<(), _>("broken"))).await;
-        assert_eq!((result.unwrap(), warnings()), (Err("broken"), expected));
-    }
 }

@@ -6,6 +6,7 @@
 mod barriers;
 mod digest_mismatch;
 mod election_chaos;
+mod elections;
 mod engine_golden;
 mod ensemble;
 mod ensemble_snapshots;

@@ -51,20 +51,14 @@ fn selector_takes_over_when_leader_session_expires() {
         };
         for _ in 0..3 {
             // Our selector leads while Curator's waits.
-            let (sender, term_started) = tokio::sync::oneshot::channel();
-            let mut sender = Some(sender);
-            let working = selector.run(|term| {
-                let sent = sender
-                    .take()
-                    .expect("the selector leads only once")
-                    .send(term);
-                async move {
-                    sent.expect("the test is waiting for the term");
-                    std::future::pending::<Result<(), ()>>().await
-                }
+            let (sender, mut terms) = tokio::sync::mpsc::unbounded_channel();
+            let working = selector.run(async |term| {
+                let sent = sender.send(term.watcher().clone());
+                sent.expect("the test is waiting for the term");
+                std::future::pending::<Result<(), String>>().await
             });
             let expire_leader = async {
-                let term = with_timeout(term_started).await.unwrap();
+                let term = with_timeout(terms.recv()).await.unwrap();
                 let waiting = tokio::spawn({
                     let theirs = Arc::clone(&theirs);
                     async move { theirs.acquire(recipe, SELECTORS, WAIT_TIMEOUT).await }
@@ -82,7 +76,7 @@ fn selector_takes_over_when_leader_session_expires() {
             let node = node.expect("Curator becomes the leader");
             assert!(node.czxid.unsigned_abs() > token);
             // Curator's selector leads while ours waits.
-            let next = selector.run(async |term| Ok::<_, ()>(term.fencing_token().get()));
+            let next = selector.run(async |term| Ok::<_, String>(term.fencing_token().get()));
             let expire_leader = async {
                 wait_participants(2).await;
                 assert!(theirs.has_leadership(recipe, SELECTORS).await);

@@ -336,14 +336,14 @@ fn leader_selectors_from_both_libraries_take_turns() {
                 let ids = [String::from("ours"), theirs.name().to_owned()];
                 assert_eq!(observer.participants(recipe, path).await, ids);
                 assert!(!waiting.is_finished());
-                Ok::<_, ()>((term.fencing_token().get(), waiting))
+                Ok::<_, String>((term.fencing_token().get(), waiting))
             });
             let (token, waiting) = with_timeout(leading).await.unwrap().unwrap();
             let node = with_timeout(waiting).await.unwrap();
             assert!(last_token < token && token < node.czxid.unsigned_abs());
             last_token = node.czxid.unsigned_abs();
             // Curator's selector leads while ours waits.
-            let early = selector.run(async |_| Ok::<_, ()>(()));
+            let early = selector.run(async |_| Ok::<_, String>(()));
             let early = tokio::time::timeout(SHORT_TIMEOUT, early).await;
             assert!(early.is_err(), "both selectors are leading");
             theirs.release(recipe, path).await;

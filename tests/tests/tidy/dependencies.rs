@@ -59,8 +59,8 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 5] = [
 const TREE_LIMITS: [(&str, &[&str], usize); 6] = [
     ("zk-proto", &[], 7),
     ("zk-client", &[], 24),
-    ("zk-recipes", &[], 27),
-    ("zk-recipes", &["--features", "discovery"], 34),
+    ("zk-recipes", &[], 29),
+    ("zk-recipes", &["--features", "discovery"], 36),
     ("zk-server-lite", &[], 64),
     ("zk-server-lite", &["--no-default-features"], 48),
 ];

@@ -16,7 +16,7 @@ use crate::failure::Failure;
 use crate::hold::wait_progress::report_while_acquiring;
 use crate::hold::{
     GuardHold, Held, HoldArguments, HoldOutcome, LeaderTerm, Signals, WaitMode,
-    acquire_interruptibly, report_status, run_while_held,
+    acquire_interruptibly, report_status, run_while_held, unless_timed_out,
 };
 use crate::output::{Output, View, view};
 use crate::session::Session;
@@ -66,11 +66,11 @@ impl Latch {
                     // The latch is dropped at the end of this closure, and the guard keeps the
                     // leadership. Without the latch, the process does not rejoin the election if
                     // leadership is lost.
-                    Ok(match wait_mode {
-                        WaitMode::Forever => Some(latch.leadership().await?),
-                        WaitMode::Timeout(timeout) => latch.leadership_timeout(timeout).await?,
-                        WaitMode::NoWait => latch.leadership_timeout(Duration::ZERO).await?,
-                    })
+                    Ok(unless_timed_out(match wait_mode {
+                        WaitMode::Forever => latch.leadership().await,
+                        WaitMode::Timeout(timeout) => latch.leadership_timeout(timeout).await,
+                        WaitMode::NoWait => latch.leadership_timeout(Duration::ZERO).await,
+                    })?)
                 })
                 .await
             });

@@ -13,8 +13,8 @@ use tokio::sync::{mpsc, oneshot};
 use zk_client::SessionId;
 use zk_recipes::{Error, FencingToken, GuardWatcher, HoldState, HoldStateChanges, LeaderSelector};
 
-use super::WaitMode;
 use super::held::{Held, RELEASE_TIMEOUT};
+use super::{WaitMode, unless_timed_out};
 
 /// A term of leadership, which lasts until it is released or dropped.
 pub(crate) struct LeaderTerm {
@@ -28,7 +28,7 @@ pub(crate) struct LeaderTerm {
     run: Option<SelectorRun>,
 }
 
-type SelectorRun = Pin<Box<dyn Future<Output = Result<Option<Result<(), Infallible>>, Error>>>>;
+type SelectorRun = Pin<Box<dyn Future<Output = Result<Result<(), Infallible>, Error>>>>;
 
 impl LeaderTerm {
     /// Waits until the selector becomes leader. Returns `None` if leadership is not acquired within
@@ -44,10 +44,10 @@ impl LeaderTerm {
         let path = selector.path().as_str().to_owned();
         let (term_tx, mut term_rx) = mpsc::unbounded_channel();
         let mut run: SelectorRun = Box::pin(async move {
-            let work = |watcher| {
+            let work = |term: zk_recipes::LeaderTerm| {
                 let (release_tx, release_rx) = oneshot::channel();
                 // The send cannot fail, because this task still owns the receiver.
-                drop(term_tx.send((watcher, release_tx)));
+                drop(term_tx.send((term.watcher().clone(), release_tx)));
                 async move {
                     // No value is ever sent; the sender is dropped when the term ends.
                     let _released = release_rx.await;
@@ -55,7 +55,7 @@ impl LeaderTerm {
                 }
             };
             match wait_mode {
-                WaitMode::Forever => selector.run(work).await.map(Some),
+                WaitMode::Forever => selector.run(work).await,
                 WaitMode::Timeout(timeout) => selector.run_timeout(timeout, work).await,
                 WaitMode::NoWait => selector.run_timeout(Duration::ZERO, work).await,
             }
@@ -64,7 +64,7 @@ impl LeaderTerm {
             biased;
             result = &mut run => match term_rx.try_recv() {
                 Ok(term) => (term, None),
-                Err(_) => return result.map(|_| None),
+                Err(_) => return unless_timed_out(result).map(|_| None),
             },
             Some(term) = term_rx.recv() => (term, Some(run)),
         };

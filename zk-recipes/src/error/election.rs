@@ -27,6 +27,18 @@ pub enum ElectionError {
     /// A [`LeaderSelector`](crate::LeaderSelector) job was canceled by
     /// [`interrupt_leadership`](crate::LeaderSelector::interrupt_leadership).
     Interrupted,
+    /// The latch was closed, or the selector was shut down. The client may still be open.
+    Closed,
+    /// A [`LeaderSelector`](crate::LeaderSelector) job returned an error.
+    JobFailed {
+        /// The message of the job's error.
+        message: String,
+    },
+    /// A [`LeaderSelector`](crate::LeaderSelector) job panicked.
+    JobPanicked {
+        /// The panic message.
+        message: String,
+    },
 }
 
 impl fmt::Display for ElectionError {
@@ -51,6 +63,12 @@ impl fmt::Display for ElectionError {
                 f,
                 "the job was canceled by interrupt_leadership(); call run() to rejoin the election"
             ),
+            Self::Closed => write!(
+                f,
+                "this participant was closed and has left the election; start a new one to rejoin"
+            ),
+            Self::JobFailed { message } => write!(f, "the job failed: {message}"),
+            Self::JobPanicked { message } => write!(f, "the job panicked: {message}"),
         }
     }
 }

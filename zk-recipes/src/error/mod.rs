@@ -262,9 +262,12 @@ impl Error {
         matches!(self.kind, ErrorKind::Suspended | ErrorKind::MayHaveExpired)
     }
 
-    /// Returns `true` if the operation failed because the client was closed.
+    /// Returns `true` if the operation failed because the client or the recipe was closed.
     pub fn is_closed(&self) -> bool {
-        matches!(self.kind, ErrorKind::Closed)
+        matches!(
+            self.kind,
+            ErrorKind::Closed | ErrorKind::Election(ElectionError::Closed)
+        )
     }
 
     /// Returns `true` if the ensemble responded, but other clients blocked the caller until the

@@ -8,8 +8,8 @@ use tokio::task::coop;
 
 /// A boxed [`unfold`] stream that can be polled again after it has ended.
 ///
-/// Each item, and each poll after the end, consumes tokio's cooperative budget. A loop over a stream
-/// that is always ready therefore lets other tasks run.
+/// Each item, and each poll after the end, consumes tokio's cooperative budget. A loop over a
+/// stream that is always ready therefore lets other tasks run.
 pub(crate) struct Unfold<T>(BoxStream<'static, T>);
 
 impl<T> Unfold<T> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use super::active_term::{ActiveTerm, TermEnd};
 use super::state::{CandidateEvent, CandidateState, LeaderState, ReportedState, Term};
 use super::succession::set_successor;
 use crate::error::{ElectionError, Error, ErrorKind};
@@ -19,11 +20,23 @@ use crate::kit::hold::state::HoldState;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::Operation;
+
+/// The recipe that a [`Candidate`] belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Recipe {
+    Latch,
+    Selector,
+}
 
 #[derive(Debug)]
 pub(super) struct Candidate {
+    recipe: Recipe,
+    pub(super) id: String,
     pub(super) queue: Arc<Queue>,
     pub(super) state: watch::Sender<CandidateState<Guard>>,
+    /// The most recent request to end a term early, with the fencing token of that term.
+    step_down: watch::Sender<Option<(FencingToken, TermEnd)>>,
     /// Serializes handovers, so that the second of two concurrent calls fails with `NotLeader`.
     handover_lock: tokio::sync::Mutex<()>,
 }
@@ -49,12 +62,23 @@ impl Term for GuardWatcher {
 }
 
 impl Candidate {
-    pub(super) fn new(queue: Queue, state: CandidateState<Guard>) -> Self {
+    pub(super) fn new(recipe: Recipe, id: String, queue: Queue) -> Self {
+        let state = match recipe {
+            Recipe::Latch => CandidateState::Enqueuing,
+            Recipe::Selector => CandidateState::Closed(None),
+        };
         Self {
+            recipe,
+            id,
             queue: Arc::new(queue),
             state: watch::Sender::new(state),
+            step_down: watch::Sender::new(None),
             handover_lock: tokio::sync::Mutex::default(),
         }
+    }
+
+    pub(super) fn error(&self, error: ElectionError) -> Error {
+        Error::new(self.queue.path.as_str(), ErrorKind::Election(error))
     }
 
     /// Applies `event` to the state and returns the leadership guard to release, if any.
@@ -67,23 +91,26 @@ impl Candidate {
 
     /// Waits until this candidate is elected, rejoining the queue after session expiry.
     ///
-    /// Stores the leadership guard in `self.state` and returns a watcher for the guard. Returns
-    /// `None` if `timeout` expires while other participants are ahead.
+    /// Stores the leadership guard in `self.state` and returns the term. Returns `None` if
+    /// `timeout` expires while other participants are ahead.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. The queue node is owned by `acquisition`.
     pub(super) async fn wait_for_term(
-        &self,
+        self: &Arc<Self>,
         acquisition: &mut Acquisition,
         timeout: &WaitTimeout,
-    ) -> Result<Option<GuardWatcher>, AttemptError> {
+    ) -> Result<Option<ActiveTerm>, AttemptError> {
         loop {
             match self.acquire_once(acquisition, timeout).await {
                 Ok(Some(guard)) => {
-                    let term = guard.watcher();
-                    drop(self.apply(CandidateEvent::Elected(guard)));
-                    return Ok(Some(term));
+                    let watcher = guard.watcher();
+                    if self.apply(CandidateEvent::Elected(guard)).is_some() {
+                        // The candidate was closed in the meantime, so the term never starts.
+                        return Err(AttemptError::Closed);
+                    }
+                    return Ok(Some(ActiveTerm::start(self, watcher)));
                 }
                 Ok(None) => return Ok(None),
                 Err(error) => acquisition.recover(error).await?,
@@ -106,63 +133,128 @@ impl Candidate {
         Ok(acquired.map(|hold| Guard::from_holds(self.queue.path(), vec![hold])))
     }
 
+    /// Leaves the queue, and waits until the candidate's node is deleted or its session ends.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The client's background worker completes the delete.
+    pub(super) async fn leave(&self, acquisition: Acquisition) -> Result<(), Error> {
+        let result = acquisition.leave().await;
+        // If the candidate was elected while closing, its node is being deleted in the background.
+        // Wait for that delete too.
+        let queue = &self.queue;
+        queue.pending_releases.wait_deleted(&queue.client).await;
+        match result {
+            // Closing the client's session deletes the node.
+            Ok(()) | Err(AttemptError::Closed) => Ok(()),
+            Err(failure) => Err(Error::from_attempt(queue.path(), failure)),
+        }
+    }
+
     pub(super) fn state(&self) -> LeaderState {
         self.state.borrow().state()
     }
 
-    pub(super) fn state_changes(&self) -> LeaderStateChanges {
-        let source = (self.state.subscribe(), ReportedState::new());
+    /// Returns a stream of states. If `ends_when_closed` is set, it ends after yielding `Closed`.
+    pub(super) fn state_changes(&self, ends_when_closed: bool) -> LeaderStateChanges {
+        let source = Source {
+            state: self.state.subscribe(),
+            reported: ReportedState::new(),
+            ends_when_closed,
+            has_ended: false,
+        };
         LeaderStateChanges {
             items: Unfold::new(source, next_state),
         }
     }
 
-    pub(super) async fn leader(&self) -> Result<Option<Participant>, Error> {
-        let participants = self.queue.explain().await?.participants;
-        Ok(participants.into_iter().find(Participant::is_holder))
-    }
-
-    pub(super) async fn hand_over(&self, id: &str) -> Result<Participant, Error> {
-        let _handover_guard = self.handover_lock.lock().await;
-        let current_term = |state: &CandidateState<Guard>| match state {
+    /// Returns a watcher for the current term, unless that term has ended.
+    pub(super) fn current_term(&self) -> Option<GuardWatcher> {
+        match &*self.state.borrow() {
             CandidateState::Leading(guard) if !guard.state().is_final() => Some(guard.watcher()),
             _ => None,
-        };
-        let term = current_term(&self.state.borrow());
-        let not_leader = || {
-            Error::new(
-                self.queue.path().as_str(),
-                ErrorKind::Election(ElectionError::NotLeader),
-            )
-        };
-        let term = term.ok_or_else(not_leader)?;
-        let successor = set_successor(&self.queue, Some(term.path()), id).await?;
-        // Mark the term as lost, so that the latch or selector releases leadership. If the term has
-        // already ended, the successor is still next in line.
-        if let CandidateState::Leading(guard) = &*self.state.borrow()
-            && guard.fencing_token() == term.fencing_token()
-        {
-            guard.hand_over();
         }
-        Ok(successor)
     }
 
-    pub(super) async fn position(&self) -> Result<Option<usize>, Error> {
-        let own_path = match &*self.state.borrow() {
-            CandidateState::Queued(path) => path.clone(),
-            CandidateState::Leading(guard) => guard.path().as_str().to_owned(),
-            CandidateState::Enqueuing | CandidateState::Closed(_) => return Ok(None),
-        };
-        let participants = self.queue.explain().await?.participants;
-        let mut participants = participants.iter();
-        Ok(participants.position(|other| other.path.as_str() == own_path))
+    /// Ends the term with the fencing token `token`, if that term is still in progress.
+    ///
+    /// A latch's term ends immediately. A selector first gives its job the grace period.
+    pub(super) fn step_down(&self, token: FencingToken, reason: TermEnd) {
+        if let CandidateState::Leading(guard) = &*self.state.borrow()
+            && guard.fencing_token() == token
+        {
+            self.step_down.send_replace(Some((token, reason)));
+            if self.recipe == Recipe::Latch {
+                guard.hand_over();
+            }
+        }
+    }
+
+    /// Returns the reason that was passed to [`step_down`](Self::step_down) for a term, if any.
+    pub(super) fn step_down_reason(&self, token: FencingToken) -> Option<TermEnd> {
+        let (term, reason) = (*self.step_down.borrow())?;
+        (term == token).then_some(reason)
+    }
+
+    /// Waits until [`step_down`](Self::step_down) is called for a term, and returns the reason.
+    pub(super) async fn wait_for_step_down(&self, token: FencingToken) -> TermEnd {
+        let mut requests = self.step_down.subscribe();
+        loop {
+            if let Some(reason) = self.step_down_reason(token) {
+                return reason;
+            }
+            // `changed` cannot fail, because `self` keeps the sender alive.
+            let _ = requests.changed().await;
+        }
+    }
+
+    pub(super) fn hand_over(&self, id: &str) -> Operation<'_, Participant> {
+        let (queue, id) = (&self.queue, id.to_owned());
+        Operation::staged_write(&queue.user_client, queue.path.as_str(), |flag| async move {
+            let _handover_guard = self.handover_lock.lock().await;
+            let term = self.current_term().filter(|term| {
+                self.step_down_reason(term.fencing_token()) != Some(TermEnd::HANDED_OVER)
+            });
+            let term = term.ok_or_else(|| self.error(ElectionError::NotLeader))?;
+            let successor = set_successor(queue, Some(term.path()), &id, &flag).await?;
+            // If the term has already ended, the successor is still next in line.
+            self.step_down(term.fencing_token(), TermEnd::HANDED_OVER);
+            Ok(successor)
+        })
+    }
+
+    pub(super) fn position(&self) -> Operation<'_, Option<usize>> {
+        let queue = &self.queue;
+        Operation::read(&queue.user_client, queue.path.as_str(), async move {
+            let own_path = match &*self.state.borrow() {
+                CandidateState::Queued(path) => path.clone(),
+                CandidateState::Leading(guard) => guard.path().as_str().to_owned(),
+                CandidateState::Enqueuing | CandidateState::Closed(_) => return Ok(None),
+            };
+            let paths = queue.ordered().await;
+            let paths = paths.map_err(|error| Error::from_client(queue.path(), error))?;
+            Ok(paths.iter().position(|path| path.as_str() == own_path))
+        })
+    }
+}
+
+/// Releases leadership, and waits until the node is deleted or its session ends.
+///
+/// Lost leadership is not an error, because it leaves nothing to clean up.
+pub(super) async fn release(guard: Guard) -> Result<(), Error> {
+    match guard.release_nodes().await {
+        Err(error) if error.is_lost() => Ok(()),
+        result => result,
     }
 }
 
 /// A stream of [`LeaderState`] changes, returned by `state_changes()` on a latch or selector.
 ///
-/// The stream yields the current state first, then each change. It ends when the latch is closed,
-/// or when the latch or selector is dropped.
+/// The stream yields the current state first, then each change. It sends no requests.
+///
+/// The stream does not keep its participant in the election. The stream of a latch or a
+/// [`LeaderSelectorHandle`](crate::LeaderSelectorHandle) ends after yielding `Closed`. A selector
+/// can run again, so its stream ends only when all clones of the selector are dropped.
 ///
 /// If the stream has reported the start of a leadership term, it also reports when and why that
 /// term ends. Terms and intermediate states that start and end between two polls are skipped.
@@ -177,30 +269,38 @@ stream! {
     LeaderStateChanges, LeaderState
 }
 
-type Source = (
-    watch::Receiver<CandidateState<Guard>>,
-    ReportedState<GuardWatcher>,
-);
+struct Source {
+    state: watch::Receiver<CandidateState<Guard>>,
+    reported: ReportedState<GuardWatcher>,
+    ends_when_closed: bool,
+    has_ended: bool,
+}
 
-async fn next_state((mut state_rx, mut reported): Source) -> Option<(LeaderState, Source)> {
+async fn next_state(mut source: Source) -> Option<(LeaderState, Source)> {
+    if source.has_ended {
+        return None;
+    }
     let mut sender_dropped = false;
     loop {
-        let next = reported.next(&state_rx.borrow_and_update(), Guard::watcher);
+        let next = source
+            .reported
+            .next(&source.state.borrow_and_update(), Guard::watcher);
         if let Some(state) = next {
-            return Some((state, (state_rx, reported)));
+            source.has_ended = source.ends_when_closed && state == LeaderState::Closed;
+            return Some((state, source));
         }
         if sender_dropped {
             return None;
         }
         let term = async {
-            match reported.term() {
+            match source.reported.term() {
                 Some((term, state)) => term.changed(state).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            changed = state_rx.changed() => sender_dropped = changed.is_err(),
+            changed = source.state.changed() => sender_dropped = changed.is_err(),
             _ = term => {}
         }
     }
@@ -232,31 +332,25 @@ macro_rules! candidate {
                 self.state().is_leading()
             }
 
-            /// Returns a stream that yields the current state and then every state change.
-            ///
-            /// If leadership is lost, the new state includes the reason.
-            #[doc(alias = "addListener")]
-            #[doc(alias = "LeaderLatchListener")]
-            pub fn state_changes(&self) -> crate::LeaderStateChanges {
-                self.candidate.state_changes()
-            }
-
             /// Returns all participants in queue order, starting with the leader.
             ///
-            /// Use [`Participant::id`](crate::Participant::id) to identify them.
+            /// Use [`Participant::id`](crate::Participant::id) to identify them. This reads
+            /// every participant's node; [`leader`](Self::leader) and [`position`](Self::position)
+            /// do not.
             ///
             /// # Errors
             ///
             /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
             /// * [`Request`](crate::ErrorKind::Request) if the client is not allowed to read the
-            ///   participants' nodes, or times out waiting for a connection.
+            ///   election path, or if the ensemble is [unreachable](crate::Error::is_unreachable).
             ///
             /// # Cancellation
             ///
             /// Cancel safe.
             #[doc(alias = "getParticipants")]
-            pub async fn participants(&self) -> Result<Vec<crate::Participant>, crate::Error> {
-                Ok(self.explain().await?.participants)
+            pub fn participants(&self) -> crate::Operation<'_, Vec<crate::Participant>> {
+                self.explain()
+                    .and_then(|explanation| Ok(explanation.participants))
             }
 
             /// Returns the current leader, or `None` if there is no leader.
@@ -269,8 +363,8 @@ macro_rules! candidate {
             ///
             /// Cancel safe.
             #[doc(alias = "getLeader")]
-            pub async fn leader(&self) -> Result<Option<crate::Participant>, crate::Error> {
-                self.candidate.leader().await
+            pub fn leader(&self) -> crate::Operation<'_, Option<crate::Participant>> {
+                super::participants::leader(&self.candidate.queue)
             }
 
             #[doc = concat!("Returns the number of participants ahead of ", $what, ".")]
@@ -284,16 +378,18 @@ macro_rules! candidate {
             /// # Cancellation
             ///
             /// Cancel safe.
-            pub async fn position(&self) -> Result<Option<usize>, crate::Error> {
-                self.candidate.position().await
+            pub fn position(&self) -> crate::Operation<'_, Option<usize>> {
+                self.candidate.position()
             }
 
             /// Transfers leadership to the first waiting participant with the given id.
             ///
-            /// Returns the successor once it is next in the queue and the current term has ended.
+            /// Returns the successor once it is next in the queue.
             ///
-            /// The current term ends with [`HandedOver`](crate::LossReason::HandedOver), which
-            /// cancels any work started with [`run`](crate::Guard::run). The successor becomes
+            /// The current term ends with [`HandedOver`](crate::LossReason::HandedOver). For a
+            /// latch, this immediately cancels any work started with [`run`](crate::Guard::run). A
+            /// selector signals its job and drops it after the
+            /// [grace period](crate::LeaderSelectorBuilder::grace_period). The successor becomes
             /// leader once that work and all guards for the term have been dropped, or this process
             /// dies. If the successor dies first, the next participant in the queue becomes leader.
             ///
@@ -306,7 +402,9 @@ macro_rules! candidate {
             ///
             /// # Errors
             ///
-            /// These errors leave the current term and the queue unchanged:
+            /// The current term continues after an error. Unless the error's
+            /// [outcome](crate::Error::outcome) is `NotDone`, the successor may already be next in
+            /// the queue.
             ///
             /// * [`NotLeader`](crate::ElectionError::NotLeader) if this participant is not the
             ///   leader. The second of two concurrent handovers also fails this way.
@@ -314,20 +412,16 @@ macro_rules! candidate {
             ///   participant has this id.
             /// * [`NotMovable`](crate::ElectionError::NotMovable) if a Java client, a mutex or an
             ///   older version of this crate is waiting ahead of the successor.
-            ///
-            /// After the following errors, the current term continues, but the successor may
-            /// already be next in the queue:
-            ///
-            /// * [`Request`](crate::ErrorKind::Request) if the server rejects a request or the
-            ///   client times out waiting for a connection.
+            /// * [`Request`](crate::ErrorKind::Request) if the server rejects a request, or if the
+            ///   ensemble is [unreachable](crate::Error::is_unreachable).
             /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
             ///
             /// # Cancellation
             ///
             /// The outcome is unknown if the future is dropped. The current term continues, but the
             /// successor may already be next in the queue.
-            pub async fn hand_over(&self, id: &str) -> Result<crate::Participant, crate::Error> {
-                self.candidate.hand_over(id).await
+            pub fn hand_over(&self, id: &str) -> crate::Operation<'_, crate::Participant> {
+                self.candidate.hand_over(id)
             }
 
             /// Returns a human-readable report of the participants and any other nodes under the
@@ -340,8 +434,8 @@ macro_rules! candidate {
             /// # Cancellation
             ///
             /// Cancel safe.
-            pub async fn explain(&self) -> Result<crate::Explanation, crate::Error> {
-                self.candidate.queue.explain().await
+            pub fn explain(&self) -> crate::Operation<'_, crate::Explanation> {
+                self.candidate.queue.explain()
             }
         }
     };

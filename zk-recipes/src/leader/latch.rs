@@ -1,18 +1,20 @@
 //! The [`LeaderLatch`] recipe, which participates in an election until it is closed.
 //!
 //! A background task waits in the election queue and rejoins it whenever leadership is lost. Once
-//! elected, the latch and its guards own the leader's node. The task exits when the latch is closed
-//! or dropped.
+//! elected, the latch and its guards own the leader's node. The task also deletes the node when the
+//! latch is closed, so that every call to `close` can wait for the same result.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
+use tokio::sync::watch;
+use tokio::task::coop;
 use zk_client::{Client, IntoPath};
 
-use super::candidate::{Candidate, candidate};
+use super::active_term::{ActiveTerm, TermEnd};
+use super::candidate::{Candidate, LeaderStateChanges, Recipe, candidate, release};
 use super::state::{CandidateEvent, CandidateState};
-use crate::error::{Error, ErrorKind};
+use crate::error::{ElectionError, Error};
 use crate::guard::Guard;
 use crate::kit::contention::acquisition::Acquisition;
 use crate::kit::contention::names::LATCH_NAME;
@@ -20,8 +22,9 @@ use crate::kit::contention::order::{QueueRules, Role};
 use crate::kit::contention::queue::{Queue, QueueOptions};
 use crate::kit::hold::state::{HoldState, LossReason};
 use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::operation::Operation;
+use crate::sync::Mutex;
 
 /// A leader election participant that stays in the election until it is closed or dropped.
 ///
@@ -70,6 +73,11 @@ use crate::kit::session::wait_timeout::WaitTimeout;
 /// guards are gone. Work running under a guard therefore never overlaps with the next leader's
 /// work, even if the latch is closed in the meantime.
 ///
+/// # Sharing
+///
+/// Clones refer to the same participant. Any clone can [`resign`](Self::resign) or
+/// [`close`](Self::close) the latch. Dropping the last clone leaves the election in the background.
+///
 /// # Handing over
 ///
 /// ```
@@ -103,18 +111,27 @@ use crate::kit::session::wait_timeout::WaitTimeout;
 /// # Other recipes on the same path
 ///
 /// Do not share a path between latches and other recipes, because they do not exclude each other. A
-/// latch fails with [`RecipeConflict`](ErrorKind::RecipeConflict) if it finds the node of a lock, a
-/// [`LeaderSelector`](crate::LeaderSelector) or a semaphore ahead of its own.
-#[derive(Debug)]
+/// latch fails with [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if it finds the node of a
+/// lock, a [`LeaderSelector`](crate::LeaderSelector) or a semaphore ahead of its own.
+#[derive(Clone, Debug)]
 #[doc(alias = "LeaderElection")]
 #[must_use = "dropping the latch leaves the election"]
 pub struct LeaderLatch {
     candidate: Arc<Candidate>,
-    id: String,
-    /// The handle of the background task, or `None` after `close` has been called. The task returns
-    /// its `Acquisition` when the latch is closed.
-    task: Option<JoinHandle<Acquisition>>,
+    closer: Arc<Closer>,
 }
+
+/// The state shared by all clones of a latch. Dropping it closes the latch.
+#[derive(Debug)]
+struct Closer {
+    candidate: Arc<Candidate>,
+    unreleased: UnreleasedGuard,
+    /// The result of leaving the election, once the task has done so.
+    left: watch::Receiver<Option<Result<(), Error>>>,
+}
+
+/// The guard of a latch that was the leader when it was closed, until the task releases it.
+type UnreleasedGuard = Arc<Mutex<Option<Guard>>>;
 
 candidate!(LeaderLatch, "this latch");
 
@@ -145,8 +162,8 @@ impl LeaderLatchBuilder {
     ///
     /// # Errors
     ///
-    /// * [`BadPath`](ErrorKind::BadPath) if the path is malformed.
-    /// * [`TooLarge`](ErrorKind::TooLarge) if the id is too long.
+    /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// * [`TooLarge`](crate::ErrorKind::TooLarge) if the id is too long.
     ///
     /// # Panics
     ///
@@ -160,13 +177,21 @@ impl LeaderLatchBuilder {
         };
         let rules = QueueRules::new(Role::exclusive(LATCH_NAME)).reject_other_recipes();
         let queue = Queue::new(&self.client, &self.path, rules, options)?;
-        let candidate = Arc::new(Candidate::new(queue, CandidateState::Enqueuing));
-        let task = tokio::spawn(LatchTask(Arc::clone(&candidate)).run());
-        Ok(LeaderLatch {
-            candidate,
-            id: self.id,
-            task: Some(task),
-        })
+        let candidate = Arc::new(Candidate::new(Recipe::Latch, self.id, queue));
+        let (left_tx, left) = watch::channel(None);
+        let closer = Arc::new(Closer {
+            candidate: Arc::clone(&candidate),
+            unreleased: Arc::default(),
+            left,
+        });
+        let task = LatchTask {
+            candidate: Arc::clone(&candidate),
+            unreleased: Arc::clone(&closer.unreleased),
+            left: left_tx,
+            term: None,
+        };
+        tokio::spawn(task.run());
+        Ok(LeaderLatch { candidate, closer })
     }
 }
 
@@ -175,7 +200,7 @@ impl LeaderLatch {
     ///
     /// # Errors
     ///
-    /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
+    /// Returns [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     ///
     /// # Panics
     ///
@@ -199,7 +224,16 @@ impl LeaderLatch {
     /// Returns the id that identifies this latch to other participants.
     #[doc(alias = "getId")]
     pub fn id(&self) -> &str {
-        &self.id
+        &self.candidate.id
+    }
+
+    /// Returns a stream that yields the current state and then every state change.
+    ///
+    /// If leadership is lost, the new state includes the reason.
+    #[doc(alias = "addListener")]
+    #[doc(alias = "LeaderLatchListener")]
+    pub fn state_changes(&self) -> LeaderStateChanges {
+        self.candidate.state_changes(true)
     }
 
     /// Waits until this latch is the leader and returns a guard for the current term.
@@ -212,11 +246,13 @@ impl LeaderLatch {
     ///
     /// All errors are permanent. Start a new latch to rejoin the election.
     ///
-    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if the server rejects a request, for example because of an
-    ///   ACL or a quota, or because the path is an ephemeral node.
-    /// * [`RecipeConflict`](ErrorKind::RecipeConflict) if another kind of recipe is using the path.
-    /// * [`Lost`](ErrorKind::Lost) if the tokio runtime that started the latch has shut down.
+    /// * A [closed](Error::is_closed) error if the latch or the client is closed.
+    /// * [`Request`](crate::ErrorKind::Request) if the server rejects a request, for example
+    ///   because of an ACL or a quota, or because the path is an ephemeral node.
+    /// * [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if another kind of recipe is using
+    ///   the path.
+    /// * [`Lost`](crate::ErrorKind::Lost) if the tokio runtime that started the latch has shut
+    ///   down.
     ///
     /// # Cancellation
     ///
@@ -230,7 +266,7 @@ impl LeaderLatch {
         }
     }
 
-    /// Like [`leadership`](Self::leadership), but returns `None` if the latch is not elected within
+    /// Like [`leadership`](Self::leadership), but fails if the latch is not elected within
     /// `timeout`.
     ///
     /// The latch keeps its place in the queue after a timeout.
@@ -241,19 +277,24 @@ impl LeaderLatch {
     ///
     /// # Errors
     ///
-    /// Same as [`leadership`](Self::leadership).
+    /// * [`TimedOut`](crate::ErrorKind::TimedOut) if other participants are still ahead.
+    /// * An [unreachable](Error::is_unreachable) error if no server responds in time.
+    /// * The permanent errors of [`leadership`](Self::leadership).
     ///
     /// # Cancellation
     ///
     /// Cancel safe. The latch keeps its place in the queue.
-    pub async fn leadership_timeout(&self, timeout: Duration) -> Result<Option<Guard>, Error> {
-        let wait_timeout = WaitTimeout::new(timeout);
-        let connection = ConnectionMonitor::new(&self.candidate.queue.client);
-        let bounded = wait_timeout.run(connection, self.wait_for_leadership(&wait_timeout));
-        bounded.await.unwrap_or(Ok(None))
+    pub async fn leadership_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
+        let (queue, timeout) = (&self.candidate.queue, WaitTimeout::new(timeout));
+        let elected = self.wait_for_leadership(&timeout);
+        timeout
+            .wait(&queue.client, queue.path.as_str(), elected)
+            .await
     }
 
     async fn wait_for_leadership(&self, timeout: &WaitTimeout) -> Result<Option<Guard>, Error> {
+        // The leader returns without waiting, so a loop over terms would never yield.
+        coop::consume_budget().await;
         let mut state = self.candidate.state.subscribe();
         loop {
             let (term, is_queued) = match &*state.borrow_and_update() {
@@ -292,68 +333,108 @@ impl LeaderLatch {
     }
 
     fn closed_error(&self, error: Option<&Error>) -> Error {
-        let closed = || Error::new(self.path().as_str(), ErrorKind::Closed);
+        let closed = || self.candidate.error(ElectionError::Closed);
         error.cloned().unwrap_or_else(closed)
     }
 
-    /// Leaves the election and waits until the latch's node has been deleted.
+    /// Ends the current term and rejoins the election at the back of the queue.
     ///
-    /// If guards for the current term still exist, the term continues until the last one is
-    /// released. Only then can another participant become leader.
+    /// Returns `false` and does nothing if this latch is not the leader. This method does not wait
+    /// for the server.
+    ///
+    /// The term ends with [`HandedOver`](LossReason::HandedOver), which cancels any work started
+    /// with [`run`](Guard::run). The next participant becomes leader once all guards for the term
+    /// have been dropped. If there is no other participant, this latch is elected again.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// let latch = zk_recipes::LeaderLatch::start(&client, "/app/leader")?;
+    /// let first = latch.leadership().await?.fencing_token();
+    /// assert!(latch.resign());
+    /// assert!(latch.leadership().await?.fencing_token() > first);
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "step_down")]
+    pub fn resign(&self) -> bool {
+        let Some(term) = self.candidate.current_term() else {
+            return false;
+        };
+        self.candidate
+            .step_down(term.fencing_token(), TermEnd::Resigned);
+        true
+    }
+
+    /// Leaves the election and waits until the latch's node has been deleted, for up to three
+    /// seconds by [default](Operation#shutdown).
+    ///
+    /// This closes all clones of the latch, and fails their calls to
+    /// [`leadership`](Self::leadership). Closing a latch again waits for the same delete.
+    ///
+    /// If guards for the current term still exist, this returns immediately, and the term continues
+    /// until the last one is released. Only then can another participant become leader. To cancel
+    /// the work that runs under those guards, call [`resign`](Self::resign) first.
     ///
     /// # Errors
     ///
-    /// * [`Lost`](ErrorKind::Lost) if the latch was the leader but lost leadership before the close
-    ///   completed. Another participant may already have taken over.
-    /// * [`Request`](ErrorKind::Request) if the server refuses to delete the node. The node then
-    ///   blocks other participants until the session ends.
+    /// The latch is closed even if an error is returned.
+    ///
+    /// * An [unreachable](Error::is_unreachable) error if no server confirms the delete in time. It
+    ///   is retried in the background until the session ends.
+    /// * [`Request`](crate::ErrorKind::Request) if the server refuses to delete the node. The node
+    ///   then blocks other participants until the session ends.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. The node is still deleted in the background.
-    pub async fn close(mut self) -> Result<(), Error> {
-        let term_guard = self.candidate.apply(CandidateEvent::Closed(None));
-        if let Some(term) = term_guard {
-            return term.release().await;
-        }
-        let result = match self.task.take() {
-            Some(task) => match task.await {
-                Ok(acquisition) => acquisition.leave().await,
-                // The runtime shut down and dropped the task, which has already left the queue.
-                Err(_) => Ok(()),
-            },
-            None => Ok(()),
-        };
-        // If the latch was elected while closing, its node is being deleted in the background. Wait
-        // for that delete too.
+    /// Cancel safe. Once the operation has been polled, the node is deleted in the background.
+    pub fn close(&self) -> Operation<'_, ()> {
         let queue = &self.candidate.queue;
-        queue.pending_releases.wait_deleted(&queue.client).await;
-        match result {
-            // A closed client is not an error here. The latch was not the leader, and closing the
-            // session deletes its ephemeral node.
-            Ok(()) | Err(AttemptError::Closed) => Ok(()),
-            Err(failure) => Err(Error::from_attempt(self.path(), failure)),
-        }
+        Operation::shutdown(&queue.user_client, queue.path.as_str(), self.closer.close())
     }
 }
 
-impl Drop for LeaderLatch {
+impl Closer {
+    async fn close(&self) -> Result<(), Error> {
+        {
+            // Lock first, so that the task cannot see the new state before the guard is stored.
+            let mut unreleased = self.unreleased.lock();
+            if let Some(guard) = self.candidate.apply(CandidateEvent::Closed(None)) {
+                *unreleased = Some(guard);
+            }
+        }
+        let mut left = self.left.clone();
+        let result = left.wait_for(Option::is_some).await;
+        // If the runtime shut down and dropped the task, the task has already left the queue.
+        result
+            .ok()
+            .and_then(|result| result.clone())
+            .unwrap_or(Ok(()))
+    }
+}
+
+impl Drop for Closer {
     fn drop(&mut self) {
         drop(self.candidate.apply(CandidateEvent::Closed(None)));
+        drop(self.unreleased.lock().take());
     }
 }
 
 /// The background task of a latch. If the runtime shuts down and drops the task, the latch fails
 /// with `RuntimeShutdown`.
-struct LatchTask(Arc<Candidate>);
+struct LatchTask {
+    candidate: Arc<Candidate>,
+    unreleased: UnreleasedGuard,
+    left: watch::Sender<Option<Result<(), Error>>>,
+    term: Option<ActiveTerm>,
+}
 
 impl LatchTask {
-    /// Participates in the election until the latch is closed or fails.
-    ///
-    /// Returns the acquisition so that `close` can wait for the queue node to be deleted.
-    async fn run(self) -> Acquisition {
-        let mut acquisition = Acquisition::new(&self.0.queue);
-        let mut state = self.0.state.subscribe();
+    /// Participates in the election until the latch is closed or fails, and then leaves the queue.
+    async fn run(mut self) {
+        let mut acquisition = Acquisition::new(&self.candidate.queue);
+        let mut state = self.candidate.state.subscribe();
         let closed = async {
             // `wait_for` cannot fail, because this task keeps the sender alive.
             let closed = |state: &CandidateState<Guard>| matches!(state, CandidateState::Closed(_));
@@ -362,47 +443,64 @@ impl LatchTask {
         tokio::select! {
             biased;
             () = closed => {}
-            failure = self.lead(&mut acquisition) => {
-                let error = Error::from_attempt(self.0.queue.path(), failure);
-                tracing::warn!(
-                    path = %self.0.queue.path,
-                    %error,
-                    "leader latch failed; leaving the election"
-                );
-                drop(self.0.apply(CandidateEvent::Closed(Some(error))));
-            }
+            failure = self.lead(&mut acquisition) => self.fail(failure),
         }
-        acquisition
+        let result = tokio::select! {
+            biased;
+            // The latch was dropped. The client's background worker deletes the node.
+            () = self.left.closed() => Ok(()),
+            result = self.leave(acquisition) => result,
+        };
+        // Report the end of the term before `close` returns, unless guards keep the term alive.
+        self.term.take_if(|term| term.watcher.state().is_final());
+        self.left.send_replace(Some(result));
+        if let Some(term) = &self.term {
+            term.watcher.ended().await;
+        }
     }
 
-    async fn lead(&self, acquisition: &mut Acquisition) -> AttemptError {
+    async fn lead(&mut self, acquisition: &mut Acquisition) -> AttemptError {
         let no_timeout = WaitTimeout::default();
         loop {
-            match self.0.wait_for_term(acquisition, &no_timeout).await {
+            match self.candidate.wait_for_term(acquisition, &no_timeout).await {
                 Ok(None) => {}
                 Ok(Some(term)) => {
-                    let (token, end) = (term.fencing_token(), term.ended().await);
-                    tracing::info!(
-                        path = %self.0.queue.path,
-                        %token,
-                        reason = ?end,
-                        "leadership ended"
-                    );
-                    if end == HoldState::Released {
-                        // The latch was closed, and `run` will cancel this future. Do not rejoin
-                        // the queue, because that would briefly create an unneeded node.
-                        std::future::pending::<()>().await;
+                    if self.term.insert(term).watcher.ended().await == HoldState::Released {
+                        // The latch was closed. Do not rejoin the queue, because that would briefly
+                        // create an unneeded node.
+                        return AttemptError::Closed;
                     }
+                    self.term = None;
                 }
                 Err(failure) => return failure,
             }
+        }
+    }
+
+    fn fail(&self, failure: AttemptError) {
+        let queue = &self.candidate.queue;
+        let error = Error::from_attempt(queue.path(), failure);
+        // Closing the client is an ordinary way to stop a latch.
+        if !error.is_closed() {
+            let context = "leader latch failed; leaving the election";
+            queue.client.report_background_error(context, error.clone());
+        }
+        drop(self.candidate.apply(CandidateEvent::Closed(Some(error))));
+    }
+
+    async fn leave(&self, acquisition: Acquisition) -> Result<(), Error> {
+        let guard = self.unreleased.lock().take();
+        match guard {
+            Some(guard) => release(guard).await,
+            None => self.candidate.leave(acquisition).await,
         }
     }
 }
 
 impl Drop for LatchTask {
     fn drop(&mut self) {
-        let error = Error::lost(self.0.queue.path(), LossReason::RuntimeShutdown);
-        drop(self.0.apply(CandidateEvent::Closed(Some(error))));
+        let error = Error::lost(self.candidate.queue.path(), LossReason::RuntimeShutdown);
+        drop(self.candidate.apply(CandidateEvent::Closed(Some(error))));
+        drop(self.unreleased.lock().take());
     }
 }

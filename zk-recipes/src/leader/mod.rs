@@ -1,21 +1,35 @@
 //! Leader election recipes.
 //!
 //! A [`LeaderLatch`] holds leadership until it is closed. A [`LeaderSelector`] holds leadership
-//! only while it runs a task. A [`LeaderObserver`] tracks the leader without participating in the
+//! only while it runs a job. A [`LeaderObserver`] tracks the leader without participating in the
 //! election.
 //!
-//! The latch and the selector are both built on a [`candidate`], which joins the election queue and
-//! publishes its state. [`state`] implements the state transitions and subscriber notifications,
-//! and performs no I/O. [`succession`] implements leadership transfer.
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`candidate`] | Joining the queue and publishing the state, for both latch and selector |
+//! | [`state`] | State transitions and subscriber notifications; performs no I/O |
+//! | [`active_term`] | Logging the start and end of each term |
+//! | [`participants`] | Reading the front of the queue |
+//! | [`succession`] | Leadership transfer |
+//! | [`job`] | Running, signaling and dropping a selector's job |
+//! | [`requeue`] | The delay between a selector's terms; performs no I/O |
+//! | [`handle`] | Controlling a spawned selector |
 
+mod active_term;
 mod candidate;
+mod handle;
+mod job;
 mod latch;
 mod observer;
+mod participants;
+mod requeue;
 mod selector;
 mod state;
 mod succession;
 
 pub use candidate::LeaderStateChanges;
+pub use handle::LeaderSelectorHandle;
+pub use job::LeaderTerm;
 pub use latch::{LeaderLatch, LeaderLatchBuilder};
 pub use observer::{LeaderChanges, LeaderObserver};
 pub use selector::{LeaderSelector, LeaderSelectorBuilder};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use zk_client::{Client, EventKind, IntoPath, OneshotWatch};
 use zk_proto::{ZPath, ZPathBuf};
 
+use super::participants;
 use super::succession::set_successor;
 use crate::error::Error;
 use crate::inspect::participant::Participant;
@@ -18,6 +19,7 @@ use crate::kit::contention::queue::{Queue, QueueOptions};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::Operation;
 
 /// An observer that tracks the leader of an election without participating in it.
 ///
@@ -70,15 +72,14 @@ impl LeaderObserver {
     ///
     /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
     /// * [`Request`](crate::ErrorKind::Request) if the client is not allowed to read the
-    ///   participants' nodes, or times out waiting for a connection.
+    ///   election path, or if the ensemble is [unreachable](Error::is_unreachable).
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
     #[doc(alias = "getLeader")]
-    pub async fn leader(&self) -> Result<Option<Participant>, Error> {
-        let participants = self.queue.explain().await?.participants;
-        Ok(participants.into_iter().find(Participant::is_holder))
+    pub fn leader(&self) -> Operation<'_, Option<Participant>> {
+        participants::leader(&self.queue)
     }
 
     /// Chooses the next leader. The successor is the first waiting participant with the given id.
@@ -118,8 +119,11 @@ impl LeaderObserver {
     ///
     /// The outcome is unknown if the future is dropped. The successor may already be next in the
     /// queue.
-    pub async fn set_successor(&self, id: &str) -> Result<Participant, Error> {
-        set_successor(&self.queue, None, id).await
+    pub fn set_successor(&self, id: &str) -> Operation<'_, Participant> {
+        let (queue, id) = (&self.queue, id.to_owned());
+        Operation::staged_write(&queue.user_client, queue.path.as_str(), |flag| async move {
+            set_successor(queue, None, &id, &flag).await
+        })
     }
 
     /// Returns a stream that yields the current leader and then each change of leader.
@@ -140,7 +144,7 @@ impl LeaderObserver {
 
 /// A stream of leader changes, returned by [`LeaderObserver::changes`].
 ///
-/// The stream ends after yielding an error.
+/// The stream continues after its observer is dropped. It ends after yielding an error.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct LeaderChanges {
@@ -199,7 +203,7 @@ impl Source {
                     return Err(AttemptError::Closed);
                 }
             }
-            let Some(path) = queue.first().await? else {
+            let Some(path) = queue.ordered().await?.into_iter().next() else {
                 if self.last != LastYielded::NoLeader {
                     return Ok(None);
                 }

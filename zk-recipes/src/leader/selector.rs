@@ -2,32 +2,47 @@
 //! caller-supplied future runs.
 //!
 //! As in Curator, a selector uses the same queue nodes as a mutex. The election is driven entirely
-//! by the task that calls `run`.
+//! by the future that `run` returns or `spawn` spawns.
 
+use std::fmt;
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::task::coop;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 use zk_client::{Client, IntoPath};
 
-use super::candidate::{Candidate, candidate};
+use super::active_term::{ActiveTerm, TermEnd};
+use super::candidate::{Candidate, LeaderStateChanges, Recipe, candidate, release};
+use super::handle::LeaderSelectorHandle;
+use super::job::{JobResult, LeaderTerm, job_failure, run_job};
+use super::requeue::RequeueDelay;
 use super::state::{CandidateEvent, CandidateState};
 use crate::error::{ElectionError, Error, ErrorKind};
-use crate::guard::{FencingToken, Guard, GuardWatcher};
+use crate::guard::{FencingToken, Guard};
 use crate::kit::contention::acquisition::Acquisition;
 use crate::kit::contention::names::LOCK_NAME;
 use crate::kit::contention::order::{QueueRules, Role};
 use crate::kit::contention::queue::{Queue, QueueOptions};
-use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::connection::ConnectionMonitor;
+use crate::kit::hold::state::LossReason;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::operation::SHUTDOWN_TIMEOUT;
 
-/// Waits to be elected leader, runs a future, and then gives up leadership.
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(2);
+const DEFAULT_MIN_REQUEUE_DELAY: Duration = Duration::from_millis(250);
+const DEFAULT_MAX_REQUEUE_DELAY: Duration = Duration::from_secs(10);
+
+/// A leader election participant that is the leader only while its job runs.
 ///
 /// Participants become leader one at a time, in the order they joined. Once elected, the selector
-/// calls the closure passed to [`run`](Self::run) and awaits the future it returns. These docs call
-/// that future the *work*. When the work finishes, the next participant takes over. The node layout
-/// matches Curator's `LeaderSelector`, so Java and Rust programs can join the same election.
+/// calls the closure passed to [`run`](Self::run) or [`spawn`](Self::spawn), and awaits the future
+/// it returns. That future is the *job*. When the job finishes, the next participant takes over.
+/// The node layout matches Curator's `LeaderSelector`, so Java and Rust programs can join the same
+/// election.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -37,7 +52,7 @@ use crate::kit::session::wait_timeout::WaitTimeout;
 /// use zk_recipes::LeaderSelector;
 ///
 /// let selector = LeaderSelector::builder(&client, "/app/migration").id("web-3").build()?;
-/// // The outer error comes from the election, and the inner error from the work.
+/// // The outer error comes from the election, and the inner error from the job.
 /// let rows = selector
 ///     .run(async |term| {
 ///         println!("web-3 is leader, token {}", term.fencing_token());
@@ -49,16 +64,23 @@ use crate::kit::session::wait_timeout::WaitTimeout;
 /// ```
 ///
 /// Clones refer to the same participant, so another task can use a clone to
-/// [interrupt](Self::interrupt_leadership) the work or check the [state](Self::state).
+/// [interrupt](Self::interrupt_leadership) the job or check the [state](Self::state).
 ///
 /// To hold leadership until you explicitly give it up, use a [`LeaderLatch`](crate::LeaderLatch).
 /// Latches and selectors must not share a path; whichever joins second fails with
 /// [`RecipeConflict`](ErrorKind::RecipeConflict). See
 /// [`InterProcessMutex`](crate::InterProcessMutex) for what happens if another recipe uses the same
 /// path.
+///
+/// # Job state
+///
+/// Each term calls a new clone of the closure, as axum does with handlers. The closure can
+/// therefore move what it captures into the job, and `async move |term| ..` works. Changes to a
+/// captured value do not carry over to the next term, so keep shared state behind an `Arc` or a
+/// reference.
 #[derive(Clone, Debug)]
 pub struct LeaderSelector {
-    candidate: Arc<Candidate>,
+    pub(super) candidate: Arc<Candidate>,
     control: Arc<Control>,
 }
 
@@ -67,13 +89,19 @@ candidate!(LeaderSelector, "this selector");
 /// Settings and signals shared by all clones of a selector.
 #[derive(Debug)]
 struct Control {
-    id: String,
-    auto_requeue: bool,
+    options: Options,
     /// The fencing token of the most recent term in which `requeue` was called.
     requeue: watch::Sender<Option<FencingToken>>,
-    /// The fencing token of the most recent term in which `interrupt_leadership` was called.
-    interrupted: watch::Sender<Option<FencingToken>>,
-    run_lock: tokio::sync::Mutex<()>,
+    run_lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Clone, Debug)]
+struct Options {
+    auto_requeue: bool,
+    min_requeue_delay: Duration,
+    max_requeue_delay: Duration,
+    grace_period: Duration,
+    shutdown: CancellationToken,
 }
 
 /// A builder for a [`LeaderSelector`], created by [`LeaderSelector::builder`].
@@ -83,7 +111,7 @@ pub struct LeaderSelectorBuilder {
     client: Client,
     path: String,
     id: String,
-    auto_requeue: bool,
+    options: Options,
 }
 
 impl LeaderSelectorBuilder {
@@ -97,15 +125,54 @@ impl LeaderSelectorBuilder {
         self
     }
 
-    /// Makes the selector rejoin the election each time its leadership ends, including when
-    /// leadership is lost or the work is interrupted.
+    /// Makes the selector rejoin the election after every term, until it is shut down or the
+    /// election fails.
     ///
-    /// With this option, [`run`](LeaderSelector::run) continues until the work returns an error or
-    /// the election fails. Unlike in Curator, the selector does not requeue if the work fails. The
-    /// work must return `Ok` for the selector to stay in the election.
+    /// As in Curator, this includes terms whose job fails. An error or a panic is logged and
+    /// reported to [`Client::background_errors`] as [`JobFailed`](ElectionError::JobFailed) or
+    /// [`JobPanicked`](ElectionError::JobPanicked). The selector releases leadership, and rejoins
+    /// after a [delay](Self::requeue_delay).
     #[doc(alias = "autoRequeue")]
     pub fn auto_requeue(mut self) -> Self {
-        self.auto_requeue = true;
+        self.options.auto_requeue = true;
+        self
+    }
+
+    /// Sets the limits of the delay before the selector rejoins the election. Defaults to 250
+    /// milliseconds and 10 seconds.
+    ///
+    /// After a failed job, the delay starts at `min` and grows exponentially, with jitter, up to
+    /// `max`. It resets after a term that does not fail or that lasts at least `max`.
+    ///
+    /// After any other term, the selector waits only until `min` has passed since the start of that
+    /// term. This keeps a job that returns immediately from flooding the ensemble with requests.
+    ///
+    /// The selector is not in the queue during the delay, so other participants can lead.
+    #[doc(alias = "backoff")]
+    pub fn requeue_delay(mut self, min: Duration, max: Duration) -> Self {
+        self.options.min_requeue_delay = min;
+        self.options.max_requeue_delay = max;
+        self
+    }
+
+    /// Sets how long the job may keep running after its [token](LeaderTerm#cancellation-token) is
+    /// canceled. Defaults to two seconds.
+    ///
+    /// The job is always dropped by the [safety deadline](Client::safe_for), even during the grace
+    /// period. Use zero for a job that ignores its token.
+    pub fn grace_period(mut self, grace_period: Duration) -> Self {
+        self.options.grace_period = grace_period;
+        self
+    }
+
+    /// Makes the selector shut down gracefully when `token` is canceled, like
+    /// [`LeaderSelectorHandle::shutdown`].
+    ///
+    /// This applies to both [`run`](LeaderSelector::run) and [`spawn`](LeaderSelector::spawn). The
+    /// selector never cancels `token` itself.
+    #[doc(alias = "cancellation_token")]
+    pub fn shutdown_token(mut self, token: CancellationToken) -> Self {
+        self.options.shutdown = token;
         self
     }
 
@@ -115,7 +182,17 @@ impl LeaderSelectorBuilder {
     ///
     /// * [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     /// * [`TooLarge`](ErrorKind::TooLarge) if the id is too long.
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if the minimum requeue delay is zero or
+    ///   exceeds the maximum.
     pub fn build(self) -> Result<LeaderSelector, Error> {
+        let (min, max) = (
+            self.options.min_requeue_delay,
+            self.options.max_requeue_delay,
+        );
+        if min.is_zero() || min > max {
+            let reason = "the minimum requeue delay must be positive and not exceed the maximum";
+            return Err(Error::new(self.path, ErrorKind::InvalidArgument(reason)));
+        }
         let options = QueueOptions {
             data: (!self.id.is_empty()).then(|| self.id.clone().into()),
             fail_on_session_loss: false,
@@ -124,13 +201,11 @@ impl LeaderSelectorBuilder {
         let rules = QueueRules::new(Role::exclusive(LOCK_NAME)).reject_other_recipes();
         let queue = Queue::new(&self.client, &self.path, rules, options)?;
         Ok(LeaderSelector {
-            candidate: Arc::new(Candidate::new(queue, CandidateState::Closed(None))),
+            candidate: Arc::new(Candidate::new(Recipe::Selector, self.id, queue)),
             control: Arc::new(Control {
-                id: self.id,
-                auto_requeue: self.auto_requeue,
+                options: self.options,
                 requeue: watch::Sender::new(None),
-                interrupted: watch::Sender::new(None),
-                run_lock: tokio::sync::Mutex::default(),
+                run_lock: Arc::default(),
             }),
         })
     }
@@ -157,7 +232,13 @@ impl LeaderSelector {
             client: client.clone(),
             path: path.into_path().into_owned(),
             id: String::new(),
-            auto_requeue: false,
+            options: Options {
+                auto_requeue: false,
+                min_requeue_delay: DEFAULT_MIN_REQUEUE_DELAY,
+                max_requeue_delay: DEFAULT_MAX_REQUEUE_DELAY,
+                grace_period: DEFAULT_GRACE_PERIOD,
+                shutdown: CancellationToken::new(),
+            },
         }
     }
 
@@ -165,96 +246,156 @@ impl LeaderSelector {
     /// set.
     #[doc(alias = "getId")]
     pub fn id(&self) -> &str {
-        &self.control.id
+        &self.candidate.id
     }
 
-    /// Waits to become leader, runs `work`, and then releases leadership.
+    pub(super) fn grace_period(&self) -> Duration {
+        self.control.options.grace_period
+    }
+
+    /// Returns a stream that yields the current state and then every state change.
     ///
-    /// With [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), the selector then rejoins the
-    /// queue and calls `work` again for each new term.
+    /// If leadership is lost, the new state includes the reason.
+    #[doc(alias = "addListener")]
+    pub fn state_changes(&self) -> LeaderStateChanges {
+        self.candidate.state_changes(false)
+    }
+
+    /// Runs the selector on a new task, and returns a handle that can shut it down gracefully.
     ///
-    /// `work` receives a [watcher](GuardWatcher) for the current leadership term. The future that
-    /// `work` returns is canceled before another participant can become leader; see [`Guard::run`]
-    /// for the limits of this guarantee. If the work panics, leadership is released and the panic
-    /// propagates to the caller.
-    ///
-    /// Because `work` may be called again for each new term, its future cannot mutably borrow
-    /// captured variables. The compiler reports this as "async closure does not implement `FnMut`".
-    /// Keep mutable state in an atomic, a `Mutex` or a channel instead:
+    /// The task behaves like [`run`](Self::run). If it stops because the job or the election
+    /// failed, the error is returned by [`stopped`](LeaderSelectorHandle::stopped) and reported to
+    /// [`Client::background_errors`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let server = zk_server_lite::ZkServer::start().await?;
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// use std::sync::Arc;
     /// use std::sync::atomic::{AtomicU32, Ordering};
     /// use zk_recipes::LeaderSelector;
     ///
-    /// let terms = AtomicU32::new(0);
+    /// let terms = Arc::new(AtomicU32::new(0));
     /// let selector = LeaderSelector::builder(&client, "/app/cleaner").auto_requeue().build()?;
-    /// let result = selector
-    ///     .run(async |_term| match terms.fetch_add(1, Ordering::Relaxed) {
-    ///         2 => Err("done"), // an error ends the run, even with `auto_requeue`
-    ///         _ => Ok(()),
-    ///     })
-    ///     .await?;
-    /// assert_eq!((result, terms.into_inner()), (Err("done"), 3));
+    /// let handle = selector.spawn(async move |term| {
+    ///     terms.fetch_add(1, Ordering::Relaxed);
+    ///     term.cancelled().await;
+    ///     Ok::<_, std::io::Error>(())
+    /// });
+    /// handle.shutdown().await?;
     /// # Ok(()) }
     /// ```
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime.
+    #[doc(alias = "start")]
+    pub fn spawn<J, F, E>(&self, job: J) -> LeaderSelectorHandle
+    where
+        J: FnOnce(LeaderTerm) -> F + Clone + Send + 'static,
+        F: IntoFuture<Output = Result<(), E>, IntoFuture: Send> + Send + 'static,
+        E: fmt::Display + Send + 'static,
+    {
+        let shutdown = self.control.options.shutdown.child_token();
+        let run = Run {
+            selector: self.clone(),
+            shutdown: shutdown.clone(),
+            timeout: WaitTimeout::default(),
+            // The handle bounds the caller's wait instead.
+            cleanup_timeout: Duration::MAX,
+            // Start now if possible, so that the new handle does not report `Closed`.
+            participation: Participation::try_start(self),
+        };
+        let selector = self.clone();
+        let task = async move {
+            let error = match run.terms(job).await {
+                Ok(result) => match job_failure(&result) {
+                    Some(failure) => selector.candidate.error(failure),
+                    None => return Ok(()),
+                },
+                Err(error) => error,
+            };
+            match error.kind() {
+                ErrorKind::Election(ElectionError::Closed) => return Ok(()),
+                // The application asked for these, so they are not worth a warning.
+                ErrorKind::Closed
+                | ErrorKind::Election(ElectionError::Interrupted)
+                | ErrorKind::Lost(LossReason::HandedOver | LossReason::ClientClosed) => {}
+                _ => selector.report("leader selector stopped", error.clone()),
+            }
+            Err(error)
+        };
+        LeaderSelectorHandle::spawn(self.clone(), shutdown, task)
+    }
+
+    /// Waits to become leader, runs `job`, and then releases leadership.
+    ///
+    /// With [`auto_requeue`](LeaderSelectorBuilder::auto_requeue), the selector then rejoins the
+    /// queue and runs [a clone](Self#job-state) of `job` in each new term.
+    ///
+    /// The job is dropped before another participant can become leader; see [`Guard::run`] for the
+    /// limits of this guarantee. Its [`LeaderTerm`] signals it beforehand whenever possible. If the
+    /// job then finishes in time, its result is returned as usual.
+    ///
+    /// After the [shutdown token](LeaderSelectorBuilder::shutdown_token) is canceled, this method
+    /// returns within the grace period plus three seconds. If necessary, the selector's node is
+    /// then deleted in the background.
     ///
     /// Concurrent calls on the same selector, or on its clones, run one at a time.
     ///
     /// # Errors
     ///
-    /// This method returns a nested `Result`. The inner error comes from `work`. It is returned
-    /// even if [`auto_requeue`](LeaderSelectorBuilder::auto_requeue) is set, in which case a
-    /// warning is also logged. The outer error is one of:
+    /// This method returns a nested `Result`. The inner error comes from the job. The outer error
+    /// is one of:
     ///
-    /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) or [`Lost`](ErrorKind::Lost) if the work was
-    ///   canceled because another participant may be the leader, or because of
-    ///   [`hand_over`](Self::hand_over). Not returned if the selector requeues.
-    /// * [`Interrupted`](crate::ElectionError::Interrupted) if
-    ///   [`interrupt_leadership`](Self::interrupt_leadership) was called. Not returned if the
-    ///   selector requeues.
-    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) or [`Lost`](ErrorKind::Lost) if the job was
+    ///   dropped because leadership could not be confirmed, was lost, or was
+    ///   [handed over](Self::hand_over).
+    /// * [`Interrupted`](ElectionError::Interrupted) if the job was dropped after
+    ///   [`interrupt_leadership`](Self::interrupt_leadership).
+    /// * A [closed](Error::is_closed) error if the client is closed, or if the selector was shut
+    ///   down and has no result from the job.
     /// * [`Request`](ErrorKind::Request) if the server rejects a request, for example because of an
     ///   ACL or a quota, or because the path is an ephemeral node.
     /// * [`RecipeConflict`](ErrorKind::RecipeConflict) if the path is in use by a latch, or by a
     ///   kind of lock that is not mutually exclusive with a selector.
     ///
+    /// A selector that requeues does so instead of returning the job's error or the first two
+    /// errors above.
+    ///
     /// # Panics
     ///
-    /// Panics if polled outside a tokio runtime, if the runtime's timers are disabled, or if the
-    /// work panics.
+    /// Panics if polled outside a tokio runtime, or if the runtime's timers are disabled.
+    ///
+    /// If the job panics and the selector does not requeue, leadership is released and the panic
+    /// propagates to the caller.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. The work is dropped first, and then the selector releases leadership or leaves
-    /// the queue in the background.
+    /// Cancel safe. The job is dropped first, without a grace period, and then the selector
+    /// releases leadership or leaves the queue in the background.
     ///
-    /// After the work finishes, this method releases leadership before it returns. If the method is
-    /// canceled during the release, the work's output is lost. The work should therefore save any
+    /// After the job finishes, this method releases leadership before it returns. If the method is
+    /// canceled during the release, the job's output is lost. The job should therefore save any
     /// important results itself.
     #[doc(alias = "takeLeadership")]
     #[doc(alias = "LeaderSelectorListener")]
     pub async fn run<T, E, F>(
         &self,
-        mut work: impl FnMut(GuardWatcher) -> F,
+        job: impl FnOnce(LeaderTerm) -> F + Clone,
     ) -> Result<Result<T, E>, Error>
     where
-        F: Future<Output = Result<T, E>>,
+        F: IntoFuture<Output = Result<T, E>>,
+        E: fmt::Display,
     {
-        loop {
-            let result = self.run_terms(&WaitTimeout::default(), &mut work).await?;
-            if let Some(outcome) = result {
-                return Ok(outcome);
-            }
-        }
+        let result = self.new_run(WaitTimeout::default()).terms(job).await?;
+        Ok(result.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
-    /// Like [`run`](Self::run), but returns `None` if the selector is not elected within `timeout`.
+    /// Like [`run`](Self::run), but fails if the selector is not elected within `timeout`.
     ///
-    /// On timeout, the selector leaves the queue without calling `work`.
+    /// On timeout, the selector leaves the queue without calling `job`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -268,7 +409,7 @@ impl LeaderSelector {
     /// let second = LeaderSelector::new(&client, "/app/report")?;
     /// let report = first.run(async |_| {
     ///     let another = second.run_timeout(Duration::ZERO, async |_| Ok::<_, Error>(()));
-    ///     assert!(another.await?.is_none());
+    ///     assert!(another.await.is_err_and(|error| error.is_timed_out()));
     ///     Ok::<_, Error>(())
     /// });
     /// report.await??;
@@ -285,7 +426,9 @@ impl LeaderSelector {
     ///
     /// # Errors
     ///
-    /// Same as [`run`](Self::run).
+    /// * [`TimedOut`](ErrorKind::TimedOut) if other participants are still ahead.
+    /// * An [unreachable](Error::is_unreachable) error if no server responds in time.
+    /// * The errors of [`run`](Self::run).
     ///
     /// # Panics
     ///
@@ -297,125 +440,31 @@ impl LeaderSelector {
     pub async fn run_timeout<T, E, F>(
         &self,
         timeout: Duration,
-        mut work: impl FnMut(GuardWatcher) -> F,
-    ) -> Result<Option<Result<T, E>>, Error>
-    where
-        F: Future<Output = Result<T, E>>,
-    {
-        self.run_terms(&WaitTimeout::new(timeout), &mut work).await
-    }
-
-    async fn run_terms<T, E, F>(
-        &self,
-        timeout: &WaitTimeout,
-        work: &mut impl FnMut(GuardWatcher) -> F,
-    ) -> Result<Option<Result<T, E>>, Error>
-    where
-        F: Future<Output = Result<T, E>>,
-    {
-        let _run_guard = tokio::select! {
-            biased;
-            guard = self.control.run_lock.lock() => guard,
-            () = timeout.expired() => return Ok(None),
-        };
-        let participation = Participation::start(&self.candidate);
-        let to_error = |error| Error::from_attempt(self.path(), error);
-        let first = self.wait_for_first_term(timeout).await.map_err(to_error)?;
-        let Some((mut acquisition, mut term)) = first else {
-            return Ok(None);
-        };
-        let no_timeout = WaitTimeout::default();
-        loop {
-            let outcome = self.run_term(&term, work).await;
-            // The work has been dropped, so it is now safe to release leadership.
-            let released = match participation.end_term() {
-                Some(guard) => guard.release().await,
-                None => Ok(()),
-            };
-            let requeue_requested = *self.control.requeue.borrow() == Some(term.fencing_token());
-            let should_requeue = requeue_requested || self.control.auto_requeue;
-            match (outcome, released) {
-                (Ok(Err(error)), _) => {
-                    if should_requeue {
-                        tracing::warn!(
-                            path = %self.path(),
-                            "the leader's work failed; the selector is leaving the election \
-                             without requeuing (return Ok from the work to requeue)"
-                        );
-                    }
-                    return Ok(Some(Err(error)));
-                }
-                // The leader's node could not be deleted. It blocks every participant, including
-                // this selector, so do not requeue.
-                (_, Err(error)) if !error.is_lost() => return Err(error),
-                (Err(stopped), _) if should_requeue => {
-                    tracing::info!(
-                        path = %self.path(),
-                        reason = %stopped,
-                        "leadership term ended early; rejoining the election"
-                    );
-                }
-                (Ok(Ok(_)), _) if should_requeue => {}
-                (outcome, _) => return outcome.map(Some),
-            }
-            term = loop {
-                let acquired = self
-                    .candidate
-                    .wait_for_term(&mut acquisition, &no_timeout)
-                    .await;
-                if let Some(term) = acquired.map_err(to_error)? {
-                    break term;
-                }
-            };
-        }
-    }
-
-    /// Waits until the selector is first elected. On timeout, leaves the queue and returns `None`.
-    async fn wait_for_first_term(
-        &self,
-        timeout: &WaitTimeout,
-    ) -> Result<Option<(Acquisition, GuardWatcher)>, AttemptError> {
-        let queue = &self.candidate.queue;
-        let acquired = async {
-            // If an earlier call to `run` was canceled, its node may still exist. Wait until that
-            // node is deleted, so that this call does not queue behind it.
-            queue.pending_releases.wait_deleted(&queue.client).await;
-            let mut acquisition = Acquisition::new(queue);
-            let Some(term) = self
-                .candidate
-                .wait_for_term(&mut acquisition, timeout)
-                .await?
-            else {
-                acquisition.leave().await?;
-                return Ok(None);
-            };
-            Ok(Some((acquisition, term)))
-        };
-        let bounded = timeout.run(ConnectionMonitor::new(&queue.client), acquired);
-        bounded.await.unwrap_or(Ok(None))
-    }
-
-    /// Runs `work` for one term. Cancels the work if `interrupt_leadership` is called or leadership
-    /// may have been lost.
-    async fn run_term<T, E, F>(
-        &self,
-        term: &GuardWatcher,
-        work: &mut impl FnMut(GuardWatcher) -> F,
+        job: impl FnOnce(LeaderTerm) -> F + Clone,
     ) -> Result<Result<T, E>, Error>
     where
-        F: Future<Output = Result<T, E>>,
+        F: IntoFuture<Output = Result<T, E>>,
+        E: fmt::Display,
     {
-        let token = term.fencing_token();
-        let mut interrupted = self.control.interrupted.subscribe();
-        let interrupted = async {
-            // `wait_for` cannot fail, because `self` keeps the sender alive.
-            let _ = interrupted.wait_for(|term| *term == Some(token)).await;
-        };
-        tokio::select! {
-            biased;
-            () = interrupted => Err(Error::new(self.path().as_str(), ErrorKind::Election(ElectionError::Interrupted))),
-            outcome = term.run(work(term.clone())) => outcome,
+        let result = self.new_run(WaitTimeout::new(timeout)).terms(job).await?;
+        Ok(result.unwrap_or_else(|panic| resume_unwind(panic)))
+    }
+
+    fn new_run(&self, timeout: WaitTimeout) -> Run {
+        Run {
+            selector: self.clone(),
+            shutdown: self.control.options.shutdown.clone(),
+            timeout,
+            cleanup_timeout: SHUTDOWN_TIMEOUT,
+            participation: None,
         }
+    }
+
+    fn report(&self, context: &'static str, error: Error) {
+        self.candidate
+            .queue
+            .client
+            .report_background_error(context, error);
     }
 
     /// Makes the selector rejoin the election when its current leadership term ends.
@@ -434,40 +483,227 @@ impl LeaderSelector {
             return false;
         };
         let term = Some(guard.fencing_token());
-        !self.control.auto_requeue && self.control.requeue.send_replace(term) != term
+        !self.control.options.auto_requeue && self.control.requeue.send_replace(term) != term
     }
 
-    /// Cancels the leader's running work and releases leadership.
+    /// Ends the current term: signals the job, drops it after the
+    /// [grace period](LeaderSelectorBuilder::grace_period), and releases leadership.
     ///
     /// Returns `false` if this selector is not the leader. This affects only the current leadership
     /// term, even if it is called more than once.
     #[doc(alias = "CancelLeadershipException")]
+    #[doc(alias = "resign")]
     pub fn interrupt_leadership(&self) -> bool {
-        let term = match &*self.candidate.state.borrow() {
-            CandidateState::Leading(guard) => guard.fencing_token(),
-            _ => return false,
+        let Some(term) = self.candidate.current_term() else {
+            return false;
         };
-        self.control.interrupted.send_replace(Some(term));
+        self.candidate
+            .step_down(term.fencing_token(), TermEnd::Interrupted);
         true
     }
 }
 
-/// A guard that leaves the election on drop, whether `run` returns, panics or is canceled.
-struct Participation<'c>(&'c Candidate);
+/// One call to `run`, `run_timeout` or `spawn`.
+struct Run {
+    selector: LeaderSelector,
+    shutdown: CancellationToken,
+    /// The limit on the wait for the next term.
+    timeout: WaitTimeout,
+    /// How long to wait for the node to be deleted during a shutdown.
+    cleanup_timeout: Duration,
+    /// `None` until concurrent calls on the same selector have finished.
+    participation: Option<Participation>,
+}
 
-impl<'c> Participation<'c> {
-    fn start(candidate: &'c Candidate) -> Self {
-        candidate.state.send_replace(CandidateState::Enqueuing);
-        Self(candidate)
+impl Run {
+    /// Runs `job` in each term, until the selector does not requeue.
+    async fn terms<T, E, F>(
+        mut self,
+        job: impl FnOnce(LeaderTerm) -> F + Clone,
+    ) -> Result<JobResult<T, E>, Error>
+    where
+        F: IntoFuture<Output = Result<T, E>>,
+        E: fmt::Display,
+    {
+        // A selector that was shut down fails without waiting.
+        coop::consume_budget().await;
+        if self.participation.is_none() {
+            self.participation = Some(self.wait_for_concurrent_runs().await?);
+        }
+        let LeaderSelector { candidate, control } = &self.selector;
+        let options = &control.options;
+        let mut delay = RequeueDelay::new(options.min_requeue_delay, options.max_requeue_delay);
+        loop {
+            let mut term = self.wait_for_term().await?;
+            self.timeout = WaitTimeout::default();
+            let (token, started) = (term.watcher.fencing_token(), Instant::now());
+            let job = job.clone();
+            let result = run_job(
+                candidate,
+                &mut term,
+                &self.shutdown,
+                options.grace_period,
+                job,
+            )
+            .await;
+            // The job has been dropped, so it is now safe to release leadership.
+            let guard = self.end_term(term);
+
+            let is_shutting_down = self.shutdown.is_cancelled();
+            let requeue_requested = *control.requeue.borrow() == Some(token);
+            let should_requeue = (requeue_requested || options.auto_requeue) && !is_shutting_down;
+            let failure = result.as_ref().ok().and_then(job_failure);
+            let job_failed = failure.is_some();
+            if should_requeue && let Some(failure) = failure {
+                let context = "leader job failed; rejoining the election after a delay";
+                self.selector.report(context, candidate.error(failure));
+            }
+            let delay = delay.after_term(started.elapsed(), job_failed);
+            let released = match guard {
+                Some(guard) => self.clean_up(release(guard)).await,
+                None => Ok(()),
+            };
+            if job_failed && !should_requeue {
+                // Return the job's error in any case. The background worker retries a failed delete
+                // and reports its error.
+                return result;
+            }
+            // A node that cannot be deleted blocks every participant, including this selector.
+            released?;
+            match result {
+                _ if should_requeue => {}
+                Err(_) if is_shutting_down => return Err(self.closed_error()),
+                result => return result,
+            }
+            self.pause(delay).await;
+        }
     }
 
-    fn end_term(&self) -> Option<Guard> {
-        self.0.apply(CandidateEvent::Enqueuing)
+    fn closed_error(&self) -> Error {
+        self.selector.candidate.error(ElectionError::Closed)
+    }
+
+    async fn wait_for_concurrent_runs(&self) -> Result<Participation, Error> {
+        let LeaderSelector { candidate, control } = &self.selector;
+        let started = async {
+            tokio::select! {
+                biased;
+                () = self.shutdown.cancelled() => Err(self.closed_error()),
+                lock = Arc::clone(&control.run_lock).lock_owned() => {
+                    Ok(Some(Participation::start(candidate, lock)))
+                }
+                () = self.timeout.expired() => Ok(None),
+            }
+        };
+        let queue = &candidate.queue;
+        self.timeout
+            .wait(&queue.client, queue.path.as_str(), started)
+            .await
+    }
+
+    /// Joins the queue and waits to be elected. Leaves the queue on timeout or shutdown.
+    async fn wait_for_term(&self) -> Result<ActiveTerm, Error> {
+        let candidate = &self.selector.candidate;
+        let queue = &candidate.queue;
+        let elected = async {
+            let mut acquisition = Acquisition::new(queue);
+            let elected = async {
+                // If an earlier call to `run` was canceled, its node may still exist. Wait until
+                // that node is deleted, so that this call does not queue behind it.
+                queue.pending_releases.wait_deleted(&queue.client).await;
+                candidate
+                    .wait_for_term(&mut acquisition, &self.timeout)
+                    .await
+            };
+            let result = tokio::select! {
+                biased;
+                () = self.shutdown.cancelled() => Err(self.closed_error()),
+                term = elected => {
+                    Ok(term.map_err(|error| Error::from_attempt(queue.path(), error))?)
+                }
+            };
+            if !matches!(result, Ok(Some(_))) {
+                self.clean_up(candidate.leave(acquisition)).await?;
+            }
+            result
+        };
+        self.timeout
+            .wait(&queue.client, queue.path.as_str(), elected)
+            .await
+    }
+
+    /// Leaves the `Leading` state, and returns the guard to release.
+    fn end_term(&self, term: ActiveTerm) -> Option<Guard> {
+        let candidate = &self.selector.candidate;
+        if let CandidateState::Leading(guard) = &*candidate.state.borrow()
+            && candidate.step_down_reason(guard.fencing_token()) == Some(TermEnd::HANDED_OVER)
+        {
+            guard.hand_over();
+        }
+        let guard = candidate.apply(CandidateEvent::Enqueuing);
+        drop(term);
+        guard
+    }
+
+    /// Waits for `delete`. During a shutdown, leaves it to the client's background worker after the
+    /// cleanup timeout.
+    async fn clean_up(&self, delete: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
+        let timed_out = async {
+            self.shutdown.cancelled().await;
+            sleep(self.cleanup_timeout).await;
+        };
+        tokio::select! {
+            biased;
+            result = delete => result,
+            () = timed_out => Ok(()),
+        }
+    }
+
+    /// Sleeps for `delay`, unless the selector is shut down or the client is closed first.
+    async fn pause(&self, delay: Duration) {
+        if delay.is_zero() {
+            return;
+        }
+        let mut connection = ConnectionMonitor::new(&self.selector.candidate.queue.client);
+        let client_closed = async {
+            let mut state = connection.state();
+            while state != ConnectionState::Closed {
+                state = connection.changed().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.shutdown.cancelled() => {}
+            () = client_closed => {}
+            () = sleep(delay) => {}
+        }
     }
 }
 
-impl Drop for Participation<'_> {
+/// A guard that leaves the election on drop, whether `run` returns, panics or is canceled.
+struct Participation {
+    candidate: Arc<Candidate>,
+    _run_lock: OwnedMutexGuard<()>,
+}
+
+impl Participation {
+    fn start(candidate: &Arc<Candidate>, run_lock: OwnedMutexGuard<()>) -> Self {
+        candidate.state.send_replace(CandidateState::Enqueuing);
+        Self {
+            candidate: Arc::clone(candidate),
+            _run_lock: run_lock,
+        }
+    }
+
+    /// Returns `None` if the selector is already running.
+    fn try_start(selector: &LeaderSelector) -> Option<Self> {
+        let run_lock = Arc::clone(&selector.control.run_lock).try_lock_owned();
+        Some(Self::start(&selector.candidate, run_lock.ok()?))
+    }
+}
+
+impl Drop for Participation {
     fn drop(&mut self) {
-        drop(self.0.apply(CandidateEvent::Closed(None)));
+        drop(self.candidate.apply(CandidateEvent::Closed(None)));
     }
 }

@@ -9,6 +9,8 @@
 //!   why, before it sees the next term.
 //! * A term that has ended is never reported as active.
 
+use std::fmt;
+
 use crate::error::Error;
 use crate::guard::FencingToken;
 use crate::kit::hold::state::{HoldState, LossReason};
@@ -18,7 +20,8 @@ use crate::kit::hold::state::{HoldState, LossReason};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LeaderState {
-    /// The participant is in the election but is not the leader.
+    /// The participant is in the election but is not the leader. This includes a selector that is
+    /// waiting to rejoin the queue after a term.
     #[doc(alias = "notLeader")]
     Waiting,
     /// The participant is the leader. Each term has a higher fencing token than all earlier terms.
@@ -57,6 +60,18 @@ impl LeaderState {
                 reason: loss,
             },
             HoldState::Released => Self::Closed,
+        }
+    }
+}
+
+impl fmt::Display for LeaderState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Waiting => f.write_str("waiting"),
+            Self::Leading(token) => write!(f, "leading (token {token})"),
+            Self::Suspended(token) => write!(f, "suspended (token {token})"),
+            Self::Lost { token, reason } => write!(f, "lost (token {token}): {reason}"),
+            Self::Closed => f.write_str("closed"),
         }
     }
 }

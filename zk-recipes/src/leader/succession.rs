@@ -17,15 +17,16 @@
 //!   [movable](crate::kit::contention::movable), meaning that it rejoins the queue when its node is
 //!   deleted.
 
-use zk_client::{ErrorCode, Multi};
+use zk_client::{ErrorCode, Outcome};
 use zk_proto::ZPath;
 
+use super::participants::read_until;
 use crate::error::{ElectionError, Error, ErrorKind};
 use crate::inspect::participant::Participant;
 use crate::kit::contention::movable::is_movable;
 use crate::kit::contention::queue::Queue;
-use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
-use crate::kit::session::wait_timeout::REPLY_TIMEOUT;
+use crate::kit::session::connection::ConnectionMonitor;
+use crate::operation::WriteFlag;
 
 /// The action needed to make a participant next in line.
 #[derive(Debug, PartialEq, Eq)]
@@ -95,75 +96,74 @@ pub(super) async fn set_successor(
     queue: &Queue,
     leader: Option<ZPath<'_>>,
     id: &str,
+    flag: &WriteFlag,
 ) -> Result<Participant, Error> {
+    let mut connection = ConnectionMonitor::new(&queue.client);
+    let is_successor = |other: &Participant| !other.is_holder() && other.id() == id;
     let mut is_synced = false;
-    loop {
-        let participants = queue.explain().await?.participants;
-        let step = match next_step(&participants, leader, id) {
-            Ok(step) => step,
-            // A lagging server may not yet list a participant that has just joined. Sync and retry
-            // once.
-            Err(_) if !is_synced => {
-                match queue.user_client.sync(queue.path()).await {
-                    Ok(()) => is_synced = true,
-                    Err(error)
-                        if is_read_only_error(&error) && wait_for_writable_server(queue).await => {}
-                    Err(error) => return Err(Error::from_client(queue.path(), error)),
-                }
-                continue;
-            }
-            Err(kind) => return Err(Error::new(queue.path().as_str(), kind)),
+    // Whether a transaction may have committed without our knowledge.
+    let mut outcome = Outcome::NotDone;
+    let error = loop {
+        let participants = match read_until(queue, is_successor).await {
+            Ok(participants) => participants,
+            Err(error) => break error,
         };
-        match step {
-            Step::Done(successor) => return Ok(successor.clone()),
-            Step::Move {
+        let (leader, between, successor) = match next_step(&participants, leader, id) {
+            Ok(Step::Done(successor)) => return Ok(successor.clone()),
+            Ok(Step::Move {
                 leader,
                 between,
                 successor,
-            } => {
-                tracing::info!(
-                    path = %queue.path,
-                    %id,
-                    moved = between.len(),
-                    "moving waiters to the back of the election queue to make the successor next \
-                     in line"
-                );
-                let mut multi: Multi<'_> = queue.user_client.multi();
-                multi.check(&leader.path);
-                multi.check(&successor.path);
-                for participant in between {
-                    multi.delete(&participant.path);
+            }) => (leader, between, successor),
+            // A lagging server may not yet list a participant that has just joined. Sync and retry
+            // once.
+            Err(_) if !is_synced => {
+                if let Err(error) = connection.sync(&queue.client, queue.path()).await {
+                    break Error::from_client(queue.path(), error);
                 }
-                match multi.commit().await.map_err(zk_client::Error::from) {
-                    Ok(_) => {}
-                    // A participant left concurrently, or the reply was lost. Read the list again
-                    // to find out the result.
-                    Err(error)
-                        if error.code() == Some(ErrorCode::NO_NODE) || error.is_transient() => {}
-                    Err(error) => {
-                        if !is_read_only_error(&error) || !wait_for_writable_server(queue).await {
-                            return Err(Error::from_client(queue.path(), error));
-                        }
-                    }
-                }
+                is_synced = true;
+                continue;
             }
+            Err(kind) => break Error::new(queue.path().as_str(), kind),
+        };
+        tracing::info!(
+            path = %queue.path,
+            %id,
+            moved = between.len(),
+            "moving waiters to the back of the election queue to make the successor next in line"
+        );
+        let mut multi = queue.client.multi();
+        multi.check(&leader.path);
+        multi.check(&successor.path);
+        for participant in between {
+            multi.delete(&participant.path);
         }
-    }
-}
-
-/// Returns `true` if the request was rejected by a read-only server.
-///
-/// A server becomes read-only when it loses contact with the quorum. It keeps serving reads while
-/// the client looks for another server.
-fn is_read_only_error(error: &zk_client::Error) -> bool {
-    error.code() == Some(ErrorCode::NOT_READ_ONLY)
-}
-
-/// Waits up to `REPLY_TIMEOUT` for a connection to a read-write server. Returns `true` on success.
-async fn wait_for_writable_server(queue: &Queue) -> bool {
-    let mut connection = ConnectionMonitor::new(&queue.user_client);
-    let found = tokio::time::timeout(REPLY_TIMEOUT, connection.wait_connected()).await;
-    found.is_ok_and(|state| state != ConnectionState::Closed)
+        flag.set();
+        let Err(error) = multi.commit().await.map_err(zk_client::Error::from) else {
+            return Ok(Participant {
+                position: 1,
+                waits_for: Some(leader.path.clone()),
+                ..successor.clone()
+            });
+        };
+        if error.outcome() != Outcome::NotDone {
+            outcome = Outcome::Unknown;
+        } else if outcome == Outcome::NotDone {
+            flag.clear();
+        }
+        match error.code() {
+            // The server has lost contact with the quorum, and the client is looking for another.
+            Some(ErrorCode::NOT_READ_ONLY) => {
+                connection.wait_connected().await;
+            }
+            // A participant left concurrently, or the reply was lost. Read the list again to find
+            // out the result.
+            Some(ErrorCode::NO_NODE) => {}
+            _ if error.is_transient() => {}
+            _ => break Error::from_write(queue.path(), error),
+        }
+    };
+    Err(error.with_outcome(outcome))
 }
 
 #[cfg(test)]
@@ -193,7 +193,7 @@ mod tests {
         /// The handover request with this index tries to commit its transaction.
         ///
         /// Lost replies are not modeled, because the participant list is always read again after a
-        /// commit attempt.
+        /// failed commit attempt.
         Commits(usize),
         /// The leader's handover completes and its term ends.
         TermEnds,

@@ -2,9 +2,9 @@
 //!
 //! A *contender* is a participant in such a queue. It creates its node and lists the other nodes in
 //! the queue. It then watches its predecessor and its own node until it acquires the lock or the
-//! attempt fails. [`order`](crate::kit::contention::order) determines the queue order. The caller decides whether
-//! the node represents a lock, a lease or leadership, and whether to rejoin the queue after an
-//! error.
+//! attempt fails. [`order`](crate::kit::contention::order) determines the queue order. The caller
+//! decides whether the node represents a lock, a lease or leadership, and whether to rejoin the
+//! queue after an error.
 //!
 //! Invariants:
 //!
@@ -52,6 +52,8 @@ pub(crate) struct Contender {
     prefetched_children: Option<Vec<String>>,
     /// The number of contenders ahead of us as of the last check.
     position: usize,
+    /// The predecessor that `refresh_position` found. It saves the next wait a listing.
+    known_predecessor: Option<ZPathBuf>,
     /// Whether the path has been checked for semaphore leases. The check runs only once, when the
     /// contender joins, so it does not detect a semaphore that starts using the path later.
     leases_checked: bool,
@@ -107,6 +109,7 @@ impl Contender {
             // If listing failed, the error resurfaces when the list is requested again.
             prefetched_children: prefetched_children.ok(),
             position: 0,
+            known_predecessor: None,
             leases_checked: false,
             warned_foreign_child: false,
             warned_self_wait: false,
@@ -129,10 +132,10 @@ impl Contender {
     /// Cancel safe.
     pub(crate) async fn refresh_position(&mut self) -> Result<(), AttemptError> {
         let (connection, session) = (self.connection.clone(), self.session());
-        connection
-            .run_in_session(session, self.find_predecessor())
-            .await?
-            .map(drop)
+        self.known_predecessor = None;
+        let predecessor = connection.run_in_session(session, self.find_predecessor());
+        self.known_predecessor = predecessor.await??;
+        Ok(())
     }
 
     /// Waits until no other contender blocks this one. Returns `false` if `timeout` expires first.
@@ -145,6 +148,12 @@ impl Contender {
         let (connection, session) = (self.connection.clone(), self.session());
         let wait = async {
             let mut is_first = false;
+            // A timed wait must list the queue again, or it could time out on stale information.
+            if let Some(predecessor) = self.known_predecessor.take()
+                && timeout.is_unlimited()
+            {
+                is_first = self.wait_for_predecessor(&predecessor).await?;
+            }
             while let Some(predecessor) = self.next_predecessor(is_first).await? {
                 if timeout.is_expired() {
                     return Ok(false);

@@ -195,8 +195,8 @@ impl Queue {
         })
     }
 
-    /// Returns the path of the first contender, or `None` if the queue is empty.
-    pub(crate) async fn first(&self) -> Result<Option<ZPathBuf>, zk_client::Error> {
+    /// Returns the paths of the contenders in queue order, without reading their data.
+    pub(crate) async fn ordered(&self) -> Result<Vec<ZPathBuf>, zk_client::Error> {
         let (children, czxids) = self.list(&self.client).await?;
         let names = children.iter().map(String::as_str);
         let queue = self.rules.sort(names, &czxids);
@@ -206,7 +206,7 @@ impl Queue {
                 .join(name)
                 .expect("child names from the server are valid")
         };
-        Ok(queue.first().map(|first| path(first.name)))
+        Ok(queue.iter().map(|entry| path(entry.name)).collect())
     }
 
     /// Lists the children and fetches any czxids that are needed to sort them.
@@ -267,7 +267,7 @@ impl Queue {
     }
 
     /// Reads the contender nodes among `children`, skipping deleted ones.
-    async fn read_contenders(
+    pub(crate) async fn read_contenders(
         &self,
         children: &[String],
     ) -> Result<BTreeMap<String, NodeData>, zk_client::Error> {

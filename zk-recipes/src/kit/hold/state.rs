@@ -116,7 +116,8 @@ pub enum LossReason {
     /// The tokio runtime on which the lock, lease or leadership was acquired has shut down, so the
     /// client can no longer monitor the node.
     RuntimeShutdown,
-    /// This process handed leadership over to another participant.
+    /// This process handed leadership over to another participant, or
+    /// [resigned](crate::LeaderLatch::resign).
     ///
     /// The successor takes over once the last guard is released or dropped.
     /// [Releasing](crate::Guard::release) a guard in this state is therefore not an error. See

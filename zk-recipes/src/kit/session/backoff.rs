@@ -16,8 +16,12 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     pub(crate) fn new() -> Self {
+        Self::with_limits(BASE_DELAY, MAX_DELAY)
+    }
+
+    pub(crate) fn with_limits(base: Duration, max: Duration) -> Self {
         Self {
-            policy: BoundedExponentialBackoff::new(BASE_DELAY, MAX_DELAY, u32::MAX),
+            policy: BoundedExponentialBackoff::new(base, max, u32::MAX),
             failures: 0,
         }
     }

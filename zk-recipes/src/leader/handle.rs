@@ -1,0 +1,168 @@
+//! The handle of a selector that runs on its own task.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio::task::coop;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{LeaderSelector, LeaderState, LeaderStateChanges};
+use crate::error::Error;
+use crate::kit::hold::state::LossReason;
+use crate::operation::{Operation, SHUTDOWN_TIMEOUT};
+
+/// A handle to a running selector, returned by [`LeaderSelector::spawn`].
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use zk_recipes::{CancellationToken, Error, LeaderSelector};
+///
+/// let shutdown = CancellationToken::new();
+/// let handle = LeaderSelector::builder(&client, "/app/leader")
+///     .auto_requeue()
+///     .shutdown_token(shutdown.clone())
+///     .build()?
+///     .spawn(async |term| {
+///         term.cancelled().await;
+///         Ok::<_, Error>(())
+///     });
+/// println!("this replica is {}", handle.state());
+///
+/// shutdown.cancel(); // for example, on SIGTERM
+/// handle.stopped().await?;
+/// # Ok(()) }
+/// ```
+///
+/// # Dropping
+///
+/// Clones control the same task. Dropping the last clone starts a graceful
+/// [shutdown](Self::shutdown) without waiting for it. Await the shutdown before the process exits,
+/// or the job is dropped with the runtime and gets no grace period.
+#[derive(Clone, Debug)]
+#[must_use = "dropping the handle shuts the selector down"]
+pub struct LeaderSelectorHandle {
+    selector: LeaderSelector,
+    shutdown: CancellationToken,
+    _shutdown_on_drop: Arc<DropGuard>,
+    /// The task's result, once it has left the election.
+    result: watch::Receiver<Option<Result<(), Error>>>,
+}
+
+impl LeaderSelectorHandle {
+    /// Spawns `run`, which must finish once `shutdown` is canceled.
+    pub(super) fn spawn(
+        selector: LeaderSelector,
+        shutdown: CancellationToken,
+        run: impl Future<Output = Result<(), Error>> + Send + 'static,
+    ) -> Self {
+        let (result_tx, result) = watch::channel(None);
+        tokio::spawn(async move { drop(result_tx.send_replace(Some(run.await))) });
+        Self {
+            selector,
+            _shutdown_on_drop: Arc::new(shutdown.clone().drop_guard()),
+            shutdown,
+            result,
+        }
+    }
+
+    /// Returns the selector, which can list the participants, interrupt the job or hand over
+    /// leadership.
+    pub fn selector(&self) -> &LeaderSelector {
+        &self.selector
+    }
+
+    /// Returns the last known leadership state.
+    pub fn state(&self) -> LeaderState {
+        self.selector.state()
+    }
+
+    /// Returns `true` if the selector is the leader, and its leadership is not suspended.
+    #[doc(alias = "hasLeadership")]
+    pub fn is_leading(&self) -> bool {
+        self.selector.is_leading()
+    }
+
+    /// Returns a stream that yields the current state and then every state change, until the
+    /// selector stops. The stream does not keep the selector running.
+    pub fn state_changes(&self) -> LeaderStateChanges {
+        self.selector.candidate.state_changes(true)
+    }
+
+    /// Stops the job gracefully, leaves the election and waits until the selector's node has been
+    /// deleted.
+    ///
+    /// This cancels the job's [token](crate::LeaderTerm#cancellation-token). The job is dropped
+    /// after the [grace period](crate::LeaderSelectorBuilder::grace_period) or at the safety
+    /// deadline, whichever comes first. Leadership is released only after that.
+    ///
+    /// The default [timeout](Operation::timeout) is the grace period plus three seconds.
+    ///
+    /// # Errors
+    ///
+    /// * An [unreachable](Error::is_unreachable) error if no server confirms the delete in time.
+    ///   The shutdown continues in the background.
+    /// * The errors of [`stopped`](Self::stopped).
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. Once the operation has been polled, the shutdown continues in the background.
+    #[doc(alias = "close")]
+    pub fn shutdown(&self) -> Operation<'_, ()> {
+        let queue = &self.selector.candidate.queue;
+        let shutdown = async {
+            self.shutdown.cancel();
+            self.result().await
+        };
+        let timeout = self
+            .selector
+            .grace_period()
+            .saturating_add(SHUTDOWN_TIMEOUT);
+        Operation::detached(&queue.user_client, queue.path.as_str(), shutdown).timeout(timeout)
+    }
+
+    /// Waits until the selector has stopped, without asking it to.
+    ///
+    /// A selector stops when it is shut down, when the election fails, or after a term if it does
+    /// not requeue. Once a shutdown has started, this waits no longer than
+    /// [`shutdown`](Self::shutdown) does.
+    ///
+    /// # Errors
+    ///
+    /// * [`JobFailed`](crate::ElectionError::JobFailed) or
+    ///   [`JobPanicked`](crate::ElectionError::JobPanicked) if the job failed and the selector did
+    ///   not requeue. This includes a job that fails during a shutdown.
+    /// * The outer errors of [`LeaderSelector::run`], except that a shutdown is not an error.
+    /// * An [unreachable](Error::is_unreachable) error if a shutdown is not confirmed in time.
+    /// * [`Lost`](crate::ErrorKind::Lost) if the tokio runtime that ran the selector has shut down.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The selector keeps running.
+    #[doc(alias = "join")]
+    pub async fn stopped(&self) -> Result<(), Error> {
+        coop::consume_budget().await;
+        tokio::select! {
+            biased;
+            result = self.result() => result,
+            () = self.shutdown.cancelled() => self.shutdown().await,
+        }
+    }
+
+    async fn result(&self) -> Result<(), Error> {
+        let mut receiver = self.result.clone();
+        let result = receiver.wait_for(Option::is_some).await;
+        let task_dropped = || {
+            Err(Error::lost(
+                self.selector.path(),
+                LossReason::RuntimeShutdown,
+            ))
+        };
+        result
+            .ok()
+            .and_then(|result| result.clone())
+            .unwrap_or_else(task_dropped)
+    }
+}

@@ -1,0 +1,216 @@
+//! Running a selector's job for one term.
+//!
+//! Invariants:
+//!
+//! * The job runs inside [`GuardWatcher::run`], so no grace period outlasts the safety deadline.
+//! * The job's token is canceled before the job is dropped.
+//! * Once the token is canceled, the term ends within the grace period.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use zk_client::Multi;
+
+use super::active_term::{ActiveTerm, TermEnd};
+use super::candidate::Candidate;
+use crate::error::{ElectionError, Error, ErrorKind};
+use crate::guard::{FencingToken, GuardWatcher};
+
+/// Limits the advance warning of the safety deadline to this fraction of the session timeout.
+///
+/// A healthy session stays more than a third of its timeout away from the deadline. An earlier
+/// warning would end terms during short outages that the session survives.
+const WARNING_DIVISOR: u32 = 10;
+
+/// One term of leadership, which a [`LeaderSelector`](crate::LeaderSelector) passes to its job.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use std::time::Duration;
+/// use zk_recipes::{Error, LeaderSelector, LeaderTerm};
+///
+/// async fn compact(term: LeaderTerm) -> Result<(), Error> {
+///     while !term.is_cancelled() {
+///         // A batch that has started may finish during the grace period.
+///         println!("compacting a batch with token {}", term.fencing_token());
+///         let pause = tokio::time::sleep(Duration::from_secs(10));
+///         term.cancellation_token().run_until_cancelled(pause).await;
+///     }
+///     Ok(())
+/// }
+///
+/// let handle = LeaderSelector::new(&client, "/app/compaction")?.spawn(compact);
+/// handle.shutdown().await?;
+/// # Ok(()) }
+/// ```
+///
+/// # Cancellation token
+///
+/// The term's token tells the job to finish. It is canceled when:
+///
+/// * The selector shuts down, is [interrupted](crate::LeaderSelector::interrupt_leadership), or
+///   [hands over](crate::LeaderSelector::hand_over) leadership.
+/// * The [safety deadline](zk_client::Client::safe_for) is close, because no quorum has confirmed
+///   the session. The advance warning is the grace period, but at most a tenth of the session
+///   timeout. The term then ends even if the session recovers.
+/// * The term ends for any other reason, so that tasks that the job has spawned can stop too.
+///
+/// The job is dropped at the end of the [grace period](crate::LeaderSelectorBuilder::grace_period)
+/// or at the safety deadline, whichever comes first. If leadership is lost without warning, for
+/// example because the leader's node is deleted, the job is dropped immediately.
+#[derive(Clone, Debug)]
+pub struct LeaderTerm {
+    watcher: GuardWatcher,
+    cancellation: CancellationToken,
+}
+
+impl LeaderTerm {
+    /// Returns the term's fencing token, which is greater than that of any earlier term.
+    pub fn fencing_token(&self) -> FencingToken {
+        self.watcher.fencing_token()
+    }
+
+    /// Returns how much longer leadership is guaranteed to be held. See
+    /// [`Guard::safe_for`](crate::Guard::safe_for).
+    pub fn safe_for(&self) -> Duration {
+        self.watcher.safe_for()
+    }
+
+    /// Starts a multi that commits only if the leader's node still exists. See
+    /// [`Guard::fenced_multi`](crate::Guard::fenced_multi).
+    pub fn fenced_multi(&self) -> Multi<'_> {
+        self.watcher.fenced_multi()
+    }
+
+    /// Returns a watcher for the term's state, node and session.
+    pub fn watcher(&self) -> &GuardWatcher {
+        &self.watcher
+    }
+
+    /// Returns the [token](Self#cancellation-token) that tells the job to finish.
+    ///
+    /// Canceling the token yourself interrupts this term only.
+    pub fn cancellation_token(&self) -> &CancellationToken {
+        &self.cancellation
+    }
+
+    /// Returns `true` if the job should finish.
+    pub fn is_cancelled(&self) -> bool {
+        self.cancellation.is_cancelled()
+    }
+
+    /// Waits until the job should finish.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub async fn cancelled(&self) {
+        tokio::task::coop::cooperative(self.cancellation.cancelled()).await;
+    }
+}
+
+/// What a job returned, or the payload of its panic.
+pub(super) type JobResult<T, E> = std::thread::Result<Result<T, E>>;
+
+/// Describes how a job failed. Returns `None` if it succeeded.
+pub(super) fn job_failure<T, E: fmt::Display>(result: &JobResult<T, E>) -> Option<ElectionError> {
+    match result {
+        Ok(Ok(_)) => None,
+        // The alternate format includes the causes of an `anyhow` error.
+        Ok(Err(error)) => Some(ElectionError::JobFailed {
+            message: format!("{error:#}"),
+        }),
+        Err(panic) => {
+            let message = panic.downcast_ref::<String>().map(String::as_str);
+            let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
+            let message = message.unwrap_or("no message").to_owned();
+            Some(ElectionError::JobPanicked { message })
+        }
+    }
+}
+
+/// Runs `job` until it finishes or must be dropped, and records the reason in `term`.
+pub(super) async fn run_job<T, E, F>(
+    candidate: &Candidate,
+    term: &mut ActiveTerm,
+    shutdown: &CancellationToken,
+    grace_period: Duration,
+    job: impl FnOnce(LeaderTerm) -> F,
+) -> Result<JobResult<T, E>, Error>
+where
+    F: IntoFuture<Output = Result<T, E>>,
+{
+    let (watcher, cancellation) = (&term.watcher, shutdown.child_token());
+    let job_term = LeaderTerm {
+        watcher: watcher.clone(),
+        cancellation: cancellation.clone(),
+    };
+    let job = async {
+        let mut job = pin!(async move { job(job_term).await });
+        // Declared after the job, so that it is dropped first.
+        let _cancel_on_drop = cancellation.drop_guard_ref();
+        std::future::poll_fn(
+            |cx| match catch_unwind(AssertUnwindSafe(|| job.as_mut().poll(cx))) {
+                Ok(poll) => poll.map(Ok),
+                Err(panic) => Poll::Ready(Err(panic)),
+            },
+        )
+        .await
+    };
+    let client = &candidate.queue.client;
+    let warning = grace_period.min(client.session_timeout() / WARNING_DIVISOR);
+    let mut signaled = None;
+    let grace_period_ended = async {
+        let reason = tokio::select! {
+            biased;
+            () = shutdown.cancelled() => TermEnd::Closed,
+            reason = candidate.wait_for_step_down(watcher.fencing_token()) => reason,
+            () = cancellation.cancelled() => TermEnd::Interrupted,
+            () = deadline_within(watcher, warning) => TermEnd::MayHaveExpired,
+        };
+        signaled = Some(reason);
+        cancellation.cancel();
+        sleep(grace_period).await;
+        reason
+    };
+    let result = tokio::select! {
+        biased;
+        // Polled first, so that a job that exhausts the cooperative budget cannot starve it.
+        reason = grace_period_ended => Err(match reason {
+            TermEnd::Closed => candidate.error(ElectionError::Closed),
+            TermEnd::MayHaveExpired => {
+                Error::new(candidate.queue.path.as_str(), ErrorKind::MayHaveExpired)
+                    .with_loss_detail(client, watcher.session_id())
+            }
+            TermEnd::Lost(loss) => Error::lost(candidate.queue.path(), loss),
+            _ => candidate.error(ElectionError::Interrupted),
+        }),
+        result = watcher.run(job) => result,
+    };
+    term.end = signaled.unwrap_or(match &result {
+        Ok(Ok(Ok(_))) => TermEnd::JobCompleted,
+        Ok(_) => TermEnd::JobFailed,
+        Err(_) => TermEnd::MayHaveExpired,
+    });
+    result
+}
+
+/// Completes when the term's safety deadline is at most `warning` away.
+async fn deadline_within(term: &GuardWatcher, warning: Duration) {
+    loop {
+        match term.safe_for().saturating_sub(warning) {
+            // The term is lost, and `run` reports the reason.
+            Duration::ZERO if term.state().is_final() => std::future::pending().await,
+            Duration::ZERO => return,
+            remaining => sleep(remaining).await,
+        }
+    }
+}
