@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use zk_client::{Client, Outcome};
 use zk_proto::OpCode;
 use zk_recipes::{
-    CancellationToken, ElectionError, Error, ErrorKind, LeaderLatch, LeaderObserver,
+    CancellationToken, Contenders, ElectionError, Error, ErrorKind, LeaderLatch, LeaderObserver,
     LeaderSelector, LeaderSelectorBuilder, LeaderSelectorHandle, LeaderState, LeaderTerm,
     LossReason,
 };
@@ -53,15 +53,11 @@ async fn settle() {
 }
 
 async fn ids(client: &Client) -> Vec<String> {
-    let selector = LeaderSelector::new(client, PATH).unwrap();
-    let explanation = selector.explain().await.unwrap();
-    let mut ids: Vec<_> = (explanation.participants.iter())
-        .map(|participant| participant.id().into_owned())
-        .collect();
-    // A selector does not count latches as participants.
-    assert!(ids.is_empty() || explanation.foreign_children.is_empty());
-    ids.extend(explanation.foreign_children);
-    ids
+    let recipes = Contenders::read(client, PATH).await.unwrap().by_recipe;
+    let participants = recipes
+        .into_iter()
+        .flat_map(|(_, participants)| participants);
+    participants.map(|other| other.id().into_owned()).collect()
 }
 
 async fn start_outage(proxy: &Proxy) {
