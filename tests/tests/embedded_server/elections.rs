@@ -271,6 +271,14 @@ async fn job_that_exhausts_cooperative_budget_is_still_signaled() {
     assert!(run.await.unwrap().unwrap());
 }
 
+/// Debug builds copy a future several times on the stack, so a large one can overflow it.
+#[tokio::test(start_paused = true)]
+async fn run_future_is_small() {
+    let (client, _proxy) = connect(&server()).await;
+    let size = size_of_val(&selector(&client, "a").build().unwrap().run(polite_job));
+    assert!(size < 8 << 10, "{size}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn selector_shutdown_is_bounded_during_outage_and_cleanup_continues() {
     let server = server();
@@ -632,8 +640,7 @@ async fn request_counts_do_not_grow_with_1000_participants() {
             latches.push(latch(&clients[index % 2], &index.to_string()).await);
         }
     });
-    // Curator needs three each. The fourth watches the latch's own node, and the first latch has no
-    // predecessor but lists the queue twice.
+    // Curator needs three each. The fourth watches the latch's own node.
     assert_eq!(joined.await, PARTICIPANTS * 4);
     let last = &latches[PARTICIPANTS - 1];
     for latch in &latches {
@@ -644,8 +651,9 @@ async fn request_counts_do_not_grow_with_1000_participants() {
     assert_eq!(cost(&proxies, last.leader()).await, 2);
     assert_eq!(cost(&proxies, last.position()).await, 1);
     assert_eq!(cost(&proxies, last.participants()).await, 1 + PARTICIPANTS);
-    // A delete, then the next waiter lists the queue and watches its new predecessor.
-    assert_eq!(cost(&proxies, latches[500].close()).await, 3);
+    // The waiter removes its watch and its node. The next one lists the queue and sets a watch.
+    assert_eq!(cost(&proxies, latches[500].close()).await, 4);
+    assert!(proxies[0].requests().contains(&OpCode::REMOVE_WATCHES));
     assert_eq!(cost(&proxies, latches[0].close()).await, 2);
     assert!(latches[1].is_leading());
 
@@ -658,6 +666,6 @@ async fn request_counts_do_not_grow_with_1000_participants() {
         tokio::spawn(async move { while leaders.next().await.is_some() {} });
     }
     settle().await;
-    assert_eq!(cost(&proxies, latches[700].close()).await, 3);
+    assert_eq!(cost(&proxies, latches[700].close()).await, 4);
     assert_eq!(cost(&proxies, latches[4].close()).await, 2 + OBSERVERS * 2);
 }

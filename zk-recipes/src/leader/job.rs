@@ -8,7 +8,6 @@
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -154,7 +153,7 @@ where
         cancellation: cancellation.clone(),
     };
     let job = async {
-        let mut job = pin!(async move { job(job_term).await });
+        let mut job = Box::pin(async move { job(job_term).await });
         // Declared after the job, so that it is dropped first.
         let _cancel_on_drop = cancellation.drop_guard_ref();
         std::future::poll_fn(
@@ -193,7 +192,7 @@ where
             TermEnd::Lost(loss) => Error::lost(candidate.queue.path(), loss),
             _ => candidate.error(ElectionError::Interrupted),
         }),
-        result = watcher.run(job) => result,
+        result = Box::pin(watcher.run(job)) => result,
     };
     term.end = signaled.unwrap_or(match &result {
         Ok(Ok(Ok(_))) => TermEnd::JobCompleted,

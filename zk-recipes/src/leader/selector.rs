@@ -560,7 +560,7 @@ impl Run {
             }
             let delay = delay.after_term(started.elapsed(), job_failed);
             let released = match guard {
-                Some(guard) => self.clean_up(release(guard)).await,
+                Some(guard) => self.clean_up(Box::pin(release(guard))).await,
                 None => Ok(()),
             };
             if job_failed && !should_requeue {
@@ -605,16 +605,17 @@ impl Run {
     async fn wait_for_term(&self) -> Result<ActiveTerm, Error> {
         let candidate = &self.selector.candidate;
         let queue = &candidate.queue;
-        let elected = async {
+        // The futures are boxed because they are large, and would be embedded in the caller's.
+        let elected = Box::pin(async {
             let mut acquisition = Acquisition::new(queue);
-            let elected = async {
+            let elected = Box::pin(async {
                 // If an earlier call to `run` was canceled, its node may still exist. Wait until
                 // that node is deleted, so that this call does not queue behind it.
                 queue.pending_releases.wait_deleted(&queue.client).await;
                 candidate
                     .wait_for_term(&mut acquisition, &self.timeout)
                     .await
-            };
+            });
             let result = tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => Err(self.closed_error()),
@@ -623,10 +624,11 @@ impl Run {
                 }
             };
             if !matches!(result, Ok(Some(_))) {
-                self.clean_up(candidate.leave(acquisition)).await?;
+                self.clean_up(Box::pin(candidate.leave(acquisition)))
+                    .await?;
             }
             result
-        };
+        });
         self.timeout
             .wait(&queue.client, queue.path.as_str(), elected)
             .await
