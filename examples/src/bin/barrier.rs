@@ -19,9 +19,7 @@ const SCHEMA: &str = "/examples/migration/schema";
 async fn wait_for_schema(client: &Client) -> Result<String, BoxError> {
     let barrier = DistributedBarrier::new(client, BARRIER)?;
     // Use a timeout, because the barrier is never removed if the operator crashes.
-    if !barrier.wait_timeout(Duration::from_secs(60)).await? {
-        return Err("timed out waiting for the migration".into());
-    }
+    barrier.wait_timeout(Duration::from_secs(60)).await?;
     let schema = client.get_data(SCHEMA).await?;
     Ok(String::from_utf8(schema.data.to_vec())?)
 }

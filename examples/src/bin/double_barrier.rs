@@ -17,13 +17,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Waits for all workers to arrive, runs `work`, and then waits for all workers to finish.
 async fn run_together<T>(client: &Client, work: impl Future<Output = T>) -> Result<T, BoxError> {
     let barrier = DistributedDoubleBarrier::new(client, "/examples/double-barrier", WORKERS)?;
-    let Some(guard) = barrier.enter_timeout(TIMEOUT).await? else {
-        return Err("timed out waiting for the other workers to arrive".into());
-    };
+    let guard = barrier.enter_timeout(TIMEOUT).await?;
     let output = work.await;
-    if !guard.leave_timeout(TIMEOUT).await? {
-        return Err("timed out waiting for the other workers to finish".into());
-    }
+    guard.leave_timeout(TIMEOUT).await?;
     Ok(output)
 }
 

@@ -215,7 +215,13 @@ both.leave(); print('left')";
     let mut kazoo = Script::start(&python, &target, SCRIPT);
     kazoo.expect_line("set").await;
     client.sync("/barrier").await.unwrap();
-    assert!(!barrier.wait_timeout(Duration::ZERO).await.unwrap());
+    assert!(
+        barrier
+            .wait_timeout(Duration::ZERO)
+            .await
+            .unwrap_err()
+            .is_timed_out()
+    );
     kazoo.resume().await;
     with_timeout(barrier.wait()).await.unwrap();
     let guard = with_timeout(double_barrier.enter()).await.unwrap();

@@ -8,7 +8,7 @@ use testkit::proxy::Direction;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
 use tokio::task::JoinSet;
-use zk_client::{Client, CreateMode, OpCode};
+use zk_client::{Acl, Client, CreateMode, Id, OpCode, Perms};
 use zk_recipes::{
     DistributedBarrier, DistributedDoubleBarrier, DoubleBarrierGuard, ErrorKind, Participant,
 };
@@ -55,7 +55,12 @@ async fn barrier_blocks_until_removed() {
     barrier.set().await.unwrap();
     barrier.set().await.unwrap();
     for timeout in [Duration::ZERO, SHORT_WAIT] {
-        assert!(!with_timeout(barrier.wait_timeout(timeout)).await.unwrap());
+        assert!(
+            with_timeout(barrier.wait_timeout(timeout))
+                .await
+                .unwrap_err()
+                .is_timed_out()
+        );
     }
     let waiting = tokio::spawn({
         let barrier = DistributedBarrier::new(&other, &fixture.path).unwrap();
@@ -69,7 +74,7 @@ async fn barrier_blocks_until_removed() {
     assert!(!waiting.is_finished());
     barrier.remove().await.unwrap();
     with_timeout(waiting).await.unwrap().unwrap();
-    assert!(barrier.wait_timeout(Duration::ZERO).await.unwrap());
+    barrier.wait_timeout(Duration::ZERO).await.unwrap();
     fixture.wait_clean(&client).await;
 }
 
@@ -129,11 +134,12 @@ async fn fs_r21_slow_member_enters_after_others_have_left() {
     );
     let entering = tokio::spawn(async move { late.enter().await });
     eventually(
-        "the slow member lists the children",
+        "the slow member counts the children",
         WAIT_TIMEOUT,
         async || {
             let requests = proxy.requests();
-            requests.contains(&OpCode::GET_CHILDREN2).then_some(())
+            let reads = requests.iter().filter(|op| **op == OpCode::EXISTS);
+            (reads.count() == 2).then_some(())
         },
     )
     .await;
@@ -181,8 +187,8 @@ async fn stale_ready_node_does_not_open_barrier() {
     assert!(
         with_timeout(barrier.enter_timeout(SHORT_WAIT))
             .await
-            .unwrap()
-            .is_none()
+            .unwrap_err()
+            .is_timed_out()
     );
     fixture.wait_clean(&client).await;
     // While any member is inside, a late arrival enters immediately.
@@ -191,9 +197,7 @@ async fn stale_ready_node_does_not_open_barrier() {
         .await
         .unwrap();
     drop(inside);
-    with_timeout(late.expect("barrier should be open").leave())
-        .await
-        .unwrap();
+    with_timeout(late.leave()).await.unwrap();
     fixture.wait_clean(&client).await;
 }
 
@@ -215,10 +219,8 @@ async fn late_member_keeps_barrier_open() {
     with_timeout(leaving).await.unwrap();
     let later = with_timeout(barrier.enter()).await.unwrap();
     leave(vec![late, later]).await;
-    let alone = with_timeout(barrier.enter_timeout(SHORT_WAIT))
-        .await
-        .unwrap();
-    assert!(alone.is_none());
+    let alone = with_timeout(barrier.enter_timeout(SHORT_WAIT)).await;
+    assert!(alone.unwrap_err().is_timed_out());
     fixture.wait_clean(&client).await;
 }
 
@@ -235,46 +237,19 @@ async fn curator_318_timed_out_member_enters_if_it_was_already_counted() {
         double_barrier(&fixture, &client, 2),
         double_barrier(&fixture, &impatient, 2),
     );
-    loop {
-        let requests = |opcode| {
-            let requests = proxy.requests().into_iter();
-            requests.filter(|op| *op == opcode).count()
-        };
-        let before = [OpCode::GET_CHILDREN2, OpCode::REMOVE_WATCHES].map(requests);
-        let entering = tokio::spawn({
-            let impatient = impatient.clone();
-            async move { impatient.enter_timeout(SHORT_WAIT * 4).await.unwrap() }
-        });
-        eventually(
-            "the impatient member lists the children",
-            WAIT_TIMEOUT,
-            async || (requests(OpCode::GET_CHILDREN2) > before[0]).then_some(()),
-        )
-        .await;
-        proxy.stall(Direction::ToServer, true);
-        // A member that times out removes its watch and then deletes its node. If it did so before
-        // the proxy stalled, this attempt missed the race, so try again.
-        if requests(OpCode::REMOVE_WATCHES) > before[1] {
-            proxy.stall(Direction::ToServer, false);
-            assert!(
-                with_timeout(entering).await.unwrap().is_none(),
-                "a member that timed out before the other one arrived must not enter"
-            );
-            continue;
-        }
-        eventually("the impatient member times out", WAIT_TIMEOUT, async || {
-            (requests(OpCode::REMOVE_WATCHES) > before[1]).then_some(())
-        })
-        .await;
-        let first = with_timeout(barrier.enter()).await.unwrap();
-        proxy.stall(Direction::ToServer, false);
-        let second = with_timeout(entering)
-            .await
-            .unwrap()
-            .expect("a member that was counted before its node was deleted should enter");
-        leave(vec![first, second]).await;
-        break;
-    }
+    proxy.stall_at_request(&[OpCode::DELETE]);
+    let entering = tokio::spawn(async move { impatient.enter_timeout(SHORT_WAIT).await });
+    eventually("the impatient member times out", WAIT_TIMEOUT, async || {
+        proxy.requests().contains(&OpCode::DELETE).then_some(())
+    })
+    .await;
+    let first = with_timeout(barrier.enter()).await.unwrap();
+    proxy.stall(Direction::ToServer, false);
+    let second = with_timeout(entering)
+        .await
+        .unwrap()
+        .expect("a member that was counted before its node was deleted should enter");
+    leave(vec![first, second]).await;
     fixture.wait_clean(&client).await;
 }
 
@@ -286,15 +261,18 @@ async fn member_is_removed_even_if_leave_times_out() {
     let mut inside = enter(&barrier, 3).await;
     for _ in 0..2 {
         let first = inside.remove(0);
-        assert!(!with_timeout(first.leave_timeout(SHORT_WAIT)).await.unwrap());
+        assert!(
+            with_timeout(first.leave_timeout(SHORT_WAIT))
+                .await
+                .unwrap_err()
+                .is_timed_out()
+        );
     }
     // The other two have left, so the last member does not have to wait.
     let last = inside.pop().unwrap();
-    assert!(
-        with_timeout(last.leave_timeout(Duration::ZERO))
-            .await
-            .unwrap()
-    );
+    with_timeout(last.leave_timeout(Duration::ZERO))
+        .await
+        .unwrap();
     fixture.wait_clean(&client).await;
 }
 
@@ -365,4 +343,37 @@ async fn curator_80_enter_cancelled_at_any_await_point_leaks_nothing() {
         let ready = client.delete(format!("{}/ready", fixture.path));
         ready.quietly().await.unwrap();
     }
+}
+
+/// A member's ACL hides its node from the others. It still counts, and they still wait for it.
+#[tokio::test]
+async fn unreadable_nodes_do_not_affect_other_members() {
+    let fixture = fixture("unreadable").await;
+    let client = fixture.client().await;
+    let barrier = double_barrier(&fixture, &client, 3);
+    client
+        .create(&fixture.path, "")
+        .with_parents()
+        .await
+        .unwrap();
+    let hidden = format!("{}/00000000-0000-0000-0000-000000000000", fixture.path);
+    let stray = format!("{}/README", fixture.path);
+    for path in [&hidden, &stray] {
+        let acl = Acl {
+            perms: Perms::ADMIN,
+            id: Id::anyone(),
+        };
+        client.create(path, "").acl([acl]).await.unwrap();
+    }
+    let early = with_timeout(barrier.enter_timeout(Duration::ZERO)).await;
+    assert!(early.unwrap_err().is_timed_out());
+    let inside = enter(&barrier, 2).await;
+    assert_eq!(barrier.participants().await.unwrap().len(), 2);
+    let leaving = tokio::spawn(leave(inside));
+    fixture.wait_children(&client, 3).await;
+    assert!(!leaving.is_finished());
+    client.delete(&hidden).await.unwrap();
+    with_timeout(leaving).await.unwrap();
+    client.delete(&stray).await.unwrap();
+    fixture.wait_clean(&client).await;
 }

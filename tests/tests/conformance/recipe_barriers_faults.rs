@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use testkit::proxy::{Direction, Proxy, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
+use tests::recipe::unless_timed_out;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
 use zk_client::{Client, OpCode};
 use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier};
@@ -94,6 +95,7 @@ async fn fs_r3_enter_and_leave_survive_lost_replies() {
         double_barrier(&fixture, &other, 2),
     );
     for op in [
+        OpCode::EXISTS,
         OpCode::CREATE2,
         OpCode::GET_CHILDREN2,
         OpCode::MULTI,
@@ -221,7 +223,10 @@ async fn curator_318_both_members_or_neither_enter_when_timeout_races_arrival() 
             with_timeout(ours.enter_timeout(first)),
             with_timeout(entering)
         );
-        match (one.unwrap(), two.unwrap()) {
+        match (
+            unless_timed_out(one).unwrap(),
+            unless_timed_out(two).unwrap(),
+        ) {
             (Some(one), Some(two)) => {
                 both += 1;
                 let (one, two) = tokio::join!(with_timeout(one.leave()), with_timeout(two.leave()));
@@ -265,9 +270,10 @@ async fn timed_out_or_cancelled_wait_leaks_no_watch() {
     for _ in 0..5 {
         let short_wait = Duration::from_millis(10);
         assert!(
-            !with_timeout(barrier.wait_timeout(short_wait))
+            with_timeout(barrier.wait_timeout(short_wait))
                 .await
-                .unwrap()
+                .unwrap_err()
+                .is_timed_out()
         );
         proxy.delay(Direction::ToClient, short_wait);
         drop(tokio::time::timeout(short_wait, barrier.wait()).await);
@@ -289,11 +295,9 @@ async fn curator_43_stray_child_is_not_counted_as_member() {
     client.create(&stray, "").with_parents().await.unwrap();
     let barrier = double_barrier(&fixture, &client, 2);
     for _ in 0..2 {
-        let early = with_timeout(barrier.enter_timeout(Duration::ZERO))
-            .await
-            .unwrap();
+        let early = with_timeout(barrier.enter_timeout(Duration::ZERO)).await;
         assert!(
-            early.is_none(),
+            early.is_err_and(|error| error.is_timed_out()),
             "barrier opened with only one of two members"
         );
         let (one, two) = tokio::join!(with_timeout(barrier.enter()), with_timeout(barrier.enter()));

@@ -214,9 +214,10 @@ async fn barrier_is_usable_after_cancelled_set_or_remove() {
         let set = cancel_at(barrier.set(), point).await;
         with_timeout(barrier.set()).await.unwrap();
         assert!(
-            !with_timeout(barrier.wait_timeout(Duration::ZERO))
+            with_timeout(barrier.wait_timeout(Duration::ZERO))
                 .await
-                .unwrap()
+                .unwrap_err()
+                .is_timed_out()
         );
         let removed = cancel_at(barrier.remove(), point).await;
         with_timeout(barrier.remove()).await.unwrap();

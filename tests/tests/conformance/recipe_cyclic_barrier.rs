@@ -56,13 +56,16 @@ async fn wait_arrivals(barrier: &CyclicBarrier, count: usize) {
     .await;
 }
 
-/// Waits until no members or watches remain. Ignores the two container nodes, which the server
+/// Waits until no members or watches remain. Ignores the container nodes, which the server
 /// deletes later.
 async fn wait_empty(fixture: &RecipeFixture, client: &Client) {
     eventually("no members or watches remain", WAIT_TIMEOUT, async || {
-        let members = client.get_children(format!("{}/members", fixture.path));
-        let members = members.await.unwrap().names;
-        let is_empty = members.is_empty() && fixture.children(client).await == ["members"];
+        let mut is_empty = true;
+        for name in fixture.children(client).await {
+            let stat = client.exists(format!("{}/{name}", fixture.path)).await;
+            is_empty &= ["members", "joiners"].contains(&name.as_str())
+                && stat.unwrap().is_none_or(|stat| stat.num_children == 0);
+        }
         (is_empty && fixture.watches().await == 0).then_some(())
     })
     .await;
@@ -82,7 +85,8 @@ async fn unrelated_child_nodes_are_not_counted_as_members() {
     }
     let second = join(&barrier).await;
     assert_eq!(barrier.participants().await.unwrap().len(), 2);
-    assert!(barrier.join_timeout(SHORT_TIMEOUT).await.unwrap().is_none());
+    let full = barrier.join_timeout(SHORT_TIMEOUT).await;
+    assert!(full.unwrap_err().is_timed_out());
     let waiting = [spawn_wait(first), spawn_wait(second)];
     for member in waiting {
         let (member, passed) = with_timeout(member).await.unwrap();
@@ -174,8 +178,8 @@ async fn member_is_replaced_after_its_session_expires() {
     assert!(
         with_timeout(barrier.join_timeout(SHORT_TIMEOUT))
             .await
-            .unwrap()
-            .is_none()
+            .unwrap_err()
+            .is_timed_out()
     );
     let spare = tokio::spawn({
         let barrier = barrier.clone();
@@ -242,10 +246,8 @@ async fn all_members_fail_if_one_is_lost_and_break_on_loss_is_set() {
     let (mut first, broken) = with_timeout(first).await.unwrap();
     assert!(is_broken(&broken.unwrap_err()));
     assert!(is_broken(&with_timeout(second.wait()).await.unwrap_err()));
-    let waited = with_timeout(first.wait_timeout(SHORT_TIMEOUT))
-        .await
-        .unwrap();
-    assert!(waited.is_none());
+    let waited = with_timeout(first.wait_timeout(SHORT_TIMEOUT)).await;
+    assert!(waited.unwrap_err().is_timed_out());
     let third = spawn_wait(join(&barrier).await);
     let (first, second) = (spawn_wait(first), spawn_wait(second));
     for waiting in [first, second, third] {
@@ -347,8 +349,8 @@ async fn join_and_wait_are_rolled_back_when_cancelled() {
         assert!(
             with_timeout(second.wait_timeout(SHORT_TIMEOUT))
                 .await
-                .unwrap()
-                .is_none()
+                .unwrap_err()
+                .is_timed_out()
         );
     }
     let second = spawn_wait(second);

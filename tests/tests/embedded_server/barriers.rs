@@ -1,22 +1,25 @@
-//! Chaos tests for barriers.
+//! Barrier tests in simulated time.
 //!
-//! Each test runs for up to an hour of simulated time. Members join, time out, lose their sessions,
-//! and are canceled at arbitrary points. No member may pass the barrier before all have arrived, no
-//! member may hang, and no nodes or watches may leak.
+//! Each chaos test runs for up to an hour of simulated time. Members join, time out, lose their
+//! sessions, and are canceled at arbitrary points. No member may pass the barrier before all have
+//! arrived, no member may hang, and no nodes or watches may leak.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
+use testkit::proxy::{Direction, Proxy};
 use testkit::scaled;
 use testkit::wait::eventually;
 use tests::backend::Connect as _;
 use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
-use zk_client::Client;
-use zk_recipes::{BarrierError, CyclicBarrier, DistributedDoubleBarrier, Error, ErrorKind};
+use tokio::time::{Instant, sleep, timeout};
+use zk_client::{Client, CreateMode, Outcome};
+use zk_recipes::{
+    BarrierError, CyclicBarrier, DistributedBarrier, DistributedDoubleBarrier, Error, ErrorKind,
+};
 
 use super::mutex_chaos::run_time;
 
@@ -28,6 +31,14 @@ const TIMEOUT: Duration = Duration::from_secs(9);
 /// The timeout for a single barrier operation. It is long enough to allow for outages.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 const MEMBERS: u32 = 3;
+
+/// Returns `None` if a timed wait expired, because of either the other members or an outage.
+fn unless_expired<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if error.is_timed_out() || error.is_unreachable() => Ok(None),
+        result => result.map(Some),
+    }
+}
 
 /// Records what the members of a cyclic barrier observed in each generation.
 #[derive(Debug, Default)]
@@ -55,7 +66,7 @@ async fn run_member(
         };
         let member = member.as_mut().unwrap();
         while started.elapsed() < run_time() && rng.u8(..20) > 0 {
-            tokio::time::sleep(random_millis(&mut rng, 3_000)).await;
+            sleep(random_millis(&mut rng, 3_000)).await;
             let generation = member.generation();
             let record_arrival = |generations: &mut Generations| {
                 let indices = generations.arrived.entry(generation).or_default();
@@ -63,14 +74,14 @@ async fn run_member(
             };
             record_arrival(&mut generations.lock().unwrap());
             let result = match rng.u8(..4) {
-                0 => member.wait_timeout(random_millis(&mut rng, 5_000)).await,
+                0 => unless_expired(member.wait_timeout(random_millis(&mut rng, 5_000)).await),
                 1 => {
                     let polls = rng.usize(1..12);
                     drop_after(member.wait(), polls).await.transpose()
                 }
                 _ => {
                     // A timeout is expected only once the other members have finished the run.
-                    let waited = tokio::time::timeout(STEP_TIMEOUT, member.wait()).await;
+                    let waited = timeout(STEP_TIMEOUT, member.wait()).await;
                     assert!(
                         waited.is_ok() || started.elapsed() > run_time(),
                         "wait hung; seed {seed}"
@@ -134,7 +145,7 @@ async fn run_cyclic_barrier_chaos(break_on_loss: bool) {
         fault_tasks.push((proxy.clone(), tokio::spawn(network_faults(proxy, rng(1)))));
     }
     // The last members to finish may block in `join` or `wait`, because the others are gone.
-    let join_all = tokio::time::timeout(run_time() + 2 * STEP_TIMEOUT, async {
+    let join_all = timeout(run_time() + 2 * STEP_TIMEOUT, async {
         while let Some(result) = members.join_next().await {
             result.unwrap();
         }
@@ -220,9 +231,8 @@ async fn double_barrier_makes_progress_under_chaos() {
                 let step = async {
                     let guard = match rng.u8(..4) {
                         0 => {
-                            barrier
-                                .enter_timeout(random_millis(&mut rng, 5_000))
-                                .await?
+                            let timeout = random_millis(&mut rng, 5_000);
+                            unless_expired(barrier.enter_timeout(timeout).await)?
                         }
                         1 => {
                             let polls = rng.usize(1..12);
@@ -234,17 +244,16 @@ async fn double_barrier_makes_progress_under_chaos() {
                         return Ok(());
                     };
                     *entered.lock().unwrap() += 1;
-                    tokio::time::sleep(random_millis(&mut rng, 3_000)).await;
+                    sleep(random_millis(&mut rng, 3_000)).await;
                     match rng.u8(..3) {
-                        0 => guard
-                            .leave_timeout(random_millis(&mut rng, 5_000))
-                            .await
-                            .map(drop),
+                        0 => {
+                            let timeout = random_millis(&mut rng, 5_000);
+                            unless_expired(guard.leave_timeout(timeout).await).map(drop)
+                        }
                         _ => guard.leave().await,
                     }
                 };
-                let result: Result<Result<(), Error>, _> =
-                    tokio::time::timeout(STEP_TIMEOUT, step).await;
+                let result: Result<Result<(), Error>, _> = timeout(STEP_TIMEOUT, step).await;
                 match result {
                     Ok(result) => {
                         result.unwrap_or_else(|e| assert!(e.is_lost(), "{e}; seed {seed}"))
@@ -272,10 +281,142 @@ async fn double_barrier_makes_progress_under_chaos() {
     wait_until_empty(&server, PATH, &["ready"]).await;
     let client = server.proxy().client(TIMEOUT).await;
     let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();
-    let alone = barrier.enter_timeout(TIMEOUT).await.unwrap();
+    let alone = barrier.enter_timeout(TIMEOUT).await;
     assert!(
-        alone.is_none(),
+        alone.is_err_and(|error| error.is_timed_out()),
         "a member entered the barrier alone; seed {seed}"
     );
     wait_until_empty(&server, PATH, &[]).await;
+}
+
+/// A duration in which all pending requests complete, but no member takes over.
+const SETTLE: Duration = Duration::from_millis(50);
+
+async fn connect(server: &SimulatedServer) -> (Client, Proxy) {
+    let proxy = server.proxy();
+    proxy.latency(Duration::from_millis(1));
+    (proxy.client(STEP_TIMEOUT).await, proxy)
+}
+
+/// The last member creates its node right after the first, and stops responding.
+#[tokio::test(start_paused = true)]
+async fn double_barrier_opens_if_last_arrival_does_not_open_it() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
+    other.create(PATH, "").with_parents().await.unwrap();
+    proxy.delay(Direction::ToClient, SETTLE * 2);
+    let barrier = DistributedDoubleBarrier::new(&client, PATH, 2).unwrap();
+    let crash = async {
+        sleep(SETTLE * 3).await;
+        assert_eq!(other.get_children(PATH).await.unwrap().names.len(), 1);
+        let last = other.create(format!("{PATH}/870f69b4-1c1e-4d0e-8a4b-0d9f7a3f8e11"), "");
+        last.mode(CreateMode::Ephemeral).await.unwrap();
+    };
+    let (entered, ()) = tokio::join!(timeout(TIMEOUT, barrier.enter()), crash);
+    drop(entered.expect("the first member should take over").unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn cyclic_barrier_passes_if_last_arrival_does_not_complete_generation() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let ((client, proxy), (other, other_proxy)) = (connect(&server).await, connect(&server).await);
+    let join = async |client| CyclicBarrier::new(client, PATH, 2).unwrap().join().await;
+    let (mut first, mut last) = (join(&client).await.unwrap(), join(&other).await.unwrap());
+    proxy.delay(Direction::ToClient, SETTLE * 2);
+    other_proxy.stall(Direction::ToClient, true);
+    let _last = tokio::spawn(async move {
+        sleep(SETTLE).await;
+        last.wait().await
+    });
+    let passed = timeout(TIMEOUT, first.wait()).await;
+    assert!(
+        passed
+            .expect("the first member should take over")
+            .unwrap()
+            .is_leader
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_double_barrier_member_ignores_write_and_replaces_deleted_node() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let (client, _proxy) = connect(&server).await;
+    let barrier = DistributedDoubleBarrier::new(&client, PATH, 2).unwrap();
+    let waiting = tokio::spawn({
+        let barrier = barrier.clone();
+        async move { barrier.enter().await }
+    });
+    sleep(SETTLE).await;
+    let node = barrier.participants().await.unwrap().remove(0).path;
+    client.set_data(&node, "edited").await.unwrap();
+    sleep(TIMEOUT).await;
+    assert!(!waiting.is_finished());
+    client.delete(&node).await.unwrap();
+    sleep(SETTLE).await;
+    let _second = barrier.enter_timeout(Duration::ZERO).await.unwrap();
+    drop(waiting.await.unwrap().unwrap());
+}
+
+/// The first member arrives while the barrier is filling up, and does not watch the members yet.
+#[tokio::test(start_paused = true)]
+async fn early_arrival_is_notified_of_loss_after_cyclic_barrier_fills() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let (client, _proxy) = connect(&server).await;
+    let barrier = CyclicBarrier::builder(&client, PATH, 2).break_on_loss();
+    let barrier = barrier.build().unwrap();
+    let mut first = barrier.join().await.unwrap();
+    let lose_member = async {
+        sleep(SETTLE).await;
+        let second = barrier.join().await.unwrap();
+        sleep(SETTLE).await;
+        second.leave().await.unwrap();
+    };
+    let (waited, ()) = tokio::join!(first.wait_timeout(TIMEOUT), lose_member);
+    let error = waited.unwrap_err();
+    assert!(
+        matches!(
+            error.kind(),
+            ErrorKind::Barrier(BarrierError::Broken { .. })
+        ),
+        "{error}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn timed_waits_report_outage_as_unreachable() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let (client, proxy) = connect(&server).await;
+    let single = DistributedBarrier::new(&client, "/single").unwrap();
+    let double = DistributedDoubleBarrier::new(&client, "/double", 1).unwrap();
+    let cyclic = CyclicBarrier::new(&client, "/cyclic", 2).unwrap();
+    let guard = double.enter().await.unwrap();
+    let mut member = cyclic.join().await.unwrap();
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    sleep(SETTLE).await;
+    let started = Instant::now();
+    for (result, outcome) in [
+        (single.wait_timeout(SETTLE).await, Outcome::NotDone),
+        (
+            double.enter_timeout(SETTLE).await.map(drop),
+            Outcome::NotDone,
+        ),
+        (guard.leave_timeout(SETTLE).await, Outcome::Unknown),
+        (
+            cyclic.join_timeout(SETTLE).await.map(drop),
+            Outcome::NotDone,
+        ),
+        (
+            member.wait_timeout(SETTLE).await.map(drop),
+            Outcome::Unknown,
+        ),
+        (member.leave().await, Outcome::Unknown),
+    ] {
+        let error = result.unwrap_err();
+        assert!(error.is_unreachable(), "{error}");
+        assert_eq!(error.outcome(), outcome, "{error}");
+    }
+    assert!(started.elapsed() < Duration::from_secs(4));
+    proxy.heal();
+    wait_until_empty(&server, "/cyclic/members", &[]).await;
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use testkit::curator::{Curator, Recipe};
 use testkit::proxy::Proxy;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
+use tests::recipe::unless_timed_out;
 use tokio::task::JoinSet;
 use zk_client::OpCode;
 use zk_recipes::{DistributedDoubleBarrier, GroupMember};
@@ -96,7 +97,9 @@ fn member_that_times_out_entering_barrier_does_not_block_others() {
             let impatient = async {
                 loop {
                     let timeout = Duration::from_millis(rng.u64(..8));
-                    if let Some(guard) = barrier.enter_timeout(timeout).await.unwrap() {
+                    if let Some(guard) =
+                        unless_timed_out(barrier.enter_timeout(timeout).await).unwrap()
+                    {
                         break guard;
                     }
                 }
@@ -193,9 +196,10 @@ fn leave_timeout_returns_when_curator_member_hangs() {
         wait_children(3).await;
         wait_sent(&[OpCode::GET_CHILDREN, OpCode::GET_CHILDREN2]).await;
         assert!(
-            !with_timeout(first.unwrap().leave_timeout(BARRIER_TIMEOUT * 5))
+            with_timeout(first.unwrap().leave_timeout(BARRIER_TIMEOUT * 5))
                 .await
-                .unwrap()
+                .unwrap_err()
+                .is_timed_out()
         );
         assert!(!waiting.is_finished());
         let participants = barrier.participants().await.unwrap();

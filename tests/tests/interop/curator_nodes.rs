@@ -131,9 +131,10 @@ fn barrier_set_by_one_library_blocks_the_other() {
                 .await
                 .unwrap();
             assert!(
-                !with_timeout(barrier.wait_timeout(SHORT_TIMEOUT))
+                with_timeout(barrier.wait_timeout(SHORT_TIMEOUT))
                     .await
-                    .unwrap()
+                    .unwrap_err()
+                    .is_timed_out()
             );
             let (opened, ()) = tokio::join!(
                 with_timeout(barrier.wait()),

@@ -57,13 +57,14 @@ impl Barrier {
             Action::Wait {
                 timeout: Some(timeout),
             } => {
-                if barrier.wait_timeout(timeout).await? {
-                    return Ok(());
-                }
-                if !client.state().is_connected() {
-                    return Err(Failure::unreachable(format!(
-                        "{path}: timed out waiting for a server"
-                    )));
+                match barrier.wait_timeout(timeout).await {
+                    Err(error) if error.is_timed_out() => {}
+                    Err(error) if error.is_unreachable() => {
+                        return Err(Failure::unreachable(format!(
+                            "{path}: timed out waiting for a server"
+                        )));
+                    }
+                    result => return Ok(result?),
                 }
                 let message = "timed out waiting for the barrier to be removed; increase --timeout \
                     to wait longer";

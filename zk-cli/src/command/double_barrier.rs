@@ -9,7 +9,7 @@ use zk_recipes::{DistributedDoubleBarrier, DoubleBarrierGuard, ErrorKind};
 use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, EXIT_SIGNAL_BASE, Failure};
 use crate::hold::{
     HoldArguments, HoldOutcome, SessionHold, Signals, WaitMode, acquire_interruptibly,
-    run_while_held, wait_progress,
+    run_while_held, unless_timed_out, wait_progress,
 };
 use crate::output::{Output, view};
 use crate::session::Session;
@@ -51,11 +51,11 @@ impl DoubleBarrier {
             acquire_interruptibly(&self.hold, client, path, &mut signals, async |wait_mode| {
                 // Fail if no server is reachable, because the recipe would retry forever.
                 client.exists(path).await?;
-                Ok(match wait_mode {
-                    WaitMode::Forever => Some(barrier.enter().await?),
-                    WaitMode::Timeout(timeout) => barrier.enter_timeout(timeout).await?,
-                    WaitMode::NoWait => barrier.enter_timeout(Duration::ZERO).await?,
-                })
+                Ok(unless_timed_out(match wait_mode {
+                    WaitMode::Forever => barrier.enter().await,
+                    WaitMode::Timeout(timeout) => barrier.enter_timeout(timeout).await,
+                    WaitMode::NoWait => barrier.enter_timeout(Duration::ZERO).await,
+                })?)
             });
         let guard =
             wait_progress::report_while_entering(&barrier, self.members, output, guard).await?;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio::task::coop;
 use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
+use super::wait_changed;
 use crate::error::{Error, ErrorKind};
-use crate::kit::cache::wait_until;
 use crate::kit::session::client_views::with_unlimited_retry;
-use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
 
@@ -26,7 +26,8 @@ use crate::operation::Operation;
 ///
 /// let migration = DistributedBarrier::new(&client, "/app/migration")?;
 /// migration.set().await?;
-/// assert!(!migration.wait_timeout(Duration::ZERO).await?); // still set
+/// let blocked = migration.wait_timeout(Duration::ZERO).await.unwrap_err();
+/// assert!(blocked.is_timed_out());
 /// migration.remove().await?;
 /// migration.wait().await?;
 /// # Ok(()) }
@@ -123,34 +124,34 @@ impl DistributedBarrier {
     /// Cancel safe.
     #[doc(alias = "waitOnBarrier")]
     pub async fn wait(&self) -> Result<(), Error> {
-        self.wait_with(&WaitTimeout::default()).await.map(drop)
+        self.wait_with(&WaitTimeout::default()).await
     }
 
     /// Waits up to `timeout` for the barrier to be removed. See [`wait`](Self::wait).
     ///
-    /// Returns `false` if the barrier is still set when the timeout expires, or if no server has
-    /// confirmed its removal by then.
-    ///
     /// # Errors
     ///
-    /// Same as [`set`](Self::set).
+    /// [`TimedOut`](ErrorKind::TimedOut) if the barrier is still set when the timeout expires, or
+    /// an [unreachable](Error::is_unreachable) error if no server responds by then. See
+    /// [`set`](Self::set) for the other errors.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn wait_timeout(&self, timeout: Duration) -> Result<bool, Error> {
+    pub async fn wait_timeout(&self, timeout: Duration) -> Result<(), Error> {
         self.wait_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn wait_with(&self, deadline: &WaitTimeout) -> Result<bool, Error> {
+    async fn wait_with(&self, deadline: &WaitTimeout) -> Result<(), Error> {
+        coop::consume_budget().await;
         let client = with_unlimited_retry(&self.client);
         // Apply the timeout only after the first reply, so that even a zero timeout checks the
         // barrier once.
         let is_set = Notify::new();
-        let removed = wait_until::node(&client, self.path(), |node| {
-            is_set.notify_one();
-            node.is_none().then_some(true)
-        });
+        let removed = async {
+            while wait_changed(&client, self.path(), || is_set.notify_one()).await? {}
+            Ok(Some(()))
+        };
         let timed_out = async {
             is_set.notified().await;
             deadline.expired().await;
@@ -158,14 +159,10 @@ impl DistributedBarrier {
         let wait = async {
             tokio::select! {
                 biased;
-                removed = removed => removed,
-                () = timed_out => Ok(false),
+                removed = removed => removed.map_err(|error| Error::from_attempt(self.path(), error)),
+                () = timed_out => Ok(None),
             }
         };
-        let removed = deadline
-            .run(ConnectionMonitor::new(&self.client), wait)
-            .await;
-        let removed = removed.unwrap_or(Ok(false));
-        removed.map_err(|error| Error::from_attempt(self.path(), error))
+        deadline.wait(&self.client, self.path.as_str(), wait).await
     }
 }

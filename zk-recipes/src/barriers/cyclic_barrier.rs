@@ -4,8 +4,11 @@
 //! [`cyclic_rules`](super::cyclic_rules). Waiting at the barrier is implemented in
 //! [`cyclic_member`](super::cyclic_member).
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::coop;
 use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, IntoPath, Outcome};
 use zk_proto::{Stat, ZPath, ZPathBuf};
@@ -14,18 +17,24 @@ use super::cyclic_member::CyclicMember;
 use super::cyclic_rules::{
     BarrierConfig, JoinDecision, Progress, arrived_member, is_member, member_index,
 };
-use super::{NO_MEMBERS_MESSAGE, check_committed, should_retry};
+use super::{NO_MEMBERS_MESSAGE, check_committed, read_readable, should_retry};
 use crate::error::{BarrierError, Error, ErrorKind};
 use crate::inspect::participant::Participant;
-use crate::kit::cache::children::{child_path, read_children};
+use crate::kit::cache::children::child_path;
 use crate::kit::cache::wait_until;
+use crate::kit::contention::contender::Contender;
+use crate::kit::contention::order::{QueueRules, Role};
+use crate::kit::contention::queue::{Queue, QueueOptions};
 use crate::kit::node::OwnedNode;
 use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::operation::Operation;
 
 const MEMBERS_NODE: &str = "members";
+const JOINERS_NODE: &str = "joiners";
+const JOINER_NAME: &str = "joiner-";
 
 /// A reusable barrier for a fixed number of members.
 ///
@@ -77,7 +86,8 @@ const MEMBERS_NODE: &str = "members";
 /// A member that has been replaced cannot interfere with the others. Its `wait` returns
 /// [`Lost`](ErrorKind::Lost), and it can join again.
 ///
-/// All members must use the same size and `break_on_loss` setting, or `join` fails. Curator has no
+/// All members must use the same size and `break_on_loss` setting, or `join` fails. They must also
+/// be allowed to read each other's nodes. Curator has no
 /// equivalent recipe, so the node layout is specific to this crate. The server deletes the nodes
 /// some time after the last member leaves.
 #[derive(Clone, Debug)]
@@ -85,7 +95,14 @@ const MEMBERS_NODE: &str = "members";
 pub struct CyclicBarrier {
     /// A client that retries indefinitely while disconnected.
     client: Client,
+    /// The client that the barrier was created with. Its retry policy bounds one-shot operations.
+    pub(super) user_client: Client,
     path: ZPathBuf,
+    /// The clients that are waiting for a slot, or whose first attempt to join conflicted.
+    ///
+    /// Only the first of them tries to join, so that they neither wake up together nor keep
+    /// invalidating each other's reads. Safety does not depend on this queue.
+    joiners: Arc<Queue>,
     /// The parent of the member nodes.
     pub(super) members_path: ZPathBuf,
     pub(super) config: BarrierConfig,
@@ -123,8 +140,16 @@ impl CyclicBarrierBuilder {
         if self.members == 0 {
             return Err(invalid(ErrorKind::InvalidArgument(NO_MEMBERS_MESSAGE)));
         }
+        let joiners = Queue::new(
+            &self.client,
+            &child_path(path.as_path(), JOINERS_NODE),
+            QueueRules::new(Role::exclusive(JOINER_NAME)),
+            QueueOptions::default(),
+        )?;
         Ok(CyclicBarrier {
             client: with_unlimited_retry(&self.client),
+            user_client: self.client.clone(),
+            joiners: Arc::new(joiners),
             members_path: members_path.map_err(|error| invalid(ErrorKind::BadPath(error)))?,
             path,
             config: BarrierConfig {
@@ -198,30 +223,26 @@ impl CyclicBarrier {
     /// Cancel safe. If the future is dropped after taking a slot, the slot is released in the
     /// background.
     pub async fn join(&self) -> Result<CyclicMember, Error> {
-        loop {
-            if let Some(member) = self.join_with(&WaitTimeout::default()).await? {
-                return Ok(member);
-            }
-        }
+        self.join_with(&WaitTimeout::default()).await
     }
 
     /// Joins the barrier, waiting at most `timeout` for a free slot.
     ///
-    /// Returns `None` if the timeout expires while the barrier is still full or the client is
-    /// disconnected.
-    ///
     /// # Errors
     ///
-    /// Same as [`join`](Self::join).
+    /// [`TimedOut`](ErrorKind::TimedOut) if the barrier is still full when the timeout expires, or
+    /// an [unreachable](Error::is_unreachable) error if no server responds by then. See
+    /// [`join`](Self::join) for the other errors.
     ///
     /// # Cancellation
     ///
     /// Cancel safe, like [`join`](Self::join).
-    pub async fn join_timeout(&self, timeout: Duration) -> Result<Option<CyclicMember>, Error> {
+    pub async fn join_timeout(&self, timeout: Duration) -> Result<CyclicMember, Error> {
         self.join_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn join_with(&self, deadline: &WaitTimeout) -> Result<Option<CyclicMember>, Error> {
+    async fn join_with(&self, deadline: &WaitTimeout) -> Result<CyclicMember, Error> {
+        coop::consume_budget().await;
         let joining = async {
             loop {
                 match self.try_join(deadline).await {
@@ -229,15 +250,13 @@ impl CyclicBarrier {
                         AttemptError::SessionEnded | AttemptError::NodeGone,
                     )) => {}
                     Err(JoinError::Attempt(error)) if should_retry(&self.client, &error).await => {}
-                    joined => return joined,
+                    joined => return joined.map_err(|error| self.to_error(error)),
                 }
             }
         };
-        let joined = deadline.run(ConnectionMonitor::new(&self.client), joining);
-        joined
+        deadline
+            .wait(&self.client, self.path.as_str(), joining)
             .await
-            .unwrap_or(Ok(None))
-            .map_err(|e| self.to_error(e))
     }
 
     pub(super) fn to_error(&self, error: JoinError) -> Error {
@@ -254,6 +273,7 @@ impl CyclicBarrier {
             return Err(AttemptError::Closed.into());
         };
         let client = self.client.with_session(session);
+        let mut joiner = None;
         loop {
             let Some((existing, stat, names)) = self.read_members(&client).await? else {
                 let create = client
@@ -287,6 +307,11 @@ impl CyclicBarrier {
                             break_on_loss: other.break_on_loss,
                         },
                     )));
+                }
+                JoinDecision::Full if deadline.is_expired() => return Ok(None),
+                JoinDecision::Full if joiner.is_none() => {
+                    joiner = Some(self.wait_turn(deadline).await?);
+                    continue;
                 }
                 JoinDecision::Full => {
                     let count = self.config.members;
@@ -325,6 +350,9 @@ impl CyclicBarrier {
             }
             if breaks_generation {
                 progress = progress.after_break();
+            }
+            // Members watch for losses only while the barrier is full, so wake them when it fills.
+            if breaks_generation || (config.break_on_loss && config.was_full) {
                 let _ = multi
                     .set_data(self.path(), progress.to_string())
                     .version(progress_version);
@@ -341,6 +369,9 @@ impl CyclicBarrier {
             if !check_committed(&client, joined).await? {
                 if outcome == Some(Outcome::NotDone) {
                     node.mark_gone();
+                    if joiner.is_none() {
+                        joiner = Some(self.wait_turn(deadline).await?);
+                    }
                     continue;
                 }
                 // The reply was lost, so check whether the member node was created.
@@ -354,6 +385,14 @@ impl CyclicBarrier {
             let member = CyclicMember::new(self.clone(), client, node, progress.generation);
             return Ok(Some(member));
         }
+    }
+
+    /// Queues behind the other clients that are trying to join, until they are done or `deadline`
+    /// expires. The caller tries again in both cases, because a slot may be free.
+    async fn wait_turn(&self, deadline: &WaitTimeout) -> Result<Contender, AttemptError> {
+        let mut joiner = Contender::enqueue(&self.joiners).await?;
+        joiner.wait_turn(deadline).await?;
+        Ok(joiner)
     }
 
     /// Reads the barrier's config and member list. Returns `None` if the `members` node does not
@@ -387,7 +426,7 @@ impl CyclicBarrier {
     /// Returns the current members, ordered by slot index.
     ///
     /// [`Participant::is_holder`] is `true` for members that have not arrived yet and are therefore
-    /// holding up the others.
+    /// holding up the others. Members whose nodes are unreadable are omitted.
     ///
     /// # Errors
     ///
@@ -399,12 +438,14 @@ impl CyclicBarrier {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn participants(&self) -> Result<Vec<Participant>, Error> {
-        self.read_participants().await.map_err(|e| self.to_error(e))
+    pub fn participants(&self) -> Operation<'_, Vec<Participant>> {
+        Operation::read(&self.user_client, self.path.as_str(), async {
+            self.read_participants().await.map_err(|e| self.to_error(e))
+        })
     }
 
     async fn read_participants(&self) -> Result<Vec<Participant>, JoinError> {
-        let client = with_bounded_retry(&self.client);
+        let client = &self.client;
         let mut reads = client.multi_read();
         let (progress, arrivals) = (reads.get_data(self.path()), reads.get_children(self.path()));
         let results = reads.commit().await?;
@@ -415,12 +456,14 @@ impl CyclicBarrier {
             (Err(error), _) | (_, Err(error)) if error.is_no_node() => return Ok(Vec::new()),
             (Err(error), _) | (_, Err(error)) => return Err(error.into()),
         };
-        let mut members = read_children(&client, self.members_path.as_path()).await?;
-        members.retain(|name, _| is_member(name));
-        let has_arrived = |member: &str| {
-            let mut arrivals = arrivals.iter();
-            arrivals.any(|name| arrived_member(name, progress.generation) == Some(member))
-        };
+        let names = self.read_members(client).await?;
+        let names = names.map(|(_, _, names)| names).unwrap_or_default();
+        let members = read_readable(client, self.members_path.as_path(), &names).await?;
+        let arrived: BTreeSet<_> = arrivals
+            .iter()
+            .filter_map(|name| arrived_member(name, progress.generation))
+            .collect();
+        let has_arrived = |member: &str| arrived.contains(member);
         let path = |name: &str| {
             let path = child_path(self.members_path.as_path(), name);
             ZPathBuf::new(path).expect("child names returned by the server are valid")

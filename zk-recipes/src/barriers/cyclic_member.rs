@@ -5,29 +5,33 @@
 //! its slot when that session ends.
 //!
 //! In each generation, a member creates an arrival node and then watches the barrier's node, which
-//! stores the current generation. The first member to see that all members have arrived advances
-//! the generation and deletes the arrival nodes in a single multi.
+//! stores the current generation. The last member to arrive advances the generation and deletes
+//! the arrival nodes in a single multi. If it fails to, another member [takes over](takeover_time).
 
 use std::time::Duration;
 
-use zk_client::{Client, CreateMode, Error as ClientError, OneshotWatch};
+use tokio::task::coop;
+use tokio::time::sleep_until;
+use zk_client::{Client, CreateMode, Error as ClientError, MultiResults, OneshotWatch, Outcome};
 
-use super::check_committed;
 use super::cyclic_barrier::{CyclicBarrier, JoinError, require_valid};
 use super::cyclic_rules::{
     BarrierConfig, GenerationOutcome, Progress, arrival_name, arrivals_if_complete, is_member,
     member_index,
 };
+use super::{check_committed, takeover_time};
 use crate::error::{BarrierError, Error, ErrorKind};
 use crate::kit::cache::children::child_path;
 use crate::kit::node::OwnedNode;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::operation::Operation;
 
 /// The result of a successful [`CyclicMember::wait`], returned once all members have reached the
 /// barrier.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct PassedGeneration {
     /// The generation number.
@@ -115,53 +119,49 @@ impl CyclicMember {
     /// that generation immediately.
     #[doc(alias = "await")]
     pub async fn wait(&mut self) -> Result<PassedGeneration, Error> {
-        loop {
-            if let Some(passed) = self.wait_with(&WaitTimeout::default()).await? {
-                return Ok(passed);
-            }
-        }
+        self.wait_with(&WaitTimeout::default()).await
     }
 
     /// Waits up to `timeout` for all members to arrive at the barrier.
     ///
-    /// On timeout, this returns `None`, and the member no longer counts as having arrived. However,
-    /// if the client is disconnected at that point, the generation may still complete. The next
-    /// call then returns that generation immediately.
-    ///
     /// # Errors
     ///
-    /// Same as [`wait`](Self::wait).
+    /// * [`TimedOut`](ErrorKind::TimedOut) if some members have not arrived when the timeout
+    ///   expires. This member then no longer counts as having arrived.
+    /// * An [unreachable](Error::is_unreachable) error if no server responds by then. The
+    ///   generation may still complete, in which case the next call returns it immediately.
+    ///
+    /// See [`wait`](Self::wait) for the other errors.
     ///
     /// # Cancellation
     ///
     /// Cancel safe, like [`wait`](Self::wait).
-    pub async fn wait_timeout(
-        &mut self,
-        timeout: Duration,
-    ) -> Result<Option<PassedGeneration>, Error> {
+    pub async fn wait_timeout(&mut self, timeout: Duration) -> Result<PassedGeneration, Error> {
         self.wait_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn wait_with(
-        &mut self,
-        deadline: &WaitTimeout,
-    ) -> Result<Option<PassedGeneration>, Error> {
-        let connection = ConnectionMonitor::new(&self.client);
-        let result = deadline.run(connection, self.arrive(deadline)).await;
-        let Some(end) = result.unwrap_or(Ok(None)).map_err(|failure| {
-            let error = self.barrier.to_error(failure);
-            error.with_loss_detail(&self.client, self.node.session())
-        })?
-        else {
-            return Ok(None);
+    async fn wait_with(&mut self, deadline: &WaitTimeout) -> Result<PassedGeneration, Error> {
+        coop::consume_budget().await;
+        let (client, path) = (self.client.clone(), self.barrier.path().to_owned());
+        let arriving = async {
+            self.arrive(deadline).await.map_err(|failure| {
+                let error = self.barrier.to_error(failure);
+                error.with_loss_detail(&self.client, self.node.session())
+            })
         };
+        let end = deadline.wait(&client, path.as_str(), arriving).await;
+        let end = end.map_err(|error| match error.kind() {
+            // The arrival counts until its node has been deleted in the background.
+            ErrorKind::Request(_) => error.with_outcome(Outcome::Unknown),
+            _ => error,
+        })?;
         let generation = self.generation;
         (self.generation, self.attempts) = (end.next, 0);
         match end.outcome {
-            GenerationOutcome::Passed { is_leader } => Ok(Some(PassedGeneration {
+            GenerationOutcome::Passed { is_leader } => Ok(PassedGeneration {
                 generation,
                 is_leader,
-            })),
+            }),
             GenerationOutcome::Broken => {
                 let broken = ErrorKind::Barrier(BarrierError::Broken { generation });
                 Err(Error::new(self.barrier.path().as_str(), broken))
@@ -170,7 +170,7 @@ impl CyclicMember {
     }
 
     async fn arrive(&mut self, deadline: &WaitTimeout) -> Result<Option<GenerationEnd>, JoinError> {
-        let arrival = loop {
+        let (arrival, arrival_zxid) = loop {
             let name = arrival_name(self.node.name(), self.generation, self.attempts);
             self.attempts += 1;
             let path = child_path(self.barrier.path(), &name);
@@ -187,10 +187,14 @@ impl CyclicMember {
             }
             // Retrying after a lost reply can create a duplicate arrival node, but each member is
             // counted only once.
+            let zxid = arrived.as_ref().ok().map(MultiResults::zxid);
             if check_committed(&self.client, arrived).await? {
-                break arrival;
+                break (arrival, zxid);
             }
         };
+        let takeover = takeover_time(self.barrier.config.members);
+        // Whether this member completes the generation itself, instead of relying on a later one.
+        let mut is_responsible = false;
         loop {
             let watched = self.client.get_data(self.barrier.path()).watch().send();
             let (barrier_node, changed) = watched.await?;
@@ -202,8 +206,12 @@ impl CyclicMember {
                 // Use `>` rather than `>=`, because the child count includes the `members` node.
                 let maybe_all_arrived = barrier_node.stat.num_children.cast_unsigned() as usize
                     > self.barrier.config.members;
+                is_responsible |= Some(barrier_node.stat.pzxid) == arrival_zxid;
+                let is_deferring = maybe_all_arrived && !is_responsible;
                 let has_ended = is_broken
-                    || (maybe_all_arrived && self.try_pass(&progress, progress_version).await?);
+                    || (maybe_all_arrived
+                        && is_responsible
+                        && self.try_pass(&progress, progress_version).await?);
                 if !has_ended {
                     let member_lost = async {
                         match loss_watch {
@@ -215,6 +223,8 @@ impl CyclicMember {
                         biased;
                         _ = changed => {}
                         () = member_lost => {}
+                        () = sleep_until(takeover), if is_deferring => is_responsible = true,
+                        () = deadline.expired(), if is_deferring => is_responsible = true,
                         () = deadline.expired() => {
                             arrival.delete(&self.connection).await?;
                             return self.read_generation_end().await;
@@ -284,7 +294,7 @@ impl CyclicMember {
     /// Breaks the generation if `break_on_loss` is set and a member has been lost.
     ///
     /// Returns `true` if a loss was detected. Otherwise, returns `false`, along with a watch on the
-    /// member list if `break_on_loss` is set.
+    /// member list if a loss would break the generation.
     async fn check_member_loss(
         &self,
         progress: &Progress,
@@ -308,7 +318,9 @@ impl CyclicMember {
             return Err(self.on_node_deleted());
         };
         if !config.is_broken(names.len()) {
-            return Ok((false, Some(changed)));
+            // While the barrier is filling up, the watch would wake all members on every join. The
+            // join that fills the barrier writes to the barrier's node instead.
+            return Ok((false, config.was_full.then_some(changed)));
         }
         let reset_config = BarrierConfig {
             was_full: false,
@@ -368,20 +380,32 @@ impl CyclicMember {
         Ok(true)
     }
 
-    /// Leaves the barrier and frees this member's slot.
+    /// Leaves the barrier and frees this member's slot. Succeeds if the slot was already lost.
+    ///
+    /// This is a [shutdown operation](Operation#shutdown), so its wait is bounded by default.
     ///
     /// # Errors
     ///
-    /// * [`Lost`](ErrorKind::Lost) if the session ended first.
-    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if the server rejects the delete.
+    /// [`Request`](ErrorKind::Request) if the server rejects the delete or does not confirm it in
+    /// time. In the second case, the slot is released in the background.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. If the future is dropped, the slot is released in the background.
-    pub async fn leave(self) -> Result<(), Error> {
-        let deleted = self.node.delete(&self.connection).await;
-        deleted.map_err(|error| self.barrier.to_error(error.into()))
+    pub fn leave(self) -> Operation<'static, ()> {
+        let (client, path) = (
+            self.barrier.user_client.clone(),
+            self.barrier.path().to_string(),
+        );
+        Operation::shutdown(&client, path, async move {
+            match self.node.delete(&self.connection).await {
+                Err(AttemptError::Request(error)) => {
+                    Err(Error::from_write(self.barrier.path(), error))
+                }
+                // The other errors mean that the node or its session is already gone.
+                _ => Ok(()),
+            }
+        })
     }
 }
 

@@ -3,6 +3,9 @@
 //! The model explores every interleaving of requests from the members and from a spare client that
 //! is waiting to join. It injects three kinds of fault: session expiry, timeouts and canceled
 //! waits. After a canceled wait, the member's arrival node is deleted in a later step.
+//!
+//! The queue of joiners and the takeover time only delay a client's next step, so the model covers
+//! them without representing them.
 
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -45,7 +48,8 @@ enum Step {
     CommitPass(Progress, u32, Vec<String>, Vec<String>),
     AwaitWatch {
         progress_version: u32,
-        members_cversion: u32,
+        /// The version at which the members were listed, or `None` if they are not watched.
+        members_cversion: Option<u32>,
     },
     /// Reads the outcome of the generation that the client is waiting for. The flag is `true` if
     /// the wait timed out.
@@ -188,6 +192,8 @@ impl World {
                     if breaks_generation {
                         progress = progress.after_break();
                         next.end_generation(progress.clone(), false);
+                    } else if config.break_on_loss && config.was_full {
+                        next.progress.1 += 1;
                     }
                     next.config = (Some(config), version + 1);
                     next_actor.member = format!("{index}-{actor_id}x{}", actor.join_count);
@@ -223,7 +229,7 @@ impl World {
                 } else {
                     Step::AwaitWatch {
                         progress_version,
-                        members_cversion: 0,
+                        members_cversion: None,
                     }
                 }
             }
@@ -236,7 +242,7 @@ impl World {
                         }
                         _ => Step::AwaitWatch {
                             progress_version,
-                            members_cversion: self.members_cversion,
+                            members_cversion: None,
                         },
                     }
                 } else if count >= MEMBER_COUNT {
@@ -244,7 +250,7 @@ impl World {
                 } else {
                     Step::AwaitWatch {
                         progress_version,
-                        members_cversion: self.members_cversion,
+                        members_cversion: Some(self.members_cversion),
                     }
                 }
             }
@@ -279,7 +285,7 @@ impl World {
                 match arrivals_if_complete(MEMBER_COUNT, &members, &children, actor.generation) {
                     None => Step::AwaitWatch {
                         progress_version,
-                        members_cversion,
+                        members_cversion: Some(members_cversion),
                     },
                     Some(arrivals) => {
                         let arrivals = arrivals.into_iter().map(str::to_owned).collect();
@@ -310,7 +316,7 @@ impl World {
             } => {
                 let woken = progress_version != self.progress.1
                     || (self.local_config.break_on_loss
-                        && members_cversion != self.members_cversion);
+                        && members_cversion.is_some_and(|seen| seen != self.members_cversion));
                 if !woken {
                     return None;
                 }

@@ -13,6 +13,7 @@
 //! | `<path>/members` | [`BarrierConfig`], updated when a member joins |
 //! | `<path>/members/<index>-<uuid>` | One ephemeral node per member |
 //! | `<path>/<index>-<uuid>.<generation>.<attempt>` | One ephemeral node per arrival |
+//! | `<path>/joiners/_c_<uuid>-joiner-<sequence>` | One ephemeral node per client waiting to join |
 //!
 //! The name of an arrival node includes the generation, so that a late arrival cannot count toward
 //! another generation. The name also includes the attempt number. This lets a member wait again

@@ -1,10 +1,13 @@
 //! A barrier that members enter together and leave together.
 //!
-//! Each member has an ephemeral node `<path>/<uuid>`. The first member to see enough of these nodes
+//! Each member has an ephemeral node `<path>/<uuid>`. A member that sees enough of these nodes
 //! opens the round by creating `<path>/ready`, which admits all members. This module follows
 //! Curator's protocol and remains compatible with Curator clients, but differs in these ways:
 //!
 //! * Children whose names are not UUIDs are ignored.
+//! * An arriving member reads only the number of children. It lists them only if the round can be
+//!   opened or joined, and it is the last member to have arrived. See [`takeover_time`] for what
+//!   happens if that member crashes.
 //! * The multi that creates `ready` also writes to the node of every counted member, so a round
 //!   never opens with too few members. A member that missed the watch event can tell from its
 //!   node's version that it was admitted. A member that times out deletes its node only if the
@@ -26,20 +29,31 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use tokio::task::coop;
+use tokio::time::sleep_until;
 use uuid::Uuid;
-use zk_client::{Client, EventKind, IntoPath, PersistentWatch, WatchedEvent, ZPath, ZPathBuf};
+use zk_client::{
+    Client, EventKind, IntoPath, NodeData, OneshotWatch, Outcome, WatchedEvent, ZPath, ZPathBuf,
+};
+use zk_proto::Stat;
 
-use super::{NO_MEMBERS_MESSAGE, check_committed, should_retry};
+use super::{
+    NO_MEMBERS_MESSAGE, check_committed, is_unreadable, read_readable, should_retry, takeover_time,
+    wait_changed,
+};
 use crate::error::{Error, ErrorKind};
 use crate::inspect::participant::Participant;
-use crate::kit::cache::children::{ChildMap, child_path, read_children};
+use crate::kit::cache::children::{ChildMap, MAX_BATCH_NODES, child_path};
 use crate::kit::cache::wait_until;
-use crate::kit::hold::state::LossReason;
 use crate::kit::node::OwnedNode;
 use crate::kit::session::attempt_error::AttemptError;
-use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::operation::Operation;
+
+/// How many member nodes may reject the write that opens a round before it skips all of them.
+const MAX_DENIED_MEMBERS: usize = 8;
 
 const READY_NODE: &str = "ready";
 
@@ -86,6 +100,8 @@ const READY_NODE: &str = "ready";
 pub struct DistributedDoubleBarrier {
     /// A client that retries indefinitely while disconnected.
     client: Client,
+    /// The client that the barrier was created with. Its retry policy bounds one-shot operations.
+    user_client: Client,
     path: ZPathBuf,
     members: usize,
 }
@@ -108,6 +124,7 @@ impl DistributedDoubleBarrier {
         }
         Ok(Self {
             client: with_unlimited_retry(client),
+            user_client: client.clone(),
             path: parsed.map_err(|error| Error::new(&*path, ErrorKind::BadPath(error)))?,
             members: usize::try_from(members).unwrap_or(usize::MAX),
         })
@@ -121,21 +138,30 @@ impl DistributedDoubleBarrier {
     /// Returns the current members, in arrival order.
     ///
     /// [`Participant::is_holder`] is `true` for members that have entered the barrier or are about
-    /// to enter it. The others are waiting for the `ready` node.
+    /// to enter it. The others are waiting for the `ready` node. Members whose nodes are unreadable
+    /// are omitted.
     ///
     /// # Errors
     ///
-    /// Same as [`enter`](Self::enter).
+    /// [`Closed`](ErrorKind::Closed) if the client is closed, or [`Request`](ErrorKind::Request) if
+    /// a request fails or no server is reachable.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn participants(&self) -> Result<Vec<Participant>, Error> {
-        let children = read_children(&with_bounded_retry(&self.client), self.path()).await;
-        let mut children = children.map_err(|error| Error::from_client(self.path(), error))?;
-        let is_open = find_entered_member(&children).is_some();
-        children.retain(|name, _| is_member(name));
-        let mut members: Vec<_> = children.into_iter().collect();
+    pub fn participants(&self) -> Operation<'_, Vec<Participant>> {
+        Operation::read(&self.user_client, self.path.as_str(), async {
+            let participants = self.read_participants().await;
+            participants.map_err(|error| Error::from_client(self.path(), error))
+        })
+    }
+
+    async fn read_participants(&self) -> Result<Vec<Participant>, zk_client::Error> {
+        let ready = self.client.exists(self.child_path(READY_NODE)).await?;
+        let names = self.list().await?.members;
+        let members = read_readable(&self.client, self.path(), &names).await?;
+        let is_open = ready.is_some_and(|ready| find_entered_member(&members, &ready).is_some());
+        let mut members: Vec<_> = members.into_iter().collect();
         members.sort_by_key(|(_, member)| member.stat.czxid);
         let path = |name: &str| {
             ZPathBuf::new(self.child_path(name))
@@ -163,49 +189,43 @@ impl DistributedDoubleBarrier {
     /// Cancel safe. Dropping the future removes this member from the barrier. If the barrier has
     /// just opened, the other members continue without this member.
     pub async fn enter(&self) -> Result<DoubleBarrierGuard, Error> {
-        loop {
-            if let Some(guard) = self.enter_with(&WaitTimeout::default()).await? {
-                return Ok(guard);
-            }
-        }
+        self.enter_with(&WaitTimeout::default()).await
     }
 
     /// Enters the barrier, waiting at most `timeout` for all members to arrive.
     ///
-    /// If the timeout expires while some members have not arrived or the client is disconnected,
-    /// this member is removed from the barrier and `None` is returned.
+    /// If the timeout expires, this member is removed from the barrier.
     ///
     /// # Errors
     ///
-    /// Same as [`enter`](Self::enter).
+    /// [`TimedOut`](ErrorKind::TimedOut) if some members have not arrived when the timeout expires,
+    /// or an [unreachable](Error::is_unreachable) error if no server responds by then. See
+    /// [`enter`](Self::enter) for the other errors.
     ///
     /// # Cancellation
     ///
     /// Cancel safe, like [`enter`](Self::enter).
-    pub async fn enter_timeout(
-        &self,
-        timeout: Duration,
-    ) -> Result<Option<DoubleBarrierGuard>, Error> {
+    pub async fn enter_timeout(&self, timeout: Duration) -> Result<DoubleBarrierGuard, Error> {
         self.enter_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn enter_with(
-        &self,
-        deadline: &WaitTimeout,
-    ) -> Result<Option<DoubleBarrierGuard>, Error> {
+    async fn enter_with(&self, deadline: &WaitTimeout) -> Result<DoubleBarrierGuard, Error> {
+        coop::consume_budget().await;
         let entering = async {
             loop {
                 match self.try_enter(deadline).await {
                     // The member node expired or was deleted. Retry with a new one.
                     Err(AttemptError::SessionEnded | AttemptError::NodeGone) => {}
                     Err(error) if should_retry(&self.client, &error).await => {}
-                    entered => return entered,
+                    entered => {
+                        return entered.map_err(|error| Error::from_attempt(self.path(), error));
+                    }
                 }
             }
         };
-        let entered = deadline.run(ConnectionMonitor::new(&self.client), entering);
-        let entered = entered.await.unwrap_or(Ok(None));
-        entered.map_err(|error| Error::from_attempt(self.path(), error))
+        deadline
+            .wait(&self.client, self.path.as_str(), entering)
+            .await
     }
 
     /// Creates a member node and makes one attempt to enter the barrier. Fails if the node is
@@ -215,173 +235,315 @@ impl DistributedDoubleBarrier {
         deadline: &WaitTimeout,
     ) -> Result<Option<DoubleBarrierGuard>, AttemptError> {
         let connection = ConnectionMonitor::new(&self.client);
-        let watch = self
-            .client
-            .watch(self.child_path(READY_NODE))
-            .send()
-            .await?;
+        // Watch first, so that `ready` cannot be created and deleted unnoticed once this member is
+        // visible to the others.
+        let ready = self.watch_ready().await?;
         let node = OwnedNode::create_unique(&self.client, self.path()).await?;
-        let mut ready_watch = ReadyWatch {
-            watch,
-            may_have_missed: false,
+        let in_session = Self {
+            client: self.client.with_session(node.session()),
+            ..self.clone()
         };
-        // If `ready` was created before this member's node, the member may enter only if `ready`
-        // still exists. Servers before 3.9 send no zxid in watch events, so it may be unknown which
-        // node was created first.
-        let czxid = node.stat().czxid;
-        let mut maybe_ready = false;
-        let mut has_entered = ready_watch.poll_created(&connection, |event| {
-            maybe_ready |= event.zxid.is_none();
-            event.zxid.is_some_and(|zxid| zxid > czxid)
-        })?;
-        has_entered |= node.stat().version != 0;
-        while !has_entered {
-            let list = self.client.get_children(self.path()).watch().send().await;
-            let (names, changed) = match list {
-                Ok((children, changed)) => (children.names, changed),
-                Err(error) if error.is_no_node() => return Err(AttemptError::NodeGone),
-                Err(error) => return Err(error.into()),
-            };
-            if ready_watch.poll_created(&connection, |_| true)? {
-                break;
-            }
-            if !names.iter().any(|name| name == node.name()) {
-                return Err(AttemptError::NodeGone);
-            }
-            if names.iter().any(|name| name == READY_NODE) {
-                if self.try_enter_open_round(&node).await? {
-                    break;
-                }
-                continue;
-            }
-            if maybe_ready || (ready_watch.may_have_missed && self.is_counted(&node).await?) {
-                break;
-            }
-            ready_watch.may_have_missed = false;
-            if names.iter().filter(|name| is_member(name)).count() >= self.members {
-                if self.try_open_round(&node).await? {
-                    break;
-                }
-                // If the reply was lost, the member node's version shows whether the round opened.
-                ready_watch.may_have_missed = true;
-                continue;
-            }
-            tokio::select! {
-                biased;
-                was_created = ready_watch.next(&connection) => has_entered = was_created?,
-                _ = changed => {}
-                () = deadline.expired() => {
-                    if !node.delete_if_unmodified(&connection).await? {
-                        break;
-                    }
-                    // Curator opens a round without writing to the member nodes, so the delete may
-                    // have succeeded even though this member was counted.
-                    if ready_watch.poll_created(&connection, |_| true)? {
-                        return Err(AttemptError::NodeGone);
-                    }
-                    return Ok(None);
-                }
-            }
-        }
-        Ok(Some(DoubleBarrierGuard {
+        let admitted = in_session.wait_admitted(&node, ready, &connection, deadline);
+        Ok(admitted.await?.then(|| DoubleBarrierGuard {
             barrier: self.clone(),
             node,
             connection,
         }))
     }
 
+    /// Waits until the member that owns `node` may enter. If `deadline` expires first, deletes the
+    /// node and returns `false`.
+    async fn wait_admitted(
+        &self,
+        node: &OwnedNode,
+        mut ready: ReadyWatch,
+        connection: &ConnectionMonitor,
+        deadline: &WaitTimeout,
+    ) -> Result<bool, AttemptError> {
+        let czxid = node.stat().czxid;
+        if node.stat().version != 0 {
+            return Ok(true);
+        }
+        // Events are missed while the watch is being set again.
+        let mut may_have_missed = false;
+        if let Some(event) = ready.try_next(connection)? {
+            // If `ready` was created before this member's node, the event admits only earlier
+            // members. Servers before 3.9 send no zxid, so the order may be unknown.
+            let was_created = event.kind == EventKind::Created;
+            if was_created && event.zxid.is_some_and(|zxid| zxid > czxid) {
+                return Ok(true);
+            }
+            (ready, may_have_missed) = (self.watch_ready().await?, true);
+            if was_created && event.zxid.is_none() && ready.stat.is_none() {
+                return Ok(true);
+            }
+        }
+        let takeover = takeover_time(self.members);
+        // Whether this member opens or joins the round itself, instead of relying on a later one.
+        let mut is_responsible = false;
+        while ready.stat.is_none_or(|ready| ready.mzxid <= czxid) {
+            let parent = self.client.exists(self.path()).await?;
+            let parent = parent.ok_or(AttemptError::NodeGone)?;
+            is_responsible |= parent.pzxid == czxid;
+            let can_proceed = ready.stat.is_some()
+                || parent.num_children.cast_unsigned() as usize >= self.members;
+            let is_deferring = can_proceed && !is_responsible;
+            if can_proceed && is_responsible && !ready.has_fired() {
+                let progress = match ready.stat {
+                    Some(_) => self.try_enter_open_round(node).await?,
+                    None => self.try_open_round(node).await?,
+                };
+                match progress {
+                    Attempt::Entered => break,
+                    Attempt::Retry => continue,
+                    Attempt::TooFewMembers => {}
+                }
+            }
+            // Most waits end before the takeover time, and do not need to watch the member's node.
+            let counted = async {
+                sleep_until(takeover).await;
+                self.wait_counted(node, connection, may_have_missed).await
+            };
+            tokio::select! {
+                biased;
+                event = ready.next(connection) => {
+                    if event?.kind == EventKind::Created {
+                        break;
+                    }
+                    (ready, may_have_missed) = (self.watch_ready().await?, true);
+                }
+                () = sleep_until(takeover), if is_deferring => is_responsible = true,
+                counted = counted => return counted.map(|()| true),
+                () = deadline.expired() => {
+                    if is_deferring {
+                        is_responsible = true;
+                        continue;
+                    }
+                    if !node.delete_if_unmodified(connection).await? {
+                        break;
+                    }
+                    // Curator opens a round without writing to the member nodes, so the delete may
+                    // have succeeded even though this member was counted.
+                    let event = ready.try_next(connection)?;
+                    if event.is_some_and(|event| event.kind == EventKind::Created) {
+                        return Err(AttemptError::NodeGone);
+                    }
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
     fn child_path(&self, name: &str) -> String {
         child_path(self.path(), name)
     }
 
-    /// Returns `true` if this member was admitted when the barrier opened, that is, if its node has
-    /// a nonzero version.
-    async fn is_counted(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
-        match self.client.get_data(node.path()).send().await {
-            Ok(node) => Ok(node.stat.version != 0),
-            Err(error) if error.is_no_node() => Err(AttemptError::NodeGone),
-            Err(error) => Err(error.into()),
+    async fn watch_ready(&self) -> Result<ReadyWatch, AttemptError> {
+        let exists = self.client.exists(self.child_path(READY_NODE));
+        let (stat, watch) = exists.watch().send().await?;
+        Ok(ReadyWatch {
+            stat,
+            watch,
+            event: None,
+        })
+    }
+
+    /// Waits until the version of `node` shows that a round opened while the watch on `ready` was
+    /// interrupted. Fails if the node is deleted, because the others would wait for it forever.
+    async fn wait_counted(
+        &self,
+        node: &OwnedNode,
+        connection: &ConnectionMonitor,
+        may_have_missed: bool,
+    ) -> Result<(), AttemptError> {
+        loop {
+            let (read, changed) = match self.client.get_data(node.path()).watch().send().await {
+                Ok(read) => read,
+                Err(error) if error.is_no_node() => return Err(AttemptError::NodeGone),
+                Err(error) => return Err(error.into()),
+            };
+            if read.stat.version != 0
+                && (may_have_missed || !connection.has_stayed_connected(node.session()))
+            {
+                return Ok(());
+            }
+            changed.await;
         }
+    }
+
+    async fn list(&self) -> Result<Listing, zk_client::Error> {
+        let (mut members, round) = match self.client.get_children(self.path()).send().await {
+            Ok(children) => (children.names, children.stat.version),
+            Err(error) if error.is_no_node() => (Vec::new(), 0),
+            Err(error) => return Err(error),
+        };
+        let has_ready = members.iter().any(|name| name == READY_NODE);
+        members.retain(|name| is_member(name));
+        members.sort_unstable();
+        Ok(Listing {
+            members,
+            has_ready,
+            round,
+        })
     }
 
     /// Attempts to enter the barrier when the `ready` node already exists. If `ready` is stale,
     /// deletes it instead.
-    ///
-    /// If this returns `false`, the caller must list the children again.
-    async fn try_enter_open_round(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
-        let children = read_children(&self.client, self.path()).await?;
-        let Some(ready) = children.get(READY_NODE) else {
-            return Ok(false);
+    async fn try_enter_open_round(&self, node: &OwnedNode) -> Result<Attempt, AttemptError> {
+        let ready = match self.client.get_data(self.child_path(READY_NODE)).await {
+            Ok(ready) => ready,
+            Err(error) if error.is_no_node() => return Ok(Attempt::Retry),
+            Err(error) => return Err(error.into()),
         };
         if node.stat().czxid < ready.stat.mzxid {
-            return Ok(true);
+            return Ok(Attempt::Entered);
         }
-        let own_node = children.get(node.name()).ok_or(AttemptError::NodeGone)?;
-        let Some(entered_member) = find_entered_member(&children) else {
-            tracing::info!(
-                path = %self.path,
-                "deleting stale `ready` node left behind by failed double barrier members"
-            );
-            let mut multi = self.client.multi();
-            // Opening a new round changes the version of this member's node, so this check prevents
-            // deleting the new round's `ready` node.
-            multi.check(node.path()).version(own_node.stat.version);
-            let _ = multi
-                .delete(self.child_path(READY_NODE))
-                .version(ready.stat.version);
-            check_committed(&self.client, multi.commit().await).await?;
-            return Ok(false);
-        };
+        let listing = self.list().await?;
+        if !listing.contains(node.name()) {
+            return Err(AttemptError::NodeGone);
+        }
+        let mut own_version = node.stat().version;
+        for names in listing.members.chunks(MAX_BATCH_NODES) {
+            let members = read_readable(&self.client, self.path(), names).await?;
+            if let Some(entered_member) = find_entered_member(&members, &ready.stat) {
+                let mut multi = self.client.multi();
+                multi.check(node.path());
+                multi.check(self.child_path(entered_member));
+                multi.set_data(self.child_path(READY_NODE), ready.data);
+                let committed = check_committed(&self.client, multi.commit().await).await?;
+                return Ok(Attempt::entered_if(committed));
+            }
+            own_version = members
+                .get(node.name())
+                .map_or(own_version, |own| own.stat.version);
+        }
+        // A new round may have opened since `ready` was read.
+        let current = self.client.exists(self.child_path(READY_NODE)).await?;
+        if current.is_none_or(|current| current.mzxid != ready.stat.mzxid) {
+            return Ok(Attempt::Retry);
+        }
+        tracing::info!(
+            path = %self.path,
+            "deleting stale `ready` node left behind by failed double barrier members"
+        );
         let mut multi = self.client.multi();
-        multi.check(node.path());
-        multi.check(self.child_path(entered_member));
-        multi.set_data(self.child_path(READY_NODE), ready.data.clone());
-        check_committed(&self.client, multi.commit().await).await
+        // Opening a new round changes the version of this member's node, so this check prevents
+        // deleting the new round's `ready` node.
+        multi.check(node.path()).version(own_version);
+        let _ = multi
+            .delete(self.child_path(READY_NODE))
+            .version(ready.stat.version);
+        check_committed(&self.client, multi.commit().await).await?;
+        Ok(Attempt::Retry)
     }
 
     /// Attempts to open the barrier by creating the `ready` node.
-    ///
-    /// Returns `false` if too few members remain, another member opened the barrier first, or the
-    /// reply was lost.
-    async fn try_open_round(&self, node: &OwnedNode) -> Result<bool, AttemptError> {
-        let mut children = read_children(&self.client, self.path()).await?;
-        let is_open = children.contains_key(READY_NODE);
-        children.retain(|name, _| is_member(name));
-        if is_open || children.len() < self.members {
-            return Ok(false);
-        }
-        if !children.contains_key(node.name()) {
+    async fn try_open_round(&self, node: &OwnedNode) -> Result<Attempt, AttemptError> {
+        let listing = self.list().await?;
+        if !listing.contains(node.name()) {
             return Err(AttemptError::NodeGone);
         }
-        let mut parent = match self.client.get_data(self.path()).send().await {
-            Ok(parent) => Some(parent),
+        if listing.has_ready {
+            // Another member has opened the round since this one arrived.
+            return Ok(Attempt::Entered);
+        }
+        if listing.members.len() < self.members {
+            return Ok(Attempt::TooFewMembers);
+        }
+        let (members, parent) = tokio::join!(
+            biased;
+            read_readable(&self.client, self.path(), &listing.members),
+            self.client.get_data(self.path()).send(),
+        );
+        let parent = match parent {
             Err(error) if error.is_no_node() => return Err(AttemptError::NodeGone),
-            Err(error) => return Err(error.into()),
+            parent => parent?,
         };
+        let (members, names) = (members?, listing.members.iter());
+        let mut fences: Vec<_> = names
+            .map(|name| (self.child_path(name), members.get(name)))
+            .collect();
+        fences.push((self.path.to_string(), Some(&parent)));
+        self.commit_open_round(&fences).await
+    }
+
+    /// Creates `ready` in a multi that also rewrites each node in `fences`, or checks that the node
+    /// exists if it could not be read. The last of these nodes is the parent.
+    ///
+    /// Curator writes to none of these nodes, so an ACL or schema may forbid it. The multi is then
+    /// retried without that node. Such a member still counts, as it does in Curator.
+    async fn commit_open_round(
+        &self,
+        fences: &[(String, Option<&NodeData>)],
+    ) -> Result<Attempt, AttemptError> {
+        let mut allowed: Vec<_> = fences.iter().collect();
         loop {
             let mut multi = self.client.multi();
-            if let Some(parent) = &parent {
-                let data = parent.data.clone();
-                multi
-                    .set_data(self.path(), data)
-                    .version(parent.stat.version);
-            }
-            for (name, member) in &children {
-                let write = multi.set_data(self.child_path(name), member.data.clone());
-                let _ = write.version(member.stat.version);
-            }
             multi.create(self.child_path(READY_NODE), self.client.default_data());
+            for (path, node) in &allowed {
+                match node {
+                    Some(node) => {
+                        multi.set_data(path, &node.data).version(node.stat.version);
+                    }
+                    None => {
+                        multi.check(path);
+                    }
+                }
+            }
             let committed = multi.commit().await;
-            // Curator never writes to the parent node, so an existing ACL or schema may forbid this
-            // write. If it is rejected, retry without it.
-            let is_denied = committed.as_ref().is_err_and(|failed| {
-                let error = failed.error();
-                failed.failed_index() == Some(0) && !error.is_bad_version() && !error.is_no_node()
+            let denied = committed.as_ref().err().and_then(|failed| {
+                let is_conflict = failed.error().is_bad_version() || failed.error().is_no_node();
+                failed
+                    .failed_index()?
+                    .checked_sub(1)
+                    .filter(|_| !is_conflict)
             });
-            if !is_denied || parent.take().is_none() {
-                return check_committed(&self.client, committed).await;
+            let Some(denied) = denied else {
+                let committed = check_committed(&self.client, committed).await?;
+                return Ok(Attempt::entered_if(committed));
+            };
+            allowed.remove(denied);
+            if fences.len() - allowed.len() > MAX_DENIED_MEMBERS {
+                allowed.retain(|(path, _)| path == self.path.as_str());
             }
         }
+    }
+}
+
+/// The result of an attempt to open or join a round.
+enum Attempt {
+    Entered,
+    /// The nodes have changed or a reply was lost, so they must be read again.
+    Retry,
+    TooFewMembers,
+}
+
+impl Attempt {
+    fn entered_if(committed: bool) -> Self {
+        if committed {
+            Self::Entered
+        } else {
+            Self::Retry
+        }
+    }
+}
+
+/// The children of the barrier's node.
+struct Listing {
+    /// The member names, in sorted order.
+    members: Vec<String>,
+    has_ready: bool,
+    /// The data version of the barrier's node, which increases when a round opens.
+    round: i32,
+}
+
+impl Listing {
+    fn contains(&self, member: &str) -> bool {
+        let found = self
+            .members
+            .binary_search_by(|name| name.as_str().cmp(member));
+        found.is_ok()
     }
 }
 
@@ -394,66 +556,61 @@ fn is_member(name: &str) -> bool {
 /// Returns the name of any member that has entered the barrier.
 ///
 /// A member has entered if its node is older than the last write to `ready`.
-fn find_entered_member(children: &ChildMap) -> Option<&str> {
-    let ready_mzxid = children.get(READY_NODE)?.stat.mzxid;
-    let mut members = children.iter().filter(|(name, _)| is_member(name));
-    let entered_member = members.find(|(_, member)| member.stat.czxid < ready_mzxid);
+fn find_entered_member<'m>(members: &'m ChildMap, ready: &Stat) -> Option<&'m str> {
+    let entered_member = members
+        .iter()
+        .find(|(_, member)| member.stat.czxid < ready.mzxid);
     entered_member.map(|(name, _)| name.as_str())
 }
 
-/// A persistent watch that detects the creation of `ready`, even if the node has since been
-/// deleted.
+/// The state of the `ready` node, and a watch for its next change.
 struct ReadyWatch {
-    watch: PersistentWatch,
-    /// Whether the watch may have missed the creation of the `ready` node.
-    may_have_missed: bool,
+    /// The node's `Stat`, which is current until the watch fires.
+    stat: Option<Stat>,
+    watch: OneshotWatch,
+    event: Option<WatchedEvent>,
 }
 
 impl ReadyWatch {
-    /// Drains the buffered events. Returns `true` if there was a creation event for `ready` that
-    /// matches `is_relevant`.
-    fn poll_created(
-        &mut self,
-        connection: &ConnectionMonitor,
-        mut is_relevant: impl FnMut(&WatchedEvent) -> bool,
-    ) -> Result<bool, AttemptError> {
-        let mut was_created = false;
-        while let Some(event) = self.try_next() {
-            let created = self.is_created(event.as_ref(), connection)?;
-            was_created |= created && event.as_ref().is_some_and(&mut is_relevant);
-        }
-        Ok(was_created)
-    }
-
-    /// Returns the next event without waiting. Returns `None` if no event is buffered, or
-    /// `Some(None)` if the watch has ended.
-    fn try_next(&mut self) -> Option<Option<WatchedEvent>> {
-        match pin!(self.watch.next()).poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(event) => Some(event),
-            Poll::Pending => None,
-        }
-    }
-
-    /// Waits for the next event, and returns `true` if it reports the creation of `ready`.
-    async fn next(&mut self, connection: &ConnectionMonitor) -> Result<bool, AttemptError> {
-        let event = self.watch.next().await;
-        self.is_created(event.as_ref(), connection)
-    }
-
-    fn is_created(
-        &mut self,
-        event: Option<&WatchedEvent>,
-        connection: &ConnectionMonitor,
-    ) -> Result<bool, AttemptError> {
-        match event.map(|event| event.kind) {
-            Some(EventKind::Closed) | None => Err(match connection.state() {
-                ConnectionState::Closed => AttemptError::Closed,
-                _ => AttemptError::SessionEnded,
-            }),
-            kind => {
-                self.may_have_missed |= kind == Some(EventKind::Gap);
-                Ok(kind == Some(EventKind::Created))
+    fn has_fired(&mut self) -> bool {
+        if self.event.is_none() {
+            // An exhausted cooperative budget must not hide the event.
+            let watch = pin!(coop::unconstrained(&mut self.watch));
+            if let Poll::Ready(event) = watch.poll(&mut Context::from_waker(Waker::noop())) {
+                self.event = Some(event);
             }
+        }
+        self.event.is_some()
+    }
+
+    /// Returns the event if the watch has fired. Fails if the watch's session has ended.
+    fn try_next(
+        &mut self,
+        connection: &ConnectionMonitor,
+    ) -> Result<Option<WatchedEvent>, AttemptError> {
+        self.has_fired();
+        let event = self.event.take();
+        event
+            .map(|event| Self::check_alive(event, connection))
+            .transpose()
+    }
+
+    /// Waits for the event. Fails if the watch's session ends.
+    async fn next(&mut self, connection: &ConnectionMonitor) -> Result<WatchedEvent, AttemptError> {
+        let event = match self.event.take() {
+            Some(event) => event,
+            None => (&mut self.watch).await,
+        };
+        Self::check_alive(event, connection)
+    }
+
+    fn check_alive(
+        event: WatchedEvent,
+        connection: &ConnectionMonitor,
+    ) -> Result<WatchedEvent, AttemptError> {
+        match event.kind {
+            EventKind::Closed => Err(connection.state().into()),
+            _ => Ok(event),
         }
     }
 }
@@ -487,34 +644,39 @@ impl DoubleBarrierGuard {
     /// Cancel safe. If the future is dropped, this member still leaves in the background, but the
     /// other members may not have left yet.
     pub async fn leave(self) -> Result<(), Error> {
-        self.leave_with(&WaitTimeout::default()).await.map(drop)
+        self.leave_with(&WaitTimeout::default()).await
     }
 
     /// Leaves the barrier, waiting at most `timeout` for the other members to leave.
     ///
-    /// Returns `false` if the timeout expires while other members remain or the client is
-    /// disconnected. This member leaves either way.
+    /// This member leaves even if the call fails, as the error's [`outcome`](Error::outcome) shows.
     ///
     /// # Errors
     ///
-    /// Same as [`leave`](Self::leave).
+    /// [`TimedOut`](ErrorKind::TimedOut) if other members remain when the timeout expires, or an
+    /// [unreachable](Error::is_unreachable) error if no server responds by then. See
+    /// [`leave`](Self::leave) for the other errors.
     ///
     /// # Cancellation
     ///
     /// Cancel safe, like [`leave`](Self::leave).
-    pub async fn leave_timeout(self, timeout: Duration) -> Result<bool, Error> {
+    pub async fn leave_timeout(self, timeout: Duration) -> Result<(), Error> {
         self.leave_with(&WaitTimeout::new(timeout)).await
     }
 
-    async fn leave_with(&self, deadline: &WaitTimeout) -> Result<bool, Error> {
-        let leaving = self.leave_with_others(deadline);
-        let left = deadline.run(ConnectionMonitor::new(&self.barrier.client), leaving);
-        left.await.unwrap_or(Ok(false)).map_err(|error| {
-            let path = self.barrier.path.clone();
-            match error {
-                AttemptError::SessionEnded => Error::lost(path, LossReason::SessionEnded),
-                error => Error::from_attempt(path, error),
-            }
+    async fn leave_with(&self, deadline: &WaitTimeout) -> Result<(), Error> {
+        let (client, path) = (&self.barrier.client, self.barrier.path.as_str());
+        let leaving = async {
+            let left = self.leave_with_others(deadline).await;
+            let left = left.map_err(|error| Error::from_attempt(path, error))?;
+            Ok(left.then_some(()))
+        };
+        let left = deadline.wait(client, path, leaving).await;
+        left.map_err(|error| match error.kind() {
+            ErrorKind::TimedOut(_) => error.with_outcome(Outcome::Done),
+            // Dropping the guard deletes the node in the background.
+            ErrorKind::Request(_) => error.with_outcome(Outcome::Unknown),
+            _ => error,
         })
     }
 
@@ -524,11 +686,12 @@ impl DoubleBarrierGuard {
     /// leaves after all the others. Every other member deletes its node immediately and watches the
     /// first member's node.
     async fn leave_with_others(&self, deadline: &WaitTimeout) -> Result<bool, AttemptError> {
-        let (client, own_name) = (&self.barrier.client, self.node.name());
-        let (mut remaining, _) = self.list_members().await?;
-        if !remaining.iter().any(|name| name == own_name) {
+        let own_name = self.node.name();
+        let listing = self.barrier.list().await?;
+        if !listing.contains(own_name) {
             return Err(self.loss_error());
         }
+        let mut remaining = listing.members;
         let mut has_left = false;
         loop {
             let others: Vec<_> = remaining.iter().filter(|name| *name != own_name).collect();
@@ -548,7 +711,7 @@ impl DoubleBarrierGuard {
                 .expect("child names returned by the server are valid");
             tokio::select! {
                 biased;
-                deleted = wait_until::node(client, node.as_path(), |node| node.is_none().then_some(())) => deleted?,
+                changed = self.wait_for_member(node.as_path()) => changed?,
                 () = deadline.expired() => {
                     if !has_left {
                         self.node.delete(&self.connection).await?;
@@ -558,27 +721,35 @@ impl DoubleBarrierGuard {
             }
             // Do not wait for members that arrived later, because they may belong to the next
             // round.
-            let (current, _) = self.list_members().await?;
+            let current = self.barrier.list().await?;
             remaining.retain(|name| current.contains(name));
-            if !has_left && !current.iter().any(|name| name == own_name) {
+            if !has_left && !current.contains(own_name) {
                 return Err(self.loss_error());
+            }
+            if has_left && remaining.is_empty() && !current.has_ready {
+                return Ok(true);
             }
         }
         self.finish_leave(has_left).await?;
         Ok(true)
     }
 
-    /// Returns the sorted member names and the data version of the barrier's node.
-    async fn list_members(&self) -> Result<(Vec<String>, i32), AttemptError> {
+    /// Waits until the member whose node is at `member` may have left.
+    async fn wait_for_member(&self, member: ZPath<'_>) -> Result<(), AttemptError> {
         let client = &self.barrier.client;
-        let (mut names, round) = match client.get_children(self.barrier.path()).send().await {
-            Ok(children) => (children.names, children.stat.version),
-            Err(error) if error.is_no_node() => (Vec::new(), 0),
-            Err(error) => return Err(error.into()),
-        };
-        names.retain(|name| is_member(name));
-        names.sort_unstable();
-        Ok((names, round))
+        match wait_changed(client, member, || ()).await {
+            // An unreadable node cannot be watched, but its parent can.
+            Err(AttemptError::Request(error)) if is_unreadable(&error) => {
+                let is_gone = |names: &[String]| {
+                    let mut names = names.iter();
+                    names
+                        .all(|name| Some(name.as_str()) != member.name())
+                        .then_some(())
+                };
+                wait_until::children(client, self.barrier.path(), is_gone).await
+            }
+            changed => changed.map(drop),
+        }
     }
 
     fn loss_error(&self) -> AttemptError {
@@ -605,7 +776,7 @@ impl DoubleBarrierGuard {
                 Err(error) if error.is_no_node() => None,
                 Err(error) => return Err(error.into()),
             };
-            let (members, round) = self.list_members().await?;
+            let Listing { members, round, .. } = self.barrier.list().await?;
             let is_last = members.iter().all(|name| name == self.node.name());
             let (Some(version), true) = (version, is_last) else {
                 break;

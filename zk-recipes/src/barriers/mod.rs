@@ -6,8 +6,12 @@ mod cyclic_member;
 mod cyclic_rules;
 mod double_barrier;
 
-use zk_client::{Client, ErrorCode, MultiError};
+use std::time::Duration;
 
+use tokio::time::Instant;
+use zk_client::{Client, ErrorCode, ErrorKind, EventKind, MultiError, ZPath};
+
+use crate::kit::cache::children::{ChildMap, read_named};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
@@ -17,6 +21,61 @@ pub use cyclic_member::{CyclicMember, PassedGeneration};
 pub use double_barrier::{DistributedDoubleBarrier, DoubleBarrierGuard};
 
 const NO_MEMBERS_MESSAGE: &str = "a barrier requires at least one member";
+
+/// Returns the time at which a member stops relying on a later arrival to release the barrier.
+///
+/// Releasing a barrier takes a multi that names every member. If members arrive together, they all
+/// see a full barrier, so only the last one to arrive sends that multi. The others take over at a
+/// random time, in case that member has crashed. The delay grows with the size of the multi.
+fn takeover_time(members: usize) -> Instant {
+    const BASE_DELAY: Duration = Duration::from_millis(200);
+    const DELAY_PER_MEMBER: Duration = Duration::from_millis(5);
+    let delay = BASE_DELAY + DELAY_PER_MEMBER * u32::try_from(members).unwrap_or(u32::MAX);
+    Instant::now() + delay.mul_f64(1.0 + fastrand::f64())
+}
+
+/// Reads the children of `path` that are listed in `names`, skipping deleted and unreadable ones.
+async fn read_readable(
+    client: &Client,
+    path: ZPath<'_>,
+    names: &[String],
+) -> Result<ChildMap, zk_client::Error> {
+    let should_skip = |error: &zk_client::Error| error.is_no_node() || is_unreadable(error);
+    read_named(client, path, names.iter().cloned(), should_skip).await
+}
+
+/// Returns `true` if a read failed because of the node's ACL or data.
+fn is_unreadable(error: &zk_client::Error) -> bool {
+    error.code() == Some(ErrorCode::NO_AUTH)
+        || matches!(
+            error.kind(),
+            ErrorKind::BadGzip(_) | ErrorKind::ReplyTooLarge { .. }
+        )
+}
+
+/// Waits until the node at `path` changes or the session is replaced. Returns `false` without
+/// waiting if the node does not exist.
+///
+/// `on_wait` runs once the node is known to exist. A missing node is never watched, because
+/// removing that watch would take another request.
+async fn wait_changed(
+    client: &Client,
+    path: ZPath<'_>,
+    on_wait: impl FnOnce(),
+) -> Result<bool, AttemptError> {
+    let changed = match client.get_data(path).watch().send().await {
+        Ok((_, changed)) => changed,
+        Err(error) if error.is_no_node() => return Ok(false),
+        Err(error) => return Err(error.into()),
+    };
+    on_wait();
+    if changed.await.kind == EventKind::Closed
+        && ConnectionMonitor::new(client).wait_connected().await == ConnectionState::Closed
+    {
+        return Err(AttemptError::Closed);
+    }
+    Ok(true)
+}
 
 /// Returns `true` if the multi is known to have committed.
 ///

@@ -17,7 +17,7 @@ use crate::kit::session::attempt_error::AttemptError;
 ///
 /// This keeps the reply within the client's size limit, even if every node has the maximum data
 /// size.
-const MAX_BATCH_NODES: usize = 32;
+pub(crate) const MAX_BATCH_NODES: usize = 32;
 
 /// Child nodes, keyed by name.
 pub(crate) type ChildMap = BTreeMap<String, NodeData>;
@@ -72,7 +72,7 @@ async fn read_all(
 ///
 /// If a read fails and `should_skip` returns `true` for the error, that child is omitted from the
 /// result.
-async fn read_named(
+pub(crate) async fn read_named(
     client: &Client,
     path: ZPath<'_>,
     names: impl IntoIterator<Item = String>,
