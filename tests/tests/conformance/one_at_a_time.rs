@@ -571,7 +571,8 @@ async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_s
     let recipe = R::on(&client, &fixture.path);
     let lists = || {
         let requests = proxy.requests();
-        let lists = requests.iter().filter(|op| **op == OpCode::GET_CHILDREN2);
+        let is_list = |op: &&OpCode| [OpCode::GET_CHILDREN2, OpCode::MULTI_READ].contains(op);
+        let lists = requests.iter().filter(is_list);
         lists.count()
     };
     let mut relisted = 0;

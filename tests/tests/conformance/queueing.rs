@@ -279,7 +279,12 @@ async fn curator_79_acquire_cancelled_with_lost_replies_leaks_nothing<R: LockRec
     let fixture = fixture::<R>("cancel-faults").await;
     let observer = fixture.client().await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    for op in [OpCode::CREATE2, OpCode::GET_CHILDREN2, OpCode::GET_DATA] {
+    for op in [
+        OpCode::CREATE2,
+        OpCode::GET_CHILDREN2,
+        OpCode::MULTI_READ,
+        OpCode::GET_DATA,
+    ] {
         for polls in 1.. {
             proxy.drop_next_reply(op, true);
             let recipe = R::on(&client, &fixture.path);
@@ -305,6 +310,7 @@ async fn acquire_and_release_survive_disconnect_at_each_request<R: LockRecipe>()
         OpCode::CREATE_CONTAINER,
         OpCode::CREATE2,
         OpCode::GET_CHILDREN2,
+        OpCode::MULTI_READ,
         OpCode::GET_DATA,
         OpCode::DELETE,
     ] {

@@ -96,12 +96,13 @@ async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
     for (marker, _) in &RECIPE_MARKERS[1..] {
         create_foreign_contender(&client, &fixture.path, marker).await;
     }
-    let semaphore = InterProcessSemaphoreV2::new(&client, &fixture.path, 1).unwrap();
-    let lease = with_timeout(semaphore.acquire()).await.unwrap();
+    let lease = client.create(format!("{}/leases/lease-", fixture.path), "");
+    let lease = lease.mode(CreateMode::EphemeralSequential);
+    lease.with_container_parents().await.unwrap();
     assert!(held.is_held());
     held.release().await.unwrap();
     let held = with_timeout(waiting.wait()).await.unwrap();
-    assert!(held.is_held() && lease.is_held());
+    assert!(held.is_held());
 }
 
 /// The mutex must detect a semaphore that uses the same path. Listing the children is not enough
@@ -131,6 +132,9 @@ async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
 
     let semaphore = InterProcessSemaphoreV2::new(&client, &fixture.path, 2).unwrap();
     let lease = with_timeout(semaphore.acquire()).await.unwrap();
+    // The server deletes this container while it is empty.
+    let locks = client.delete(format!("{}/locks", fixture.path));
+    locks.quietly().await.unwrap();
     other.sync(&fixture.path).await.unwrap();
     let error = with_timeout(mutex.acquire()).await.unwrap_err();
     let name = lease.path().name().unwrap().to_owned();
@@ -151,4 +155,32 @@ async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
         .release()
         .await
         .unwrap();
+}
+
+#[tokio::test]
+async fn semaphore_acquire_fails_when_another_recipe_uses_path() {
+    let fixture = RecipeFixture::new("semaphore-second").await;
+    let client = fixture.client().await;
+    let semaphore = InterProcessSemaphoreV2::new(&client, &fixture.path, 3).unwrap();
+    for (marker, kind) in RECIPE_MARKERS {
+        let node = create_foreign_contender(&client, &fixture.path, marker).await;
+        for leases in [1, 2] {
+            let error = with_timeout(semaphore.acquire_many(leases))
+                .await
+                .unwrap_err();
+            assert!(
+                matches!(error.kind(), ErrorKind::RecipeConflict { node: found } if node.name() == Some(found)),
+                "{error}"
+            );
+            assert!(
+                error
+                    .to_string()
+                    .contains(&format!("is in use by {kind} (node "))
+            );
+        }
+        client.delete(&node).await.unwrap();
+    }
+    // The rejected attempts must not keep any leases.
+    let all = with_timeout(semaphore.acquire_many(3)).await.unwrap();
+    all.release().await.unwrap();
 }

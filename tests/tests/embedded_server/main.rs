@@ -20,5 +20,7 @@ mod mutex_chaos;
 mod paused_time;
 mod process_ensemble;
 mod queues;
+mod request_counts;
 mod safety_deadline;
+mod semaphore;
 mod transactions;

@@ -195,10 +195,11 @@ async fn uncontended_acquire_and_release_send_four_requests() {
             .await
             .unwrap();
     }
+    tests::recipe_fixture::stable_request_count(&client, &proxy).await;
     let requests = proxy.requests().split_off(before);
     let requests: Vec<_> = requests
         .into_iter()
-        .filter(|op| *op != OpCode::PING)
+        .filter(|op| ![OpCode::PING, OpCode::GET_ACL].contains(op))
         .collect();
     let expected = [
         OpCode::CREATE2,
@@ -206,7 +207,10 @@ async fn uncontended_acquire_and_release_send_four_requests() {
         OpCode::GET_DATA,
         OpCode::DELETE,
     ];
-    assert_eq!(requests, expected.repeat(20));
+    // The guard reads its node in the background, so that read may come after the delete.
+    let count = |op| requests.iter().filter(|sent| **sent == op).count();
+    assert_eq!(expected.map(count), [20; 4]);
+    assert_eq!(requests.len(), 80);
 }
 
 /// Checks that canceling `acquire` between two replies does not leak a node (fs R6). Replies are

@@ -6,30 +6,41 @@
 //! a result, only the mutex holder waits for a lease to be returned, while all other clients wait
 //! for the mutex.
 //!
-//! Invariant: a lease node is always created by the session that holds the internal mutex.
+//! Invariants:
+//!
+//! * A lease is granted only if the lease nodes, listed after its own was created, are within the
+//!   limit. This alone enforces the limit. The mutex provides fairness and prevents deadlocks.
+//! * Only the mutex holder waits with a lease node, or watches the list of leases.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use zk_client::{Client, CreateMode};
-use zk_proto::{SessionId, ZPath, ZPathBuf};
+use tokio::time::{Instant, sleep_until};
+use zk_client::{Client, CreateMode, ErrorCode};
+use zk_proto::{ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::inspect::participant::Explanation;
-use crate::kit::cache::wait_until;
-use crate::kit::contention::acquisition::Acquisition;
-use crate::kit::contention::contender::LastRead;
+use crate::kit::contention::contender::{Contender, LastRead};
 use crate::kit::contention::names::{LEASE_NAME, LOCK_NAME, SEMAPHORE_CHILDREN};
-use crate::kit::contention::order::{QueueRules, Role};
-use crate::kit::contention::queue::{Queue, QueueOptions};
+use crate::kit::contention::order::{QueueRules, Role, known_contender};
+use crate::kit::contention::queue::{Queue, QueueOptions, find_older};
 use crate::kit::hold::Hold;
 use crate::kit::node::OwnedNode;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::ConnectionMonitor;
-use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::kit::session::wait_timeout::{REPLY_TIMEOUT, WaitTimeout};
 use crate::operation::Operation;
 use crate::values::SharedCount;
+
+/// How long an expired wait continues while leases are free but the internal mutex is not.
+///
+/// This is less than [`REPLY_TIMEOUT`], so that a stalled mutex holder is not reported as an
+/// outage.
+const MUTEX_GRACE_PERIOD: Duration = REPLY_TIMEOUT.saturating_sub(Duration::from_secs(1));
+/// The first interval at which the leases are counted during that period. It doubles each time.
+const FIRST_RECOUNT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The maximum number of leases that a semaphore grants at a time.
 ///
@@ -63,6 +74,13 @@ impl LeaseCount {
         }
     }
 
+    fn fixed(&self) -> Option<u32> {
+        match self.0 {
+            Count::Fixed(leases) => Some(leases),
+            Count::Shared(_) => None,
+        }
+    }
+
     /// Waits until the lease count differs from `last`. If the count is fixed, this never
     /// completes.
     async fn changed(&self, last: i64) -> Result<i64, Error> {
@@ -88,12 +106,12 @@ struct Inner {
     count: LeaseCount,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LeaseStatus {
-    Granted,
-    Waiting,
-    /// The lease node was deleted externally.
-    NodeGone,
+/// The nodes that determine whether a lease can be granted.
+#[derive(Debug)]
+struct LeaseListing {
+    leases: Vec<String>,
+    /// The contenders of other recipes that use the semaphore's path.
+    conflicts: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -149,6 +167,7 @@ impl Semaphore {
             QueueRules::new(Role::shared(LEASE_NAME)),
             options,
         )?;
+        locks.leases_path = Some(leases.path.clone());
         locks.pending_releases = Arc::clone(&leases.pending_releases);
         Ok(Self {
             inner: Arc::new(Inner {
@@ -202,10 +221,7 @@ impl Semaphore {
 
     /// Returns an error if `requested` is zero or exceeds the semaphore's fixed limit.
     fn validate_count(&self, requested: u32) -> Result<(), Error> {
-        let max_leases = match self.inner.count.0 {
-            Count::Fixed(max_leases) => max_leases,
-            Count::Shared(_) => u32::MAX,
-        };
+        let max_leases = self.inner.count.fixed().unwrap_or(u32::MAX);
         if (1..=max_leases).contains(&requested) {
             return Ok(());
         }
@@ -241,72 +257,101 @@ impl Semaphore {
         requested: u32,
         timeout: &WaitTimeout,
     ) -> Result<Option<Vec<Hold>>, AcquireError> {
-        let mut acquisition = Acquisition::new(&self.inner.locks);
-        let no_timeout = WaitTimeout::default();
-        let lock = tokio::select! {
-            biased;
-            lock = acquisition.acquire(&no_timeout) => lock?,
-            full = self.time_out_when_full(requested, timeout) => {
-                full?;
-                None
+        loop {
+            let mut lock = Contender::enqueue(&self.inner.locks).await?;
+            if !self.wait_for_mutex(&mut lock, requested, timeout).await? {
+                lock.leave().await?;
+                return Ok(None);
             }
-        };
-        let Some(lock) = lock else {
-            acquisition.leave().await?;
-            return Ok(None);
-        };
-        let taken = self
-            .take_leases(requested, lock.watcher().session, timeout)
-            .await?;
-        match lock.release().await {
-            // It does not matter if the mutex node was deleted, as the mutex is no longer needed.
-            Ok(()) | Err(AttemptError::NodeGone) => Ok(taken),
-            Err(error) => Err(error.into()),
+            let usage = lock.lease_nodes().zip(self.inner.count.fixed());
+            let is_free = requested == 1 && usage.is_some_and(|(taken, limit)| taken < limit);
+            // Keep the watch until the delete triggers it, because removing it takes a request.
+            let (lock, _watch, connection) = lock.into_parts();
+            let client = self.inner.leases.client.with_session(lock.session());
+            let unlock = async {
+                match lock.delete(&connection).await {
+                    // It does not matter if the mutex node was deleted, as it is no longer needed.
+                    Err(AttemptError::NodeGone) => Ok(()),
+                    deleted => deleted,
+                }
+            };
+            if !is_free {
+                let taken = self.take_leases(&client, requested, timeout).await?;
+                unlock.await?;
+                return Ok(taken);
+            }
+            // No other client creates a lease before the server has processed the unlock, so the
+            // unlock can be pipelined. If the create is retried, it comes after the unlock and may
+            // find the semaphore full. Only the mutex holder may wait, so start over in that case.
+            let no_wait = WaitTimeout::new(Duration::ZERO);
+            let (taken, unlocked) =
+                tokio::join!(biased; self.take_leases(&client, 1, &no_wait), unlock);
+            unlocked?;
+            if let Some(holds) = taken? {
+                return Ok(Some(holds));
+            }
         }
     }
 
-    /// Waits until fewer than `requested` leases are available, and then waits for `timeout` to
-    /// expire.
+    /// Waits for the internal mutex. Returns `false` on timeout.
     ///
-    /// The timeout does not start while enough leases are available. In that case, the clients
-    /// ahead of this one each hold the internal mutex for only a few round trips, so the wait is
-    /// short.
-    async fn time_out_when_full(
+    /// While enough leases are free, the clients ahead of this one each hold the mutex for only a
+    /// round trip or two, so the wait continues past the timeout. It polls the leases instead of
+    /// watching them, because every new lease would wake every waiter.
+    async fn wait_for_mutex(
         &self,
+        lock: &mut Contender,
         requested: u32,
         timeout: &WaitTimeout,
-    ) -> Result<(), AcquireError> {
-        if timeout.is_unlimited() {
-            return std::future::pending().await;
+    ) -> Result<bool, AcquireError> {
+        if lock.wait_turn(timeout).await? {
+            return Ok(true);
         }
-        self.wait_until(&self.inner.leases.client, |names, count| {
-            let taken = self.inner.leases.count(names);
-            (i64::from(taken) + i64::from(requested) > count).then_some(())
-        })
-        .await?;
-        timeout.expired().await;
-        Ok(())
+        let give_up = Instant::now() + MUTEX_GRACE_PERIOD;
+        if !self.has_free_leases(requested).await? {
+            return Ok(false);
+        }
+        let blocked = async {
+            let mut interval = FIRST_RECOUNT_INTERVAL;
+            loop {
+                sleep_until(give_up.min(Instant::now() + interval)).await;
+                if Instant::now() >= give_up || !self.has_free_leases(requested).await? {
+                    return Ok(false);
+                }
+                interval *= 2;
+            }
+        };
+        let no_timeout = WaitTimeout::default();
+        tokio::select! {
+            biased;
+            acquired = lock.wait_turn(&no_timeout) => Ok(acquired?),
+            blocked = blocked => blocked,
+        }
     }
 
-    /// Acquires `requested` leases using `session`. That session must already hold the internal
-    /// mutex.
+    async fn has_free_leases(&self, requested: u32) -> Result<bool, AcquireError> {
+        let leases = &self.inner.leases;
+        let taken = leases.count(&leases.children(&leases.client).await?);
+        Ok(i64::from(taken) + i64::from(requested) <= self.inner.count.get().await?)
+    }
+
+    /// Acquires `requested` leases. `client` must be bound to the session of the internal mutex.
     ///
     /// On timeout, releases any leases taken so far and returns `None`.
     async fn take_leases(
         &self,
+        client: &Client,
         requested: u32,
-        session: SessionId,
         timeout: &WaitTimeout,
     ) -> Result<Option<Vec<Hold>>, AcquireError> {
         let leases = &self.inner.leases;
-        let client = leases.client.with_session(session);
         let mut holds: Vec<Hold> = Vec::new();
         while holds.len() < usize::try_from(requested).unwrap_or(usize::MAX) {
-            let connection = ConnectionMonitor::new(&client);
+            let connection = ConnectionMonitor::new(client);
             let create = || {
                 let mode = CreateMode::EphemeralSequential;
                 OwnedNode::create(
-                    &client,
+                    client,
                     leases.path(),
                     leases.new_id(),
                     LEASE_NAME,
@@ -316,10 +361,15 @@ impl Semaphore {
             };
             // `biased` ensures that the create request is sent first, so the list of children
             // normally includes the new node. Pipelining the two requests saves a round trip.
-            let (node, prefetched_children) = tokio::join!(biased; connection.retry_on_read_only(create), leases.children(&client));
+            let (node, prefetched) =
+                tokio::join!(biased; connection.retry_on_read_only(create), self.list(client));
             let node = node?;
+            // If the create was retried, the list may predate the node.
+            let prefetched = prefetched
+                .ok()
+                .filter(|listing| contains(&listing.leases, &node));
             if !self
-                .wait_granted(&client, &node, prefetched_children.ok(), timeout)
+                .wait_granted(client, &node, prefetched, timeout)
                 .await?
             {
                 node.delete(&connection).await?;
@@ -333,93 +383,91 @@ impl Semaphore {
         Ok(Some(holds))
     }
 
+    /// Lists the leases and looks for other recipes, in one request.
+    async fn list(&self, client: &Client) -> Result<LeaseListing, zk_client::Error> {
+        let mut reads = client.multi_read();
+        let leases = reads.get_children(self.inner.leases.path());
+        let siblings = reads.get_children(self.path());
+        let results = reads.commit().await?;
+        let siblings = match results.get(siblings) {
+            // Curator does not need permission to read the semaphore's own node.
+            Err(error) if error.is_no_node() || error.code() == Some(ErrorCode::NO_AUTH) => &[],
+            siblings => siblings?.as_slice(),
+        };
+        let conflicts = siblings
+            .iter()
+            .filter(|name| known_contender(name).is_some());
+        Ok(LeaseListing {
+            leases: match results.get(leases) {
+                Err(error) if error.is_no_node() => Vec::new(),
+                leases => leases?.clone(),
+            },
+            conflicts: conflicts.cloned().collect(),
+        })
+    }
+
     /// Waits until the lease for `node` is granted. Returns `false` on timeout.
     ///
     /// The lease is granted once the number of lease nodes is within the semaphore's limit.
-    /// `prefetched_children` contains the names of the lease nodes, as listed right after `node`
-    /// was created.
+    /// `prefetched` is a listing from right after `node` was created.
     async fn wait_granted(
         &self,
         client: &Client,
         node: &OwnedNode,
-        mut prefetched_children: Option<Vec<String>>,
+        mut prefetched: Option<LeaseListing>,
         timeout: &WaitTimeout,
     ) -> Result<bool, AcquireError> {
-        let (leases, name) = (&self.inner.leases, node.name().to_owned());
-        let status_of = |names: &[String], count| {
-            if !names.contains(&name) {
-                return LeaseStatus::NodeGone;
-            }
-            if i64::from(leases.count(names)) > count {
-                return LeaseStatus::Waiting;
-            }
-            LeaseStatus::Granted
-        };
         let mut connection = ConnectionMonitor::new(client);
         loop {
-            let current = |names: &[String], count| Some(status_of(names, count));
-            let resolved = |names: &[String], count| {
-                let status = status_of(names, count);
-                (status != LeaseStatus::Waiting).then_some(status)
+            let listing = match prefetched.take() {
+                Some(listing) => listing,
+                None => self.list(client).await?,
             };
-            let prefetched = match prefetched_children.take() {
-                Some(names) => status_of(&names, self.inner.count.get().await?),
-                None => LeaseStatus::NodeGone,
-            };
-            let found = match prefetched {
-                // If the create was retried, the prefetched list may predate the node. List the
-                // children again.
-                LeaseStatus::NodeGone => self.wait_until(client, current).await?,
-                found => found,
-            };
-            let status = match found {
-                // Start the timeout here, so that it only counts time spent waiting for other
-                // clients to release their leases.
-                LeaseStatus::Waiting => tokio::select! {
-                    biased;
-                    status = self.wait_until(client, resolved) => status?,
-                    () = timeout.expired() => return Ok(false),
-                },
-                status => status,
-            };
-            if status == LeaseStatus::NodeGone {
+            if !contains(&listing.leases, node) {
                 node.mark_gone();
                 return Err(AttemptError::NodeGone.into());
             }
-            let confirmed = connection.confirm_session(node.session()).await;
-            if confirmed.map_err(AttemptError::from)? {
-                return Ok(true);
+            let czxid = node.stat().czxid;
+            if let Some(other) = find_older(client, self.path(), listing.conflicts, czxid).await? {
+                return Err(AttemptError::RecipeConflict(other).into());
+            }
+            // Read the limit last, in case it was lowered before a lease was returned.
+            let limit = self.inner.count.get().await?;
+            if i64::from(self.inner.leases.count(&listing.leases)) <= limit {
+                let confirmed = connection.confirm_session(node.session()).await;
+                if confirmed.map_err(AttemptError::from)? {
+                    return Ok(true);
+                }
+                continue;
+            }
+            if timeout.is_expired() {
+                return Ok(false);
+            }
+            tokio::select! {
+                biased;
+                changed = self.wait_leases_changed(client, node, limit) => changed?,
+                changed = self.inner.count.changed(limit) => { changed?; }
+                () = timeout.expired() => return Ok(false),
             }
         }
     }
 
-    /// Waits until `predicate` returns `Some`.
-    ///
-    /// The predicate is called with two arguments: the names of the current lease nodes, and the
-    /// maximum number of leases.
-    async fn wait_until<T>(
+    /// Waits for a lease node to be created or deleted, unless `node` no longer has to wait.
+    async fn wait_leases_changed(
         &self,
         client: &Client,
-        predicate: impl Fn(&[String], i64) -> Option<T>,
-    ) -> Result<T, AcquireError> {
-        let (path, leases) = (self.inner.leases.path(), &self.inner.count);
-        let mut count = leases.get().await?;
-        loop {
-            let found = tokio::select! {
-                biased;
-                found = wait_until::children(client, path, |names| predicate(names, count)) => found?,
-                changed = leases.changed(count) => {
-                    count = changed?;
-                    continue;
-                }
-            };
-            // The count may have changed before the nodes were listed, so check it again.
-            let latest = leases.get().await?;
-            if latest == count {
-                return Ok(found);
-            }
-            count = latest;
+        node: &OwnedNode,
+        limit: i64,
+    ) -> Result<(), zk_client::Error> {
+        let leases = &self.inner.leases;
+        let (children, changed) = match client.get_children(leases.path()).watch().send().await {
+            Err(error) if error.is_no_node() => return Ok(()),
+            listed => listed?,
+        };
+        if contains(&children.names, node) && i64::from(leases.count(&children.names)) > limit {
+            changed.await;
         }
+        Ok(())
     }
 
     /// Returns a report that lists the lease holders followed by the waiters.
@@ -484,4 +532,8 @@ impl Semaphore {
             guard.ok_or_else(unavailable)
         })
     }
+}
+
+fn contains(names: &[String], node: &OwnedNode) -> bool {
+    names.iter().any(|name| name == node.name())
 }

@@ -63,9 +63,9 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// with [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
 ///
 /// If a conflicting recipe starts using the path while the mutex is held, the holder is not
-/// affected. Recipes from this crate detect the conflict and fail with `RecipeConflict`. Semaphores
-/// are the exception, because they do not check the direct children of the path. Java and kazoo
-/// recipes do not detect the conflict, so they acquire their lock while the mutex is still held.
+/// affected. Recipes from this crate detect the conflict and fail with `RecipeConflict`. Java and
+/// kazoo recipes do not detect the conflict, so they acquire their lock while the mutex is still
+/// held.
 ///
 /// # Connection loss and session expiry
 ///

@@ -47,6 +47,12 @@ use crate::kit::contention::queue::QueueOptions;
 /// Do not rely on comparing fencing tokens. Concurrent holders have different tokens, so a resource
 /// that accepts only the highest token it has seen would reject a valid holder.
 ///
+/// If a lock or election already uses the path, acquiring fails with
+/// [`RecipeConflict`](crate::ErrorKind::RecipeConflict).
+///
+/// Clients take leases one at a time, through an internal mutex. While leases are free, a timed
+/// acquire waits for that mutex for up to four seconds beyond its timeout.
+///
 /// Clones refer to the same semaphore instance. The semaphore handles ACLs and session loss in the
 /// same way as [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but
 /// [`Guard::reenter`] returns another guard for the same lease.

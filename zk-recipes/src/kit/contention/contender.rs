@@ -19,6 +19,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,7 +27,7 @@ use zk_client::{CreateMode, EventKind, NodeData, OneshotWatch, WatchedEvent};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
 use crate::kit::contention::order::{Czxids, Turn};
-use crate::kit::contention::queue::Queue;
+use crate::kit::contention::queue::{Listing, Queue};
 use crate::kit::node::{OwnedNode, is_same_node};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::ConnectionMonitor;
@@ -49,13 +50,17 @@ pub(crate) struct Contender {
     czxids: Czxids,
     /// The list of children that was fetched when the node was created, or `None` if the list has
     /// already been used.
-    prefetched_children: Option<Vec<String>>,
+    prefetched: Option<Listing>,
+    /// Whether the last check used the prefetched list, which shows that the node is brand new.
+    is_new: bool,
+    /// See [`lease_nodes`](Self::lease_nodes).
+    lease_nodes: Option<u32>,
     /// The number of contenders ahead of us as of the last check.
     position: usize,
     /// The predecessor that `refresh_position` found. It saves the next wait a listing.
     known_predecessor: Option<ZPathBuf>,
     /// Whether the path has been checked for semaphore leases. The check runs only once, when the
-    /// contender joins, so it does not detect a semaphore that starts using the path later.
+    /// contender joins. A semaphore that starts using the path later detects the conflict itself.
     leases_checked: bool,
     /// Whether the warning about a non-contender child has been logged.
     warned_foreign_child: bool,
@@ -68,7 +73,7 @@ pub(crate) struct Contender {
 pub(crate) struct LastRead {
     /// A watch that fires when the node next changes.
     pub(crate) watch: Option<OneshotWatch>,
-    /// The node's version and data; `None` before the first read.
+    /// The node's version and data, if they are known.
     pub(crate) data: Option<(i32, Bytes)>,
 }
 
@@ -95,8 +100,8 @@ impl Contender {
                 data.clone(),
             )
         };
-        let (node, prefetched_children) =
-            tokio::join!(biased; connection.retry_on_read_only(create), queue.children(client));
+        let (node, prefetched) =
+            tokio::join!(biased; connection.retry_on_read_only(create), queue.listing());
         let node = node?;
         let mut czxids = Czxids::default();
         czxids.insert(node.name(), node.stat().czxid);
@@ -104,10 +109,15 @@ impl Contender {
             queue: Arc::clone(queue),
             connection,
             node,
-            last_read: LastRead::default(),
+            last_read: LastRead {
+                watch: None,
+                data: Some((0, data)),
+            },
             czxids,
             // If listing failed, the error resurfaces when the list is requested again.
-            prefetched_children: prefetched_children.ok(),
+            prefetched: prefetched.ok(),
+            is_new: false,
+            lease_nodes: None,
             position: 0,
             known_predecessor: None,
             leases_checked: false,
@@ -123,6 +133,12 @@ impl Contender {
     /// Returns the number of contenders ahead of us as of the last check.
     pub(crate) fn position(&self) -> usize {
         self.position
+    }
+
+    /// Returns the number of lease nodes that existed once this contender had acquired a
+    /// semaphore's internal mutex, if it is known.
+    pub(crate) fn lease_nodes(&self) -> Option<u32> {
+        self.lease_nodes
     }
 
     /// Updates this contender's queue position without waiting for other contenders.
@@ -193,22 +209,25 @@ impl Contender {
     /// Returns the node that this contender must wait for, or `None` if no node blocks it.
     async fn find_predecessor(&mut self) -> Result<Option<ZPathBuf>, AttemptError> {
         loop {
-            let prefetched = self.prefetched_children.take();
+            let prefetched = self.prefetched.take();
             let fresh = prefetched.is_none();
             let (queue, client) = (&self.queue, &self.queue.client);
-            let mut children = match prefetched {
-                Some(children) => children,
+            let listing = match prefetched {
+                Some(listing) => listing,
                 None => {
                     self.connection.mark_seen();
-                    queue.children(client).await?
+                    queue.listing().await?
                 }
             };
+            (self.is_new, self.lease_nodes) = (!fresh, listing.lease_nodes);
+            let mut children = listing.children;
             let names = children.iter().map(String::as_str);
             if let Some(other) = queue.rules.find_conflict(names, self.node.name()) {
                 return Err(AttemptError::RecipeConflict(other.to_owned()));
             }
             if !self.leases_checked {
-                if let Some(lease) = queue.find_conflicting_lease(&children).await? {
+                let czxid = self.node.stat().czxid;
+                if let Some(lease) = queue.find_conflicting_lease(&children, czxid).await? {
                     return Err(AttemptError::RecipeConflict(lease));
                 }
                 self.leases_checked = true;
@@ -259,11 +278,11 @@ impl Contender {
     ) -> Result<Option<ZPathBuf>, AttemptError> {
         loop {
             if std::mem::take(&mut is_first) {
-                self.position = 0;
+                (self.position, self.is_new, self.lease_nodes) = (0, false, None);
             } else if let Some(predecessor) = self.find_predecessor().await? {
                 return Ok(Some(predecessor));
             }
-            if self.last_read.watch.is_none() {
+            if self.last_read.watch.is_none() && !self.can_defer_own_read() {
                 self.watch_own_node().await?;
             }
             // Never acquire the lock while the session is suspended or may have expired.
@@ -272,6 +291,16 @@ impl Contender {
                 return Ok(None);
             }
         }
+    }
+
+    /// Returns whether the holder can read and watch our node in the background, which saves an
+    /// uncontended acquire its second round trip.
+    ///
+    /// Waiting for that read would prove that the node exists, is ours and is readable. The list
+    /// that was pipelined with the create proves the first two, and an earlier read the third. A
+    /// later deletion fails the background read as quickly as it would trigger the watch.
+    fn can_defer_own_read(&self) -> bool {
+        self.is_new && self.queue.can_read_own_nodes.load(Ordering::Relaxed)
     }
 
     /// Returns the error to report when our node is missing or was replaced.
@@ -300,6 +329,7 @@ impl Contender {
             return Err(self.node_gone_error());
         }
         self.last_read = LastRead::new(node, watch);
+        self.queue.can_read_own_nodes.store(true, Ordering::Relaxed);
         Ok(())
     }
 

@@ -189,11 +189,7 @@ impl QueueRules {
             !own.is_ordered() || (other.is_ordered() && other.number() < own.number())
         };
         let mut foreign = children.into_iter().filter(|name| !self.is_contender(name));
-        foreign.find(|name| {
-            let mut known = CONTENDER_NAMES.iter();
-            let other = known.find_map(|marker| sequence::split(name, marker));
-            other.is_some_and(|(_, other)| came_first(other))
-        })
+        foreign.find(|name| known_contender(name).is_some_and(came_first))
     }
 
     pub(crate) fn marker(&self) -> &str {
@@ -276,11 +272,21 @@ impl QueueRules {
         let contenders = children.filter_map(|name| Some((self.parse(name)?, name)));
         let mut contenders = rank_all(contenders.collect(), czxids)?;
         contenders.sort_unstable();
-        let to_entry = |(index, own): (usize, &Ranked<'c>)| QueueEntry {
-            name: own.name,
-            waits_for: contenders[..index]
-                .iter()
-                .rposition(|other| own.waits_for(other)),
+        // A shared contender waits only for exclusive ones. Searching just those keeps a queue of
+        // readers from taking quadratic time.
+        let mut exclusive = Vec::new();
+        let to_entry = |(index, own): (usize, &Ranked<'c>)| {
+            let blocks = |other: &usize| own.waits_for(&contenders[*other]);
+            let waits_for = if own.is_shared {
+                exclusive.iter().copied().rfind(blocks)
+            } else {
+                exclusive.push(index);
+                (0..index).rfind(blocks)
+            };
+            QueueEntry {
+                name: own.name,
+                waits_for,
+            }
         };
         Ok(contenders.iter().enumerate().map(to_entry).collect())
     }
@@ -337,6 +343,12 @@ impl QueueRules {
             foreign,
         })
     }
+}
+
+/// Returns the sequence number of `name` if it is a contender of any known lock or election recipe.
+pub(crate) fn known_contender(name: &str) -> Option<Sequence> {
+    let mut markers = CONTENDER_NAMES.iter();
+    markers.find_map(|marker| Some(sequence::split(name, marker)?.1))
 }
 
 fn rank_all<'c>(

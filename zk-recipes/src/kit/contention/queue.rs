@@ -5,16 +5,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::task::Poll;
 
 use bytes::Bytes;
 use tokio::sync::watch;
 use uuid::Uuid;
 use zk_client::{Client, NodeData};
-use zk_proto::{ErrorCode, ZPath, ZPathBuf};
+use zk_proto::{ErrorCode, ZPath, ZPathBuf, Zxid};
 
 use crate::error::{Error, ErrorKind};
 use crate::inspect::participant::{Explanation, Participant};
+use crate::kit::cache::children::child_path;
 use crate::kit::contention::movable::new_id;
 use crate::kit::contention::names::{LEASE_NAME, SEMAPHORE_CHILDREN};
 use crate::kit::contention::order::{Czxids, MissingCzxids, QueueRules};
@@ -46,6 +48,19 @@ pub(crate) struct Queue {
     pub(crate) fail_on_session_loss: bool,
     movable: bool,
     pub(crate) pending_releases: Arc<PendingReleases>,
+    /// The parent of the lease nodes, if this queue is a semaphore's internal mutex.
+    pub(crate) leases_path: Option<ZPathBuf>,
+    /// Whether a contender has read its own node, which shows that the client's ACL allows it.
+    pub(crate) can_read_own_nodes: AtomicBool,
+}
+
+/// The children of a queue's path, as seen by a contender.
+#[derive(Debug)]
+pub(crate) struct Listing {
+    pub(crate) children: Vec<String>,
+    /// The number of children of [`Queue::leases_path`], read after `children`. This is `None` if
+    /// that node is missing or unreadable.
+    pub(crate) lease_nodes: Option<u32>,
 }
 
 /// The optional settings of a [`Queue`].
@@ -92,6 +107,8 @@ impl Queue {
             fail_on_session_loss: options.fail_on_session_loss,
             movable: options.movable,
             pending_releases: Arc::default(),
+            leases_path: None,
+            can_read_own_nodes: AtomicBool::new(false),
         })
     }
 
@@ -154,19 +171,40 @@ impl Queue {
         }
     }
 
-    /// Returns the path of a lease node if a semaphore with outstanding leases is using this path.
+    /// Lists the children. For a semaphore's internal mutex, the same request counts the leases.
+    pub(crate) async fn listing(&self) -> Result<Listing, zk_client::Error> {
+        let Some(leases_path) = &self.leases_path else {
+            return Ok(Listing {
+                children: self.children(&self.client).await?,
+                lease_nodes: None,
+            });
+        };
+        let mut reads = self.client.multi_read();
+        let (children, leases) = (reads.get_children(self.path()), reads.get_data(leases_path));
+        let results = reads.commit().await?;
+        let leases = results.get(leases).ok();
+        Ok(Listing {
+            children: match results.get(children) {
+                Err(error) if error.is_no_node() => Vec::new(),
+                children => children?.clone(),
+            },
+            lease_nodes: leases.map(|leases| leases.stat.num_children.cast_unsigned()),
+        })
+    }
+
+    /// Returns the relative path of a semaphore's lease node that was created before `czxid`.
     ///
-    /// Returns `None` if the queue's rules allow other recipes. Sends a request only if `children`
-    /// contains both `locks` and `leases`.
+    /// Returns `None` if the queue's rules allow other recipes. Sends requests only if `children`
+    /// contains `leases`.
     pub(crate) async fn find_conflicting_lease(
         &self,
         children: &[String],
+        czxid: Zxid,
     ) -> Result<Option<String>, zk_client::Error> {
-        let exists = |child: &&str| children.iter().any(|name| name == child);
-        if !(self.rules.rejects_other_recipes() && SEMAPHORE_CHILDREN.iter().all(exists)) {
+        let [_, leases] = SEMAPHORE_CHILDREN;
+        if !(self.rules.rejects_other_recipes() && children.iter().any(|name| name == leases)) {
             return Ok(None);
         }
-        let [_, leases] = SEMAPHORE_CHILDREN;
         let found = match self
             .client
             .get_children(self.child_path(leases))
@@ -180,9 +218,11 @@ impl Queue {
             }
             Err(error) => return Err(error),
         };
-        let mut found = found.into_iter();
-        let lease = found.find(|name| sequence::split(name, LEASE_NAME).is_some());
-        Ok(lease.map(|name| format!("{leases}/{name}")))
+        let found = found
+            .iter()
+            .filter(|name| sequence::split(name, LEASE_NAME).is_some())
+            .map(|name| format!("{leases}/{name}"));
+        find_older(&self.client, self.path(), found.collect(), czxid).await
     }
 
     /// Returns the contenders in queue order, and the children that are not contenders.
@@ -321,11 +361,33 @@ impl Queue {
     }
 
     fn child_path(&self, name: &str) -> String {
-        match self.path.as_str() {
-            "/" => format!("/{name}"),
-            parent => format!("{parent}/{name}"),
+        child_path(self.path(), name)
+    }
+}
+
+/// Returns one of `nodes`, which are relative to `parent`, that was created before `czxid`.
+///
+/// A semaphore's leases and a lock's contenders have different parents, so only their czxids show
+/// which came first. Each recipe creates its node and then looks for an older node of the other
+/// recipe. If both start at the same time, exactly one of them finds one.
+pub(crate) async fn find_older(
+    client: &Client,
+    parent: ZPath<'_>,
+    nodes: Vec<String>,
+    czxid: Zxid,
+) -> Result<Option<String>, zk_client::Error> {
+    for node in nodes {
+        let is_older = match client.exists(child_path(parent, &node)).send().await {
+            Ok(stat) => stat.is_some_and(|stat| stat.czxid < czxid),
+            // The order is unknown, and failing is safer than granting both locks.
+            Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => true,
+            Err(error) => return Err(error),
+        };
+        if is_older {
+            return Ok(Some(node));
         }
     }
+    Ok(None)
 }
 
 /// Tracks released locks whose nodes may not have been deleted yet.

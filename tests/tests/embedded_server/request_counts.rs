@@ -1,0 +1,294 @@
+//! The cost of locks and barriers, in requests and round trips.
+//!
+//! Each participant has its own session. The limits per participant do not depend on the number of
+//! participants, so a herd effect exceeds them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tests::backend::Connect as _;
+use tests::simulated::SimulatedServer;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use zk_client::{Client, OpCode};
+use zk_recipes::{
+    CyclicBarrier, DistributedBarrier, DistributedDoubleBarrier, Error, Guard, InterProcessMutex,
+    InterProcessReadWriteLock, InterProcessSemaphoreV2, LossReason,
+};
+
+const PATH: &str = "/recipe";
+const LATENCY: Duration = Duration::from_millis(1);
+/// Long enough that no quorum heartbeats are sent.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(36_000);
+const LONG_WAIT: Duration = Duration::from_secs(3_600);
+
+/// The requests of one run, by type.
+#[derive(Debug)]
+struct Cost {
+    participants: u32,
+    requests: BTreeMap<String, u32>,
+}
+
+impl Cost {
+    #[track_caller]
+    fn assert_at_most(&self, per_participant: u32) {
+        println!("{self:?}");
+        let total: u32 = self.requests.values().sum();
+        // The constant covers work that only one participant does.
+        assert!(
+            total <= per_participant * self.participants + 16,
+            "{self:?}"
+        );
+    }
+
+    fn count(&self, op: OpCode) -> u32 {
+        self.requests.get(&op.to_string()).copied().unwrap_or(0)
+    }
+}
+
+/// Runs `participant` on 10 and on 100 or more clients, which start together or one after another.
+///
+/// `participant` receives its client, its index and the number of participants. Its output is kept
+/// until all participants have finished.
+async fn measure<T, F>(participant: impl Fn(Client, u32, u32) -> F) -> Vec<Cost>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, Error>> + Send + 'static,
+{
+    let mut costs = Vec::new();
+    for participants in [10, testkit::scaled(100, 1_000)] {
+        for interval in [Duration::ZERO, LATENCY * 20] {
+            let proxy = SimulatedServer::start(Duration::from_secs(1)).proxy();
+            proxy.latency(LATENCY);
+            let mut clients = Vec::new();
+            for _ in 0..participants {
+                clients.push(proxy.client(SESSION_TIMEOUT).await);
+            }
+            let before = proxy.requests().len();
+            let mut tasks = JoinSet::new();
+            for (index, client) in (0..).zip(&clients) {
+                let run = participant(client.clone(), index, participants);
+                tasks.spawn(async move {
+                    sleep(interval * index).await;
+                    run.await.unwrap()
+                });
+            }
+            let _outputs = tasks.join_all().await;
+            sleep(LATENCY * 20).await;
+            let mut requests = BTreeMap::new();
+            for op in proxy.requests().split_off(before) {
+                *requests.entry(op.to_string()).or_default() += u32::from(op != OpCode::PING);
+            }
+            costs.push(Cost {
+                participants,
+                requests,
+            });
+        }
+    }
+    costs
+}
+
+/// Creates the recipe's parent nodes from one client only, and lets the others wait for that.
+async fn create_parents(client: &Client, index: u32, children: &[&str]) -> Result<(), Error> {
+    let start = Instant::now() + LATENCY * 15;
+    for child in children.iter().filter(|_| index == 0) {
+        client.create(format!("{PATH}{child}"), "").await?;
+    }
+    tokio::time::sleep_until(start).await;
+    Ok(())
+}
+
+/// Holds the lock for long enough that a queue forms.
+async fn hold(guard: Guard) -> Result<(), Error> {
+    sleep(LATENCY * 100).await;
+    guard.release().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn barrier_waiter_sends_two_requests() {
+    let costs = measure(async |client, index, participants| {
+        let barrier = DistributedBarrier::new(&client, PATH)?;
+        create_parents(&client, index, &[""]).await?;
+        if index > 0 {
+            return barrier.wait().await;
+        }
+        sleep(LATENCY * 30 * participants).await;
+        barrier.remove().await
+    });
+    for cost in costs.await {
+        cost.assert_at_most(2);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn double_barrier_is_opened_by_one_member() {
+    let costs = measure(async |client, index, members| {
+        create_parents(&client, index, &[""]).await?;
+        DistributedDoubleBarrier::new(&client, PATH, members)?
+            .enter()
+            .await
+    });
+    for cost in costs.await {
+        cost.assert_at_most(4);
+        assert_eq!(cost.count(OpCode::MULTI), 1, "{cost:?}");
+        assert_eq!(cost.count(OpCode::GET_CHILDREN2), 1, "{cost:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn double_barrier_round_has_linear_cost() {
+    for is_ready_stale in [false, true] {
+        let costs = measure(move |client, index, members| async move {
+            let nodes = ["", "/ready"];
+            create_parents(&client, index, &nodes[..=usize::from(is_ready_stale)]).await?;
+            let barrier = DistributedDoubleBarrier::new(&client, PATH, members)?;
+            barrier.enter().await?.leave().await
+        });
+        for cost in costs.await {
+            cost.assert_at_most(if is_ready_stale { 11 } else { 9 });
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cyclic_barrier_has_linear_cost() {
+    for break_on_loss in [false, true] {
+        let costs = measure(move |client, index, members| async move {
+            create_parents(&client, index, &["", "/members", "/joiners"]).await?;
+            let mut barrier = CyclicBarrier::builder(&client, PATH, members);
+            if break_on_loss {
+                barrier = barrier.break_on_loss();
+            }
+            let mut member = barrier.build()?.join().await?;
+            member.wait().await?;
+            member.wait().await?;
+            Ok(member)
+        });
+        for cost in costs.await {
+            cost.assert_at_most(if break_on_loss { 28 } else { 18 });
+            // Each member joins in two attempts and arrives twice. Only one completes a generation.
+            assert!(
+                cost.count(OpCode::MULTI) <= 4 * cost.participants + 4,
+                "{cost:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn free_slot_of_cyclic_barrier_wakes_one_spare() {
+    let costs = measure(async |client, index, _| {
+        create_parents(&client, index, &["", "/members", "/joiners"]).await?;
+        let member = CyclicBarrier::new(&client, PATH, 1)?.join().await?;
+        sleep(LATENCY * 100).await;
+        member.leave().await
+    });
+    for cost in costs.await {
+        cost.assert_at_most(18);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn mutex_has_linear_cost() {
+    let costs = measure(async |client, index, _| {
+        create_parents(&client, index, &[""]).await?;
+        hold(
+            InterProcessMutex::new(&client, PATH)?
+                .acquire_timeout(LONG_WAIT)
+                .await?,
+        )
+        .await
+    });
+    for cost in costs.await {
+        cost.assert_at_most(6);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_write_lock_has_linear_cost() {
+    let costs = measure(async |client, index, _| {
+        create_parents(&client, index, &[""]).await?;
+        let lock = InterProcessReadWriteLock::new(&client, PATH)?;
+        match index % 5 {
+            0 => hold(lock.write_lock().acquire().await?).await,
+            _ => hold(lock.read_lock().acquire().await?).await,
+        }
+    });
+    for cost in costs.await {
+        cost.assert_at_most(7);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timed_acquire_of_free_lease_has_linear_cost() {
+    let costs = measure(async |client, index, leases| {
+        create_parents(&client, index, &["", "/locks", "/leases"]).await?;
+        InterProcessSemaphoreV2::new(&client, PATH, leases)?
+            .acquire_timeout(LONG_WAIT)
+            .await
+    });
+    for cost in costs.await {
+        cost.assert_at_most(9);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_semaphore_has_linear_cost() {
+    let costs = measure(async |client, index, _| {
+        create_parents(&client, index, &["", "/locks", "/leases"]).await?;
+        let semaphore = InterProcessSemaphoreV2::new(&client, PATH, 3)?;
+        hold(semaphore.acquire_timeout(LONG_WAIT).await?).await
+    });
+    for cost in costs.await {
+        cost.assert_at_most(12);
+    }
+}
+
+/// Returns the number of sequential round trips that it takes to acquire and release a lock that
+/// has been used before.
+async fn round_trips(client: &Client, acquire: impl AsyncFn() -> Result<Guard, Error>) -> u128 {
+    acquire().await.unwrap().release().await.unwrap();
+    sleep(LATENCY * 20).await;
+    let started = Instant::now();
+    client.exists(PATH).await.unwrap();
+    let round_trip = started.elapsed();
+    let started = Instant::now();
+    acquire().await.unwrap().release().await.unwrap();
+    started.elapsed().as_nanos().div_ceil(round_trip.as_nanos())
+}
+
+/// Curator needs three round trips for a mutex, and six for a semaphore.
+#[tokio::test(start_paused = true)]
+async fn uncontended_mutex_takes_two_round_trips_and_semaphore_three() {
+    let proxy = SimulatedServer::start(Duration::from_secs(1)).proxy();
+    proxy.latency(LATENCY);
+    let client = proxy.client(SESSION_TIMEOUT).await;
+    let mutex = InterProcessMutex::new(&client, PATH).unwrap();
+    assert_eq!(
+        round_trips(&client, async || mutex.acquire().await).await,
+        2
+    );
+    let semaphore = InterProcessSemaphoreV2::new(&client, PATH, 1).unwrap();
+    assert_eq!(
+        round_trips(&client, async || semaphore.acquire().await).await,
+        3
+    );
+}
+
+/// The second acquire returns before it has set a watch on its node.
+#[tokio::test(start_paused = true)]
+async fn lock_is_lost_if_its_node_is_deleted_before_it_is_watched() {
+    let server = SimulatedServer::start(Duration::from_secs(1));
+    let proxy = server.proxy();
+    let (client, other) = (
+        proxy.client(SESSION_TIMEOUT).await,
+        server.proxy().client(SESSION_TIMEOUT).await,
+    );
+    let mutex = InterProcessMutex::new(&client, PATH).unwrap();
+    mutex.acquire().await.unwrap().release().await.unwrap();
+    proxy.stall_at_request(&[OpCode::GET_DATA]);
+    let guard = mutex.acquire().await.unwrap();
+    other.delete(guard.path()).await.unwrap();
+    proxy.heal();
+    assert_eq!(guard.lost().await, LossReason::NodeDeleted);
+}
