@@ -356,6 +356,10 @@ fn record_grant(
     let mut history = history.lock().unwrap();
     // The server's session list is authoritative: a session that is not in it holds no lock.
     let live = server.sessions();
+    if !live.contains(&session) {
+        // The session expired after the grant, so a later grant may already have been recorded.
+        return;
+    }
     for (other, owner) in &history.holders {
         assert!(
             !live.contains(owner),

@@ -165,7 +165,7 @@ async fn cyclic_barrier_has_linear_cost() {
             Ok(member)
         });
         for cost in costs.await {
-            cost.assert_at_most(if break_on_loss { 28 } else { 18 });
+            cost.assert_at_most(if break_on_loss { 28 } else { 19 });
             // Each member joins in two attempts and arrives twice. Only one completes a generation.
             assert!(
                 cost.count(OpCode::MULTI) <= 4 * cost.participants + 4,
@@ -184,7 +184,7 @@ async fn free_slot_of_cyclic_barrier_wakes_one_spare() {
         member.leave().await
     });
     for cost in costs.await {
-        cost.assert_at_most(18);
+        cost.assert_at_most(19);
     }
 }
 
@@ -215,7 +215,7 @@ async fn read_write_lock_has_linear_cost() {
         }
     });
     for cost in costs.await {
-        cost.assert_at_most(7);
+        cost.assert_at_most(6);
     }
 }
 

@@ -245,7 +245,8 @@ impl CyclicBarrier {
         coop::consume_budget().await;
         let joining = async {
             loop {
-                match self.try_join(deadline).await {
+                // Boxed to keep this large future off the caller's stack.
+                match Box::pin(self.try_join(deadline)).await {
                     Err(JoinError::Attempt(
                         AttemptError::SessionEnded | AttemptError::NodeGone,
                     )) => {}

@@ -213,7 +213,8 @@ impl DistributedDoubleBarrier {
         coop::consume_budget().await;
         let entering = async {
             loop {
-                match self.try_enter(deadline).await {
+                // Boxed to keep this large future off the caller's stack.
+                match Box::pin(self.try_enter(deadline)).await {
                     // The member node expired or was deleted. Retry with a new one.
                     Err(AttemptError::SessionEnded | AttemptError::NodeGone) => {}
                     Err(error) if should_retry(&self.client, &error).await => {}
