@@ -193,8 +193,7 @@ impl CyclicMember {
             }
         };
         let takeover = takeover_time(self.barrier.config.members);
-        // Whether this member completes the generation itself, instead of relying on a later one.
-        let mut is_responsible = false;
+        let mut has_taken_over = false;
         loop {
             let watched = self.client.get_data(self.barrier.path()).watch().send();
             let (barrier_node, changed) = watched.await?;
@@ -206,7 +205,8 @@ impl CyclicMember {
                 // Use `>` rather than `>=`, because the child count includes the `members` node.
                 let maybe_all_arrived = barrier_node.stat.num_children.cast_unsigned() as usize
                     > self.barrier.config.members;
-                is_responsible |= Some(barrier_node.stat.pzxid) == arrival_zxid;
+                let is_last_arrival = Some(barrier_node.stat.pzxid) == arrival_zxid;
+                let is_responsible = is_last_arrival || has_taken_over;
                 let is_deferring = maybe_all_arrived && !is_responsible;
                 let has_ended = is_broken
                     || (maybe_all_arrived
@@ -223,8 +223,8 @@ impl CyclicMember {
                         biased;
                         _ = changed => {}
                         () = member_lost => {}
-                        () = sleep_until(takeover), if is_deferring => is_responsible = true,
-                        () = deadline.expired(), if is_deferring => is_responsible = true,
+                        () = sleep_until(takeover), if is_deferring => has_taken_over = true,
+                        () = deadline.expired(), if is_deferring => has_taken_over = true,
                         () = deadline.expired() => {
                             arrival.delete(&self.connection).await?;
                             return self.read_generation_end().await;
