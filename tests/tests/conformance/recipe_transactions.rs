@@ -9,7 +9,7 @@ use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, stable_request_count};
 use tokio::task::JoinHandle;
-use zk_client::{Client, OpCode};
+use zk_client::{Client, CreateMode, OpCode};
 use zk_recipes::{
     AbortReason, DecidedTransaction, ErrorKind, Transaction, TransactionBuilder,
     TransactionCoordinator, TransactionDecision, TransactionError, TransactionParticipant,
@@ -301,8 +301,8 @@ async fn transaction_commits_despite_disconnect_at_any_request() {
         .flat_map(|fate| {
             [
                 (OpCode::MULTI, 3),
-                (OpCode::MULTI_READ, 3),
-                (OpCode::GET_DATA, 4),
+                (OpCode::MULTI_READ, 1),
+                (OpCode::GET_DATA, 6),
                 (OpCode::DELETE, 1),
                 (OpCode::SET_DATA, 1),
                 (OpCode::GET_CHILDREN2, 1),
@@ -315,11 +315,12 @@ async fn transaction_commits_despite_disconnect_at_any_request() {
     for (number, (op, nth, fate)) in faults.into_iter().enumerate() {
         let connections = proxy.accepted();
         proxy.disconnect_at_request(op, nth, fate);
-        let stock = spawn_yes_voter(participant(&fixture, &flaky, "stock"), 1);
         let (id, coordinator) = (number.to_string(), coordinator(&fixture, &flaky));
         let transaction = with_timeout(begin_order(&coordinator, &id).start())
             .await
             .unwrap();
+        // The participant lists its inbox only if the inbox is not empty at startup.
+        let stock = spawn_yes_voter(participant(&fixture, &flaky, "stock"), 1);
         let decision = run_to_completion(&transaction).await;
         assert!(decision.is_committed(), "{op:?} {nth} {fate:?}: {decision}");
         assert_eq!(with_timeout(stock).await.unwrap()[&id], decision);
@@ -444,6 +445,12 @@ async fn fs_r15_unrelated_transactions_cause_no_extra_requests() {
             .timeout(LONG_SESSION * 10);
         other.participant("orders", "").start().await.unwrap();
     }
+    let inbox = involved.create(format!("{}/participants/stock", fixture.path), "");
+    inbox
+        .mode(CreateMode::Container)
+        .with_container_parents()
+        .await
+        .unwrap();
     let mut stock = participant(&fixture, &involved, "stock");
     assert_idle(&mut stock).await;
     let bystander_before = requests_when_idle(&mut shipping, &bystander, &bystander_proxy).await;
@@ -632,7 +639,7 @@ async fn invalid_transactions_and_conflicting_votes_are_rejected() {
         ErrorKind::Transaction(TransactionError::InvalidRecord)
     );
     refused!(
-        coordinator.unfinished(),
+        coordinator.resume("1"),
         ErrorKind::Transaction(TransactionError::InvalidRecord)
     );
 }

@@ -1,26 +1,27 @@
-//! Chaos test for two-phase commit.
+//! Two-phase commit in simulated time.
 //!
-//! The test runs for up to an hour of simulated time. Services lose their connections and sessions,
-//! and are killed and restarted at random points. All services must record the same decisions, and
-//! no pending work may remain.
+//! The chaos test runs for up to an hour of simulated time. Services lose their connections and
+//! sessions, and are killed and restarted at random points. All services must record the same
+//! decisions, and no pending work may remain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
-use testkit::proxy::Proxy;
+use testkit::proxy::{Proxy, RequestFate};
 use testkit::scaled;
-use testkit::wait::eventually;
+use testkit::wait::{eventually, with_timeout};
 use tests::backend::Connect as _;
+use tests::recipe_fixture::stable_request_count;
 use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use zk_client::Client;
 use zk_client::retry::RetryForever;
+use zk_client::{Acl, Client, OpCode, Outcome};
 use zk_recipes::{
     AbortReason, Error, TransactionCoordinator, TransactionDecision, TransactionParticipant,
-    TransactionTask,
+    TransactionTask, VoteRequest,
 };
 
 use super::mutex_chaos::run_time;
@@ -243,4 +244,115 @@ async fn decisions_agree_despite_crashes_and_network_faults() {
         "{committed} committed; seed {seed}"
     );
     assert!(decided.len() > committed, "seed {seed}");
+}
+
+async fn next_vote(tasks: &mut TransactionParticipant) -> VoteRequest {
+    match with_timeout(tasks.next()).await.unwrap().unwrap() {
+        TransactionTask::Vote(vote) => vote,
+        task => panic!("unexpected {task:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_or_unreadable_transaction_affects_only_itself() {
+    let proxy = SimulatedServer::start(Duration::from_millis(100)).proxy();
+    let client = proxy.client(SESSION_TIMEOUT).await;
+    let coordinator = TransactionCoordinator::new(&client, PATH).unwrap();
+    let begin = |id, seconds| {
+        let transaction = coordinator.begin(id).participant("stock", "");
+        transaction.timeout(Duration::from_secs(seconds)).start()
+    };
+    for (id, seconds) in [("invalid", 1), ("hidden", 1), ("good", 2)] {
+        begin(id, seconds).await.unwrap();
+    }
+    let owner = proxy.client(SESSION_TIMEOUT).await;
+    owner.add_auth("digest", "bob:secret").await.unwrap();
+    let private = || vec![Acl::creator_all()];
+    owner
+        .set_data("/shop/transactions/invalid", "text")
+        .await
+        .unwrap();
+    owner
+        .set_acl("/shop/transactions/hidden", private())
+        .await
+        .unwrap();
+    owner
+        .create("/shop/participants/stock/text", "text")
+        .await
+        .unwrap();
+    owner
+        .create("/shop/participants/stock/hidden", "")
+        .acl(private())
+        .await
+        .unwrap();
+
+    let unfinished = coordinator.unfinished().await.unwrap();
+    assert!(
+        unfinished
+            .iter()
+            .map(|transaction| transaction.id())
+            .eq(["good"])
+    );
+    let mut tasks = TransactionParticipant::start(&client, PATH, "stock").unwrap();
+    for id in ["invalid", "hidden", "good"] {
+        assert_eq!(next_vote(&mut tasks).await.id(), id);
+    }
+    // The participant cannot abort the first two transactions, but still aborts the third.
+    let task = with_timeout(tasks.next()).await.unwrap().unwrap();
+    assert!(
+        matches!(&task, TransactionTask::Apply(decided) if decided.id() == "good"),
+        "{task:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_transaction_costs_participant_one_request_regardless_of_backlog() {
+    const BACKLOG: usize = 1_000;
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let (client, proxy) = (server.proxy().client(SESSION_TIMEOUT).await, server.proxy());
+    let coordinator = TransactionCoordinator::new(&client, PATH).unwrap();
+    let begin = |id: usize| {
+        coordinator
+            .begin(&id.to_string())
+            .participant("stock", "")
+            .start()
+    };
+    for id in 0..BACKLOG {
+        begin(id).await.unwrap();
+    }
+    let participant = proxy.client(SESSION_TIMEOUT).await;
+    let mut tasks = TransactionParticipant::start(&participant, PATH, "stock").unwrap();
+    for id in 0..BACKLOG {
+        assert_eq!(next_vote(&mut tasks).await.id(), id.to_string());
+    }
+    let before = stable_request_count(&participant, &proxy).await;
+    begin(BACKLOG).await.unwrap();
+    assert_eq!(next_vote(&mut tasks).await.id(), BACKLOG.to_string());
+    assert_eq!(stable_request_count(&participant, &proxy).await - before, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn start_reports_whether_transaction_may_exist_after_outage() {
+    let proxy = SimulatedServer::start(Duration::from_millis(100)).proxy();
+    let client = proxy.client(SESSION_TIMEOUT).await;
+    let coordinator = TransactionCoordinator::new(&client, PATH).unwrap();
+    let begin = |id| coordinator.begin(id).participant("stock", "").start();
+    begin("first").await.unwrap();
+    proxy.refuse(true);
+    proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
+    for (id, outcome) in [("sent", Outcome::Unknown), ("unsent", Outcome::NotDone)] {
+        let error = begin(id).await.unwrap_err();
+        assert!(
+            error.is_unreachable() && error.outcome() == outcome,
+            "{error}"
+        );
+    }
+    proxy.refuse(false);
+    let unfinished = coordinator.unfinished().await.unwrap();
+    assert!(
+        unfinished
+            .iter()
+            .map(|transaction| transaction.id())
+            .eq(["first", "sent"])
+    );
 }

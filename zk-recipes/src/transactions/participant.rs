@@ -1,12 +1,14 @@
 //! `TransactionParticipant`: votes on transactions and applies their decisions.
 //!
-//! Each participant watches its own inbox node, whose children describe its pending transactions.
+//! Each participant caches its own inbox node, whose children describe its pending transactions.
 //! All tasks are derived from those children, so a restarted process resumes where the previous one
 //! stopped.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::task::coop;
 use tokio::time::Instant;
 use zk_client::{Client, IntoPath, ZPathBuf};
 
@@ -14,9 +16,15 @@ use super::record::{AbortReason, Record, TransactionDecision};
 use super::rules::{Event, ParticipantAction};
 use super::store::{TransactionKey, TransactionStore};
 use crate::error::{Error, ErrorKind};
-use crate::kit::cache::children::ChildrenCache;
+use crate::kit::cache::tree_cache::diff::TreeDiff;
+use crate::kit::cache::tree_cache::node::CachedNode;
+use crate::kit::cache::tree_cache::tree::Tree;
+use crate::kit::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 use crate::kit::stream::{Unfold, stream};
 use crate::operation::Operation;
+
+/// The delay before retrying the abort of a transaction whose record is invalid or inaccessible.
+const ABORT_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// A participant in two-phase commit transactions.
 ///
@@ -81,7 +89,9 @@ use crate::operation::Operation;
 /// finish preparing a transaction before applying its decision.
 ///
 /// The stream aborts a transaction if the voting timeout expires. It checks timeouts only while it
-/// is being polled. The stream ends after yielding an error.
+/// is being polled. A transaction whose nodes are invalid or unreadable does not affect the others.
+/// The stream yields an error and ends if the client is closed, or is not allowed to read
+/// `<path>/participants/<name>`.
 #[derive(Debug)]
 #[must_use = "a stream does nothing unless polled"]
 pub struct TransactionParticipant {
@@ -147,15 +157,13 @@ impl TransactionParticipant {
         let inbox = store.inbox_path(name);
         let parsed = ZPathBuf::new(&*inbox);
         let inbox = parsed.map_err(|error| Error::new(inbox, ErrorKind::BadPath(error)))?;
-        let source = TaskSource {
-            listing: ChildrenCache::new(store.client.clone(), inbox),
+        let source = Source::Unstarted {
             store,
             name: name.to_owned(),
-            undecided: BTreeMap::new(),
-            ready: VecDeque::new(),
+            inbox,
         };
         Ok(Self {
-            items: Unfold::new(Some(source), next_task),
+            items: Unfold::new(source, next_task),
         })
     }
 }
@@ -265,17 +273,44 @@ impl DecidedTransaction {
 }
 
 /// The state of a participant's task stream.
-#[derive(Debug)]
-struct TaskSource {
-    store: TransactionStore,
-    name: String,
-    listing: ChildrenCache,
-    /// The undecided transactions, keyed by node name.
-    undecided: BTreeMap<String, UndecidedTransaction>,
-    ready: VecDeque<TransactionTask>,
+enum Source {
+    Unstarted {
+        store: TransactionStore,
+        name: String,
+        inbox: ZPathBuf,
+    },
+    Running(Box<Inbox>),
+    Ended,
 }
 
-#[derive(Debug)]
+async fn next_task(source: Source) -> Option<(Result<TransactionTask, Error>, Source)> {
+    let mut inbox = match source {
+        Source::Unstarted { store, name, inbox } => Box::new(Inbox::start(store, name, inbox)),
+        Source::Running(inbox) => inbox,
+        Source::Ended => return None,
+    };
+    Some(match inbox.next().await {
+        Ok(task) => (Ok(task), Source::Running(inbox)),
+        Err(error) => (Err(error), Source::Ended),
+    })
+}
+
+/// A participant's cached inbox, and the voting deadlines of the transactions in it.
+struct Inbox {
+    store: TransactionStore,
+    name: String,
+    _cache: TreeCache,
+    watcher: TreeCacheWatcher,
+    /// The last snapshot of the cache, and when it was taken.
+    seen: (Tree, Instant),
+    /// The new and changed nodes in that snapshot that have not been handled yet, oldest first.
+    unhandled: VecDeque<CachedNode>,
+    /// The undecided transactions, keyed by node name.
+    undecided: BTreeMap<String, UndecidedTransaction>,
+    /// The deadline and node name of each undecided transaction that has a deadline.
+    deadlines: BTreeSet<(Instant, String)>,
+}
+
 struct UndecidedTransaction {
     participation: Participation,
     /// The voting deadline, or `None` if the timeout has already been handled or the deadline would
@@ -283,118 +318,164 @@ struct UndecidedTransaction {
     deadline: Option<Instant>,
 }
 
-async fn next_task(
-    source: Option<TaskSource>,
-) -> Option<(Result<TransactionTask, Error>, Option<TaskSource>)> {
-    let mut source = source?;
-    Some(match source.next().await {
-        Ok(task) => (Ok(task), Some(source)),
-        Err(error) => (Err(error), None),
-    })
-}
+impl Inbox {
+    fn start(store: TransactionStore, name: String, path: ZPathBuf) -> Self {
+        let seen = (Tree::new(path.as_path()), Instant::now());
+        let scope = CacheScope {
+            path,
+            max_depth: 1,
+            cache_data: true,
+            keep_replaced: false,
+        };
+        let cache = TreeCache::start(&store.user_client, scope);
+        Self {
+            store,
+            name,
+            watcher: cache.watcher().clone(),
+            _cache: cache,
+            seen,
+            unhandled: VecDeque::new(),
+            undecided: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+        }
+    }
 
-impl TaskSource {
     async fn next(&mut self) -> Result<TransactionTask, Error> {
         loop {
-            if let Some(task) = self.ready.pop_front() {
-                return Ok(task);
+            coop::consume_budget().await;
+            if self.unhandled.is_empty() {
+                self.refresh();
             }
-            let deadlines = self.undecided.iter();
-            let deadlines = deadlines
-                .filter_map(|(node, transaction)| Some((transaction.deadline?, node.clone())));
-            let earliest = deadlines.min();
-            let timed_out = async {
-                match earliest {
-                    Some((deadline, node)) => {
-                        tokio::time::sleep_until(deadline).await;
-                        node
-                    }
-                    None => std::future::pending().await,
-                }
+            let task = match self.unhandled.pop_front() {
+                Some(node) => self.on_node_changed(&node),
+                None => self.wait().await?,
             };
-            tokio::select! {
-                biased;
-                diff = self.listing.next() => {
-                    let path = self.listing.path();
-                    let diff = diff.map_err(|error| Error::from_attempt(path, error))?;
-                    for node in diff.removed.keys() {
-                        self.undecided.remove(node);
-                    }
-                    self.on_nodes_changed([diff.added, diff.changed].concat());
-                }
-                node = timed_out => self.on_timeout(&node).await?,
+            if let Some(task) = task {
+                return Ok(task);
             }
         }
     }
 
-    /// Queues a task for each new or changed node in the participant's inbox that requires action.
-    /// Older transactions are queued first.
-    fn on_nodes_changed(&mut self, names: Vec<String>) {
-        let known: BTreeMap<_, _> = self.listing.cached().collect();
-        let mut entries: Vec<_> = names
-            .iter()
-            .filter_map(|name| known.get_key_value(name))
-            .collect();
-        entries.sort_by_key(|(_, node)| node.stat.czxid);
-        for (name, node) in entries {
-            let (Some(key), Some((record, data))) =
-                (TransactionStore::parse_key(name), Record::parse(&node.data))
-            else {
-                // This participant will not vote, so the transaction aborts on timeout.
-                tracing::warn!(
-                    path = %self.listing.path(),
-                    node = %name,
-                    "skipping a node in the participant's inbox: invalid or unsupported \
-                     transaction record"
-                );
-                continue;
-            };
-            let participation = Participation {
-                store: self.store.clone(),
-                name: self.name.clone(),
-                key,
-                // Copy the data so that it does not keep the receive buffer alive.
-                data: Bytes::copy_from_slice(&data),
-            };
-            let action = record.next_action(&self.name);
-            if let Some(decision) = record.to_decision() {
-                self.undecided.remove(*name);
-                let decided = DecidedTransaction {
-                    participation,
-                    decision,
-                };
-                self.ready.push_back(TransactionTask::Apply(decided));
-            } else if !self.undecided.contains_key(*name) {
-                if action == ParticipantAction::Vote {
-                    let vote = VoteRequest {
-                        participation: participation.clone(),
-                    };
-                    self.ready.push_back(TransactionTask::Vote(vote));
-                }
-                let deadline = Instant::now().checked_add(record.timeout);
-                self.undecided.insert(
-                    (*name).clone(),
-                    UndecidedTransaction {
-                        participation,
-                        deadline,
-                    },
-                );
-            }
+    /// Queues the nodes that have changed since the last snapshot.
+    fn refresh(&mut self) {
+        let snapshot = self.watcher.snapshot();
+        // The cache loads nodes in name order, so a partial load would reorder the transactions.
+        if !snapshot.is_live {
+            return;
         }
+        let TreeDiff { deleted, upserted } = TreeDiff::between(&self.seen.0, &snapshot.tree);
+        self.seen = (snapshot.tree, Instant::now());
+        for node in deleted {
+            self.forget(node.name());
+        }
+        let nodes = upserted.into_iter().map(|(_, node)| node);
+        let mut nodes: Vec<_> = nodes
+            .filter(|node| node.path() != *self.watcher.path())
+            .collect();
+        nodes.sort_by_cached_key(|node| node.stat().czxid);
+        self.unhandled = nodes.into();
+    }
+
+    /// Waits until the cache changes or a deadline passes. Returns the task that a timeout caused,
+    /// if any.
+    async fn wait(&mut self) -> Result<Option<TransactionTask>, Error> {
+        if let CacheState::Refused(error) = self.watcher.state() {
+            return Err(error);
+        }
+        let timed_out = async {
+            let Some((deadline, node)) = self.deadlines.first() else {
+                return std::future::pending().await;
+            };
+            tokio::time::sleep_until(*deadline).await;
+            node.clone()
+        };
+        let node = tokio::select! {
+            biased;
+            node = timed_out => node,
+            is_running = self.watcher.changed() => {
+                let closed = || Error::new(self.watcher.path().as_str(), ErrorKind::Closed);
+                return if is_running { Ok(None) } else { Err(closed()) };
+            }
+        };
+        self.set_deadline(&node, None);
+        match self.on_timeout(&node).await {
+            Err(error) if !error.is_closed() => {
+                let context = "failed to abort a transaction after its timeout; retrying";
+                self.store.client.report_background_error(context, error);
+                self.set_deadline(&node, Some(Instant::now() + ABORT_RETRY_DELAY));
+                Ok(None)
+            }
+            result => result,
+        }
+    }
+
+    fn set_deadline(&mut self, node: &str, deadline: Option<Instant>) {
+        let Some(transaction) = self.undecided.get_mut(node) else {
+            return;
+        };
+        if let Some(old) = std::mem::replace(&mut transaction.deadline, deadline) {
+            self.deadlines.remove(&(old, node.to_owned()));
+        }
+        self.deadlines
+            .extend(deadline.map(|deadline| (deadline, node.to_owned())));
+    }
+
+    /// Stops tracking a transaction, and returns it if it was undecided.
+    fn forget(&mut self, node: &str) -> Option<Participation> {
+        self.set_deadline(node, None);
+        Some(self.undecided.remove(node)?.participation)
+    }
+
+    /// Returns the task that a new or changed node requires, if any.
+    fn on_node_changed(&mut self, node: &CachedNode) -> Option<TransactionTask> {
+        let name = node.name();
+        let record = Record::parse(&Bytes::copy_from_slice(node.data()));
+        let Some((key, (record, data))) = TransactionStore::parse_key(name).zip(record) else {
+            // This participant will not vote, so the transaction aborts on timeout.
+            tracing::warn!(
+                path = %node.path(),
+                "skipping a node in the participant's inbox: invalid or unsupported transaction \
+                 record"
+            );
+            return None;
+        };
+        let participation = Participation {
+            store: self.store.clone(),
+            name: self.name.clone(),
+            key,
+            data,
+        };
+        if let Some(decision) = record.to_decision() {
+            self.forget(name);
+            return Some(TransactionTask::Apply(DecidedTransaction {
+                participation,
+                decision,
+            }));
+        }
+        if self.undecided.contains_key(name) {
+            return None;
+        }
+        let transaction = UndecidedTransaction {
+            participation: participation.clone(),
+            deadline: None,
+        };
+        self.undecided.insert(name.to_owned(), transaction);
+        self.set_deadline(name, self.seen.1.checked_add(record.timeout));
+        let must_vote = record.next_action(&self.name) == ParticipantAction::Vote;
+        must_vote.then_some(TransactionTask::Vote(VoteRequest { participation }))
     }
 
     /// Aborts a transaction whose timeout has expired, unless it is already decided.
-    async fn on_timeout(&mut self, node: &str) -> Result<(), Error> {
-        let Some(transaction) = self.undecided.get_mut(node) else {
-            return Ok(());
+    async fn on_timeout(&mut self, node: &str) -> Result<Option<TransactionTask>, Error> {
+        let Some(transaction) = self.undecided.get(node) else {
+            return Ok(None);
         };
         let key = &transaction.participation.key;
         let record = self.store.apply_event(key, Event::Timeout).await?;
-        transaction.deadline = None;
         if record.is_some() {
             // The decision was also written to this participant's copy, so the watch will deliver
             // it.
-            return Ok(());
+            return Ok(None);
         }
         // The record is gone. The coordinator deletes the record only after the decision has been
         // written to this participant's copy. If the copy is still undecided, the record must have
@@ -407,13 +488,15 @@ impl TaskSource {
             Err(error) if error.is_no_node() => false,
             Err(error) => return Err(Error::from_client(copy_path, error)),
         };
-        if is_undecided && let Some(transaction) = self.undecided.remove(node) {
-            let decided = DecidedTransaction {
-                participation: transaction.participation,
-                decision: TransactionDecision::Aborted(AbortReason::NodeDeleted),
-            };
-            self.ready.push_back(TransactionTask::Apply(decided));
+        if !is_undecided {
+            return Ok(None);
         }
-        Ok(())
+        Ok(self.forget(node).map(|participation| {
+            let decision = TransactionDecision::Aborted(AbortReason::NodeDeleted);
+            TransactionTask::Apply(DecidedTransaction {
+                participation,
+                decision,
+            })
+        }))
     }
 }
