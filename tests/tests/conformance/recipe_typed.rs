@@ -10,8 +10,8 @@ use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::RequestFate;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
-use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode};
-use zk_recipes::{Configuration, ConfigurationChanges, Error, ErrorKind, Node};
+use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode, Outcome};
+use zk_recipes::{Configuration, ConfigurationChanges, ConfigurationError, Error, ErrorKind, Node};
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("typed-{test}")).await
@@ -528,4 +528,109 @@ async fn value_that_does_not_round_trip_is_not_written() {
         .await
         .unwrap();
     assert_eq!((now.seconds, &*now.colour), (2.0, "blue"));
+}
+
+#[tokio::test]
+async fn validator_rejects_stored_values_and_writes() {
+    let fixture = fixture("validator").await;
+    let client = fixture.client().await;
+    let config = Configuration::builder(&client, &fixture.path)
+        .validator(|range: &Range| {
+            if range.from <= range.to {
+                Ok(())
+            } else {
+                Err("reversed")
+            }
+        })
+        .start()
+        .unwrap();
+    let assert_rejected = |error: Error| {
+        let expected = ConfigurationError::Rejected {
+            reason: "reversed".into(),
+        };
+        assert!(
+            matches!(error.kind(), ErrorKind::Configuration(kind) if *kind == expected),
+            "{error}"
+        );
+        assert_eq!(error.outcome(), Outcome::NotDone);
+    };
+    assert_rejected(config.initialize(&range(2, 1)).await.unwrap_err());
+    assert!(config.initialize(&range(1, 2)).await.unwrap());
+    assert_rejected(config.update(|range| range.from = 3).await.unwrap_err());
+    assert_eq!(*config.fetch_latest().await.unwrap(), range(1, 2));
+
+    let mut changes = config.changes();
+    wait_for_value(&mut changes, &range(1, 2)).await;
+    client
+        .set_data(format!("{}/from", fixture.path), "5")
+        .await
+        .unwrap();
+    assert_rejected(next_value(&mut changes).await.unwrap_err());
+    assert_rejected(config.last_error().unwrap());
+    assert_eq!(*config.get().unwrap(), range(1, 2));
+
+    config.update(|range| range.to = 6).await.unwrap();
+    assert_eq!(*next_value(&mut changes).await.unwrap(), range(5, 6));
+    assert!(config.last_error().is_none());
+}
+
+/// A map is valid without any keys, like a struct whose fields all have defaults.
+#[tokio::test]
+async fn deleted_configuration_is_reported_instead_of_reset() {
+    let fixture = fixture("deleted").await;
+    let client = fixture.client().await;
+    let config = Configuration::<BTreeMap<String, u8>>::start(&client, &fixture.path).unwrap();
+    assert!(config.fetch_latest().await.unwrap().is_empty());
+    let value = BTreeMap::from([("a".to_owned(), 1)]);
+    assert!(config.initialize(&value).await.unwrap());
+    config.fetch_latest().await.unwrap();
+
+    // A recursive delete removes the keys first, and then the root node.
+    let key = format!("{}/a", fixture.path);
+    for path in [&key, &fixture.path] {
+        client.delete(path).with_children().await.unwrap();
+        for error in [
+            config.fetch_latest().await.unwrap_err(),
+            config.update(|map| map.clear()).await.unwrap_err(),
+        ] {
+            assert!(
+                matches!(
+                    error.kind(),
+                    ErrorKind::Configuration(ConfigurationError::Deleted)
+                ),
+                "{error}"
+            );
+        }
+        assert_eq!(*config.get().unwrap(), value);
+    }
+    assert!(config.initialize(&value).await.unwrap());
+    assert_eq!(*config.fetch_latest().await.unwrap(), value);
+
+    // An update may remove the last key, and a later key gets its own node again.
+    config.update(|map| map.clear()).await.unwrap();
+    assert!(config.fetch_latest().await.unwrap().is_empty());
+    config.update(|map| *map = value.clone()).await.unwrap();
+    assert_eq!(client.get_data(&key).await.unwrap().data, "1");
+    assert_eq!(client.get_data(&fixture.path).await.unwrap().data, "");
+}
+
+#[tokio::test]
+async fn change_stream_outlives_its_configuration_and_ignores_unknown_bad_keys() {
+    let fixture = fixture("outlives").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let editor = Configuration::<Range>::start(&client, &fixture.path).unwrap();
+    assert!(editor.initialize(&range(1, 2)).await.unwrap());
+    other.add_auth("digest", "bob:secret").await.unwrap();
+    create_unreadable(&other, &format!("{}/hidden", fixture.path)).await;
+    other
+        .create(format!("{}/text", fixture.path), "not JSON")
+        .await
+        .unwrap();
+
+    let mut changes = Configuration::<Range>::start(&client, &fixture.path)
+        .unwrap()
+        .changes();
+    wait_for_value(&mut changes, &range(1, 2)).await;
+    editor.update(|range| range.to = 3).await.unwrap();
+    wait_for_value(&mut changes, &range(1, 3)).await;
 }

@@ -79,7 +79,7 @@ pub(super) fn plan(tree: &Tree, old: Option<&Value>, new: &Value) -> Result<Vec<
     match (tree.root(), new) {
         // If the root node does not exist yet, create one child per key instead of a single JSON
         // document.
-        (None, Value::Object(keys)) => {
+        (None, Value::Object(keys)) if !keys.is_empty() => {
             planner.add(&path, OpKind::Create(String::new()));
             for (name, value) in keys {
                 planner.create(key_path(&path, name)?, value);
@@ -94,7 +94,7 @@ pub(super) fn plan(tree: &Tree, old: Option<&Value>, new: &Value) -> Result<Vec<
         (root, new) => planner.diff(&path, root, old, Some(new))?,
     }
     if let Some(root) = tree.root()
-        && let Content::Keys(_) = Content::from_entry(Some(root))
+        && (old.is_none() || matches!(Content::from_entry(Some(root)), Content::Keys(_)))
         && new.is_object()
         && !matches!(
             Content::from_entry(simulate(tree, &planner.0).root()),
