@@ -70,8 +70,8 @@ pub async fn workers(
 ) -> Result<(), zk_recipes::Error> {
     let mut changes = Group::new(client, path)?.changes();
     while let Some(change) = changes.next().await {
-        let members = change?.members.into_iter();
-        ids.send_replace(members.map(|member| member.id).collect());
+        let members = change?.members;
+        ids.send_replace(members.iter().map(|member| member.id.clone()).collect());
     }
     Ok(())
 }

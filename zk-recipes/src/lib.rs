@@ -104,6 +104,8 @@
 //! * `serde` adds `Node` and `Configuration`. The types that you store in them must implement
 //!   `Serialize` and `Deserialize`, so your crate also needs `serde` with the `derive` feature.
 //! * `discovery` adds `ServiceDiscovery` and its related types. It implies `serde`.
+//! * `tower` adds `ServiceCache::discover`, which feeds tower's load balancers. It implies
+//!   `discovery`.
 //!
 //! # Leader election in a service
 //!
@@ -223,6 +225,8 @@ pub use barriers::{
     CyclicBarrier, CyclicBarrierBuilder, CyclicMember, DistributedBarrier,
     DistributedDoubleBarrier, DoubleBarrierGuard, PassedGeneration,
 };
+#[cfg(feature = "tower")]
+pub use discovery::ServiceEndpoints;
 #[cfg(feature = "discovery")]
 pub use discovery::{
     DownInstancePolicy, ProviderStrategy, RandomStrategy, RoundRobinStrategy, ServiceCache,
@@ -237,6 +241,7 @@ pub use error::{
 pub use guard::{FencingToken, Guard, GuardWatcher, HoldStateChanges};
 pub use inspect::contenders::{Contenders, RecipeKind};
 pub use inspect::participant::{Explanation, Participant};
+pub use kit::cache::roster::{Roster, RosterIter};
 pub use kit::cache::tree_cache::CacheState;
 pub use kit::cache::tree_cache::node::CachedNode;
 pub use kit::hold::state::{HoldState, LossReason};

@@ -1,12 +1,16 @@
 //! Tests for `ServiceDiscovery`: registration, lookup and instance selection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::backend::Connect as _;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
+use tower::balance::p2c::Balance;
+use tower::load::Constant;
+use tower::{Service as _, ServiceExt as _, service_fn};
 use zk_client::{Acl, Client, CreateMode, Id, Perms};
 use zk_recipes::{
     DownInstancePolicy, ErrorKind, RandomStrategy, ServiceChange, ServiceChanges, ServiceDiscovery,
@@ -42,8 +46,11 @@ async fn register(
     registration
 }
 
-fn ids(instances: &[Arc<Instance>]) -> Vec<&str> {
-    instances.iter().map(|instance| &*instance.id).collect()
+fn ids<'a>(instances: impl IntoIterator<Item = &'a Arc<Instance>>) -> Vec<&'a str> {
+    instances
+        .into_iter()
+        .map(|instance| &*instance.id)
+        .collect()
 }
 
 async fn next_change(changes: &mut ServiceChanges<String>) -> ServiceChange<String> {
@@ -183,7 +190,7 @@ async fn check_takeover(
     assert!(change.added.is_empty() && change.removed.is_empty());
     with_timeout(second.unregister()).await.unwrap();
     with_timeout(first.wait_created()).await.unwrap();
-    while next_change(&mut changes).await.instances != [instance("ada").into()] {}
+    while next_change(&mut changes).await.instances.to_vec() != [instance("ada").into()] {}
     with_timeout(first.unregister()).await.unwrap();
 }
 
@@ -263,7 +270,7 @@ async fn invalid_registrations_are_rejected() {
         let instance = ServiceInstance::builder(name).id(id).build();
         discovery.register(instance).unwrap_err()
     };
-    for (name, id) in [("a/b", "c"), ("a", "b/c")] {
+    for (name, id) in [("", "c"), ("a", "b/c")] {
         let error = register_error(name, id);
         assert!(matches!(error.kind(), ErrorKind::BadName(_)), "{error}");
         assert!(
@@ -273,17 +280,21 @@ async fn invalid_registrations_are_rejected() {
             "{error}"
         );
     }
-    for (name, id) in [("", "c"), ("a", ""), ("a", ".."), ("zoo\0", "c")] {
+    for (name, id) in [("a//b", "c"), ("a", ""), ("a", ".."), ("zoo\0", "c")] {
         let error = register_error(name, id);
         assert!(matches!(error.kind(), ErrorKind::BadPath(_)), "{error}");
     }
-    assert!(discovery.instances("a/b").await.is_err());
+    assert!(discovery.instances("a/../b").await.is_err());
     assert!(discovery.instance("a", "b/c").await.is_err());
-    assert!(discovery.provider("a/b").start().is_err());
+    assert!(discovery.provider("/").start().is_err());
 
     let mut sequential = instance("ada");
     sequential.service_type = ServiceType::DynamicSequential;
     let error = discovery.register(sequential).unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::InvalidArgument(_)),
+        "{error}"
+    );
     assert!(
         error
             .to_string()
@@ -292,6 +303,10 @@ async fn invalid_registrations_are_rejected() {
     );
     let ada = register(&discovery, instance("ada")).await;
     let error = with_timeout(ada.update(instance("ben"))).await.unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::InvalidArgument(_)),
+        "{error}"
+    );
     assert!(
         error.to_string().contains("an update cannot change"),
         "{error}"
@@ -446,4 +461,77 @@ async fn provider_skips_disabled_filtered_and_down_instances() {
     })
     .await;
     assert_eq!(ids(&sticky.cache().instances()), ["dan"]);
+}
+
+/// Spring Cloud allows slashes in service names, and Druid writes -1 for an unused port.
+#[tokio::test]
+async fn instances_of_spring_and_druid_are_found() {
+    let fixture = fixture("foreign").await;
+    let client = fixture.client().await;
+    let discovery = discovery(&fixture, &client);
+    let json = r#"{"address":"10.0.0.8","port":8082,"sslPort":-1,"payload":null}"#;
+    let create = client.create(format!("{}/a/b/c/druid", fixture.path), json);
+    create.with_parents().await.unwrap();
+    let mut ada = instance("ada");
+    ada.name = "/a/b/c".to_owned();
+    let ada = register(&discovery, ada).await;
+    assert_eq!(ada.path().as_str(), format!("{}/a/b/c/ada", fixture.path));
+
+    let provider = discovery.provider("a/b/c").start().unwrap();
+    assert_eq!(ids(&provider.instances().await.unwrap()), ["ada", "druid"]);
+    assert_eq!(discovery.instances("a/b/c").await.unwrap().len(), 2);
+    let druid = discovery.instance("a/b/c", "druid").await.unwrap().unwrap();
+    assert_eq!(
+        (&*druid.name, druid.port, druid.ssl_port),
+        ("a/b/c", Some(8082), None)
+    );
+    // The parent of a nested service is not an instance.
+    assert!(discovery.instances("a/b").await.unwrap().is_empty());
+    assert_eq!(discovery.names().await.unwrap(), ["a"]);
+}
+
+#[tokio::test]
+async fn tower_balancer_follows_added_updated_disabled_and_removed_instances() {
+    let fixture = fixture("tower").await;
+    let client = fixture.client().await;
+    let discovery = discovery(&fixture, &client);
+    let at = |id, port, enabled| {
+        let mut instance = instance(id);
+        (instance.port, instance.enabled) = (port, enabled);
+        instance
+    };
+    let ada = register(&discovery, at("ada", Some(1), true)).await;
+    let ben = register(&discovery, at("ben", Some(2), false)).await;
+    let _no_port = register(&discovery, at("cleo", None, true)).await;
+
+    // Each service replies with its port. Only the stream keeps the cache running.
+    let endpoints = discovery.cache("web").unwrap().discover(|instance| {
+        let port = instance.port?;
+        Some(Constant::new(
+            service_fn(move |()| async move { Ok::<_, Infallible>(port) }),
+            0,
+        ))
+    });
+    let mut balancer = Balance::new(endpoints);
+    let mut wait_for_ports = async |expected: &[u16]| loop {
+        let mut ports = BTreeSet::new();
+        for _ in 0..64 {
+            ports.insert(balancer.ready().await.unwrap().call(()).await.unwrap());
+        }
+        if ports.iter().eq(expected) {
+            break;
+        }
+        // Let the cache make progress.
+        client.sync("/").await.unwrap();
+    };
+    with_timeout(wait_for_ports(&[1])).await;
+    ben.update(at("ben", Some(2), true)).await.unwrap();
+    with_timeout(wait_for_ports(&[1, 2])).await;
+    ada.update(at("ada", Some(3), true)).await.unwrap();
+    with_timeout(wait_for_ports(&[2, 3])).await;
+    ben.update(at("ben", Some(2), false)).await.unwrap();
+    with_timeout(wait_for_ports(&[3])).await;
+    let _dan = register(&discovery, at("dan", Some(4), true)).await;
+    ada.unregister().await.unwrap();
+    with_timeout(wait_for_ports(&[4])).await;
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
-use zk_client::{Client, CreateMode, OpCode};
+use zk_client::{Acl, Client, CreateMode, ErrorCode, OpCode};
 use zk_recipes::{ErrorKind, Group, GroupChange, GroupChanges, GroupMember, Member, NodeState};
 
 async fn fixture(test: &str) -> RecipeFixture {
@@ -18,8 +18,11 @@ async fn join(fixture: &RecipeFixture, client: &Client, id: &str) -> GroupMember
     member
 }
 
-fn ids(members: &[Member]) -> Vec<&str> {
-    members.iter().map(|member| member.id.as_str()).collect()
+fn ids<'a>(members: impl IntoIterator<Item = &'a Member>) -> Vec<&'a str> {
+    members
+        .into_iter()
+        .map(|member| member.id.as_str())
+        .collect()
 }
 
 async fn next_change(changes: &mut GroupChanges) -> GroupChange {
@@ -60,7 +63,7 @@ async fn group_reports_when_members_join_update_and_leave() {
     let ada = join(&fixture, &client, "ada").await;
     let change = next_change(&mut changes).await;
     assert_eq!(ids(&change.joined), ["ada"]);
-    assert_eq!(change.joined, change.members);
+    assert_eq!(change.joined, change.members.to_vec());
     assert_eq!(change.members[0].session, client.session_id());
     let bob = join(&fixture, &client, "bob").await;
     assert_eq!(
@@ -81,7 +84,10 @@ async fn group_reports_when_members_join_update_and_leave() {
         (ids(&change.left), ids(&change.members)),
         (vec!["ada"], vec!["bob"])
     );
-    assert_eq!(bob.group().members().await.unwrap(), change.members);
+    assert_eq!(
+        bob.group().members().await.unwrap(),
+        change.members.to_vec()
+    );
     drop(bob);
     assert_eq!(ids(&next_change(&mut changes).await.left), ["bob"]);
     observer.close().await.unwrap();
@@ -155,7 +161,7 @@ async fn curator_320_member_survives_reconnect_and_rejoins_after_expiry() {
         ("ada", &b"still here"[..])
     );
     // The member's own change stream converges to the same state.
-    while next_change(&mut changes).await.members != [rejoined.clone()] {}
+    while next_change(&mut changes).await.members.to_vec() != [rejoined.clone()] {}
 }
 
 /// Two members use the same id, and the second one takes over the node. The first member must not
@@ -202,7 +208,7 @@ async fn new_member_sees_all_members_on_first_read() {
     let members = eve.group().members().await.unwrap();
     assert_eq!(ids(&members), ["ada", "bob", "eve"]);
     let first = next_change(&mut eve.group().changes()).await;
-    assert_eq!(first.members, members);
+    assert_eq!(first.members.to_vec(), members);
 }
 
 /// The group must keep reporting changes when another watch on the same path fires. Servers before
@@ -298,4 +304,34 @@ async fn invalid_member_ids_are_rejected() {
     let join = |id| GroupMember::join(&client, &fixture.path, id, "").unwrap_err();
     assert!(matches!(join("a/b").kind(), ErrorKind::BadName(_)));
     assert!(matches!(join("").kind(), ErrorKind::BadPath(_)));
+}
+
+#[tokio::test]
+async fn unreadable_member_does_not_hide_other_members() {
+    let fixture = fixture("unreadable").await;
+    let (client, owner) = (fixture.client().await.with_gzip(), fixture.client().await);
+    owner.add_auth("digest", "bob:secret").await.unwrap();
+    let ada = join(&fixture, &client, "ada").await;
+    let node = |id| format!("{}/{id}", fixture.path);
+    owner
+        .create(node("hidden"), "")
+        .acl(vec![Acl::creator_all()])
+        .await
+        .unwrap();
+    owner
+        .create(node("truncated"), &b"\x1f\x8b\x08\0\0\0\0\0\0\0\x07"[..])
+        .await
+        .unwrap();
+    client.sync(&fixture.path).await.unwrap();
+    assert_eq!(ids(&ada.group().members().await.unwrap()), ["ada"]);
+    let mut changes = ada.group().changes();
+    assert_eq!(ids(&next_change(&mut changes).await.members), ["ada"]);
+    let _bob = join(&fixture, &client, "bob").await;
+    assert_eq!(ids(&next_change(&mut changes).await.joined), ["bob"]);
+
+    // If the group itself is unreadable, the stream fails instead of waiting.
+    let mut changes = Group::new(&client, node("hidden")).unwrap().changes();
+    let error = with_timeout(changes.next()).await.unwrap().unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::NO_AUTH), "{error}");
+    assert!(with_timeout(changes.next()).await.is_none());
 }

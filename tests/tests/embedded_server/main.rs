@@ -14,6 +14,7 @@ mod error_messages;
 mod fencing;
 mod hosts;
 mod leader_churn;
+mod membership;
 mod monitoring;
 mod mutex;
 mod mutex_chaos;

@@ -12,6 +12,7 @@
 mod curator;
 mod curator_caches;
 mod curator_contention;
+mod curator_discovery;
 mod curator_elections;
 mod curator_groups;
 mod curator_nodes;

@@ -130,7 +130,7 @@ impl Query {
     async fn run(self, discovery: &ServiceDiscovery, output: &mut Output) -> Result<(), Failure> {
         let cache = discovery.cache(&self.name)?;
         cache.wait_live().await?;
-        output.print(&view::Instances(&cache.instances()))?;
+        output.print(&view::Instances(&cache.instances().to_vec()))?;
         for error in cache.invalid_instances() {
             // Report the invalid instance without failing, since the valid ones were listed.
             let _status = Failure::from(error).report();
@@ -156,12 +156,8 @@ struct Watch {
 
 impl Watch {
     async fn run(self, discovery: &ServiceDiscovery, output: &mut Output) -> Result<(), Failure> {
-        let path = format!(
-            "{}/{}",
-            discovery.path().as_str().trim_end_matches('/'),
-            self.name
-        );
         let cache = discovery.cache(&self.name)?;
+        let path = cache.path().as_str();
         let (mut changes, mut is_first) = (cache.changes(), true);
         loop {
             let change = tokio::select! {
@@ -181,13 +177,13 @@ impl Watch {
                 for instance in instances {
                     output.print(&view::InstanceEvent {
                         event,
-                        path: &path,
+                        path,
                         instance,
                     })?;
                 }
             }
             if std::mem::take(&mut is_first) {
-                let (event, path, zxid) = ("watching", &path, None);
+                let (event, path, zxid) = ("watching", path, None);
                 output.print(&view::Event { event, path, zxid })?;
             }
         }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 /// Controls when a [`ServiceProvider`](crate::ServiceProvider) considers an instance to be down.
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 /// The provider skips an instance once the number of [reported
 /// errors](crate::ServiceProvider::note_error) reaches a threshold. By default, an instance is
 /// marked as down after 2 errors, and becomes available again 30 seconds after the first error.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DownInstancePolicy {
     error_threshold: u32,
     timeout: Duration,
@@ -79,7 +80,8 @@ impl DownInstances {
         window.count = window.count.saturating_add(1);
     }
 
-    /// Returns the id and registration time of each instance that is down at time `now`.
+    /// Returns the id and registration time of each instance that is down at time `now`, in
+    /// sorted order.
     pub(super) fn down_at(&self, now: Instant) -> Vec<(&str, i64)> {
         let DownInstancePolicy {
             error_threshold,

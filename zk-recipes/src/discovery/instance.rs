@@ -1,14 +1,16 @@
 //! The [`ServiceInstance`] type and its JSON representation. This module performs no I/O.
 
+use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use zk_client::ZPath;
 use zk_client::protected::random_id;
 
+use super::Service;
 use super::uri_spec::UriSpec;
 use crate::error::{Error, ErrorKind};
 use crate::kit::cache::children::child_path;
@@ -27,15 +29,20 @@ use crate::kit::cache::children::child_path;
 /// ));
 /// # Ok::<(), serde_json::Error>(())
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+///
+/// # Reading
+///
+/// Any document that Curator reads can be deserialized. Fields may be missing, unknown or `null`,
+/// and numbers and booleans may be strings. As in Curator, a missing `enabled` field means `true`,
+/// but `"enabled":null` means `false`. A port outside `0..=65535`, such as Druid's
+/// `"sslPort":-1`, is read as `None`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct ServiceInstance<T = Value> {
     /// The name of the service.
-    #[serde(default, deserialize_with = "or_default")]
     pub name: String,
     /// The instance id, unique within the service.
-    #[serde(default, deserialize_with = "or_default")]
     pub id: String,
     /// The IP address or host name.
     pub address: Option<String>,
@@ -46,14 +53,9 @@ pub struct ServiceInstance<T = Value> {
     /// Application-defined data.
     pub payload: Option<T>,
     /// The registration time, in milliseconds since the Unix epoch.
-    #[serde(
-        rename = "registrationTimeUTC",
-        default,
-        deserialize_with = "or_default"
-    )]
-    registered_ms: i64,
+    #[serde(rename = "registrationTimeUTC")]
+    pub(super) registered_ms: i64,
     /// The registration type, which determines how long the instance stays registered.
-    #[serde(default, deserialize_with = "or_default")]
     pub service_type: ServiceType,
     /// The URI template that [`uri`](Self::uri) uses to build the instance's URI.
     pub uri_spec: Option<UriSpec>,
@@ -61,13 +63,13 @@ pub struct ServiceInstance<T = Value> {
     ///
     /// This field is serialized only when it is `false`, because Curator versions before 4.0 cannot
     /// parse an instance that contains it.
-    #[serde(default = "yes", skip_serializing_if = "is_true")]
+    #[serde(skip_serializing_if = "is_true")]
     #[doc(alias = "isEnabled")]
     pub enabled: bool,
 }
 
 /// The registration type of an instance, which determines how long it stays registered.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ServiceType {
     /// The instance stays registered until the process unregisters it or exits. If the process is
@@ -89,17 +91,16 @@ pub enum ServiceType {
     DynamicSequential,
 }
 
-/// Deserializes a value, treating `null` as the type's default value.
-fn or_default<'de, D, V>(deserializer: D) -> Result<V, D::Error>
-where
-    D: Deserializer<'de>,
-    V: Default + Deserialize<'de>,
-{
-    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
-}
-
-fn yes() -> bool {
-    true
+/// Formats the type as in a [`UriSpec`], for example `dynamic`.
+impl fmt::Display for ServiceType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Dynamic => "dynamic",
+            Self::Static => "static",
+            Self::Permanent => "permanent",
+            Self::DynamicSequential => "dynamic_sequential",
+        })
+    }
 }
 
 fn is_true(value: &bool) -> bool {
@@ -113,15 +114,25 @@ impl<T> ServiceInstance<T> {
             instance: Self {
                 name: name.into(),
                 id: random_id().to_string(),
-                address: None,
-                port: None,
-                ssl_port: None,
-                payload: None,
                 registered_ms: to_epoch_millis(SystemTime::now()),
-                service_type: ServiceType::Dynamic,
-                uri_spec: None,
-                enabled: true,
+                ..Self::empty()
             },
+        }
+    }
+
+    /// Returns the instance that the document `{}` describes.
+    pub(super) fn empty() -> Self {
+        Self {
+            name: String::new(),
+            id: String::new(),
+            address: None,
+            port: None,
+            ssl_port: None,
+            payload: None,
+            registered_ms: 0,
+            service_type: ServiceType::Dynamic,
+            uri_spec: None,
+            enabled: true,
         }
     }
 
@@ -183,15 +194,7 @@ impl<T> ServiceInstance<T> {
             "port" => number(self.port),
             "ssl-port" => number(self.ssl_port),
             "registration-time-utc" => Some(self.registered_ms.to_string()),
-            "service-type" => Some(
-                match self.service_type {
-                    ServiceType::Dynamic => "dynamic",
-                    ServiceType::Static => "static",
-                    ServiceType::Permanent => "permanent",
-                    ServiceType::DynamicSequential => "dynamic_sequential",
-                }
-                .to_owned(),
-            ),
+            "service-type" => Some(self.service_type.to_string()),
             _ => None,
         }
     }
@@ -305,17 +308,23 @@ impl<T> ServiceInstanceBuilder<T> {
 #[derive(Deserialize)]
 struct ClassTagged<T>(String, T);
 
+/// Like Jackson, skips a byte order mark and ignores anything after the document.
+fn from_json<T: DeserializeOwned>(data: &[u8]) -> serde_json::Result<ServiceInstance<T>> {
+    let data = data.strip_prefix("\u{feff}".as_bytes()).unwrap_or(data);
+    ServiceInstance::deserialize(&mut serde_json::Deserializer::from_slice(data))
+}
+
 /// Parses the data of an instance node. Returns `None` if the data is empty.
 pub(super) fn deserialize<T: DeserializeOwned>(
-    service: ZPath<'_>,
+    service: &Service,
     id: &str,
     data: &[u8],
 ) -> Option<Result<ServiceInstance<T>, Error>> {
     if data.is_empty() {
         return None;
     }
-    let parsed = serde_json::from_slice(data).or_else(|error| {
-        let tagged = serde_json::from_slice::<ServiceInstance<ClassTagged<T>>>(data);
+    let parsed = from_json(data).or_else(|error| {
+        let tagged = from_json::<ClassTagged<T>>(data);
         let tagged =
             tagged.map(|instance| instance.map_payload(|ClassTagged(_class, value)| value));
         tagged.map_err(|_| error)
@@ -324,7 +333,7 @@ pub(super) fn deserialize<T: DeserializeOwned>(
         Ok(mut instance) => {
             // Older Curator versions may omit the name and id, so take them from the node's path.
             if instance.name.is_empty() {
-                instance.name = service.name().unwrap_or_default().to_owned();
+                instance.name = service.name.clone();
             }
             if instance.id.is_empty() {
                 instance.id = id.to_owned();
@@ -337,7 +346,7 @@ pub(super) fn deserialize<T: DeserializeOwned>(
                  the instance again"
             );
             Err(Error::new(
-                child_path(service, id),
+                child_path(service.path.as_path(), id),
                 ErrorKind::Deserialize(reason.into()),
             ))
         }
@@ -366,8 +375,8 @@ mod tests {
     const SHORT: &str = r#"{"name":"n2","id":"i-2","address":"127.0.0.1","port":null,"sslPort":null,"payload":null,"registrationTimeUTC":1,"serviceType":"DYNAMIC","uriSpec":null}"#;
 
     fn parse<T: DeserializeOwned>(data: &str) -> Result<ServiceInstance<T>, Error> {
-        let service = ZPath::new("/services/web").unwrap();
-        deserialize(service, "i-7", data.as_bytes()).expect("test data is not empty")
+        let service = Service::new(ZPath::new("/services").unwrap(), "web").unwrap();
+        deserialize(&service, "i-7", data.as_bytes()).expect("test data is not empty")
     }
 
     fn time(ms: u64) -> SystemTime {
@@ -483,8 +492,11 @@ mod tests {
                 r#"{"payload":"hello"}"#,
                 "invalid type: string \"hello\", expected u8",
             ),
-            (r#"{"port":-1}"#, "invalid value: integer `-1`"),
-            (r#"{"serviceType":"OTHER"}"#, "unknown variant `OTHER`"),
+            (r#"{"port":"http"}"#, "invalid `port`: expected an integer"),
+            (
+                r#"{"serviceType":"OTHER"}"#,
+                "invalid `serviceType`: expected DYNAMIC",
+            ),
         ] {
             let error = parse::<u8>(data).unwrap_err();
             assert!(matches!(error.kind(), ErrorKind::Deserialize(_)));
@@ -492,7 +504,7 @@ mod tests {
             assert!(text.starts_with("/services/web/i-7: "), "{text}");
             assert!(text.contains(reason), "{text}");
         }
-        let service = ZPath::new("/services/web").unwrap();
-        assert!(deserialize::<u8>(service, "i-7", b"").is_none());
+        let service = Service::new(ZPath::new("/services").unwrap(), "web").unwrap();
+        assert!(deserialize::<u8>(&service, "i-7", b"").is_none());
     }
 }

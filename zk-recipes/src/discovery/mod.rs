@@ -10,14 +10,15 @@
 //!
 //! The implementation is split into these modules:
 //!
-//! * [`instance`] and [`uri_spec`] define instances and their serialized form.
+//! * [`instance`] and [`uri_spec`] define instances and their serialized form. [`jackson`] reads
+//!   that form as leniently as Curator does.
 //! * [`registration`] keeps an instance registered, using a
 //!   [`managed_node`](crate::kit::managed_node).
 //! * [`cache`] keeps a service's instances in memory, using a
 //!   [`tree_cache`](crate::kit::cache::tree_cache). [`ServiceDiscovery`] queries the server
 //!   directly instead.
 //! * [`provider`] selects an instance using a [`strategy`], and [`down`] temporarily excludes
-//!   failing instances.
+//!   failing instances. `endpoints` leaves the selection to one of tower's load balancers.
 //!
 //! Service discovery provides these guarantees:
 //!
@@ -30,7 +31,10 @@
 
 mod cache;
 mod down;
+#[cfg(feature = "tower")]
+mod endpoints;
 mod instance;
+mod jackson;
 mod provider;
 mod registration;
 mod strategy;
@@ -47,13 +51,16 @@ use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
 
 pub use self::cache::{ServiceCache, ServiceChange, ServiceChanges};
 pub use self::down::DownInstancePolicy;
+#[cfg(feature = "tower")]
+pub use self::endpoints::ServiceEndpoints;
 pub use self::instance::{ServiceInstance, ServiceInstanceBuilder, ServiceType};
 pub use self::provider::{ServiceProvider, ServiceProviderBuilder};
 pub use self::registration::ServiceRegistration;
 pub use self::strategy::{ProviderStrategy, RandomStrategy, RoundRobinStrategy, StickyStrategy};
 pub use self::uri_spec::UriSpec;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::kit::cache::children::{child_path, read_readable_children};
+use crate::kit::cache::roster::Roster;
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::nodes::{validate_child_path, validate_path};
 use crate::operation::Operation;
@@ -86,6 +93,8 @@ use crate::operation::Operation;
 /// An instance can also carry a payload of any type that serde can serialize to JSON. See
 /// [`with_payload`](Self::with_payload).
 ///
+/// A service name may contain slashes, as in `shop/web`. The service is then a nested node.
+///
 /// This handle caches nothing, and clones refer to the same registry.
 #[derive(Debug)]
 #[doc(alias("ServiceDiscoveryBuilder", "x-discovery"))]
@@ -106,7 +115,7 @@ impl ServiceDiscovery {
     ///
     /// # Errors
     ///
-    /// [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
+    /// [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     #[doc(alias = "basePath")]
     pub fn new<'p>(client: &Client, base: impl IntoPath<'p>) -> Result<Self, Error> {
         Ok(Self {
@@ -168,12 +177,13 @@ impl<T> ServiceDiscovery<T> {
     /// Returns the names of all services in sorted order.
     ///
     /// The list may include services that have no instances, because the server does not delete a
-    /// service's node immediately after its last instance is removed.
+    /// service's node immediately after its last instance is removed. As in Curator, only the
+    /// first segment of a name such as `shop/web` is listed.
     ///
     /// # Errors
     ///
-    /// [`Closed`](crate::ErrorKind::Closed) if the client is closed, or
-    /// [`Request`](crate::ErrorKind::Request) if the request fails or the [`Operation`] gives up.
+    /// [`Closed`](ErrorKind::Closed) if the client is closed, or
+    /// [`Request`](ErrorKind::Request) if the request fails or the [`Operation`] gives up.
     ///
     /// # Cancellation
     ///
@@ -208,12 +218,12 @@ impl<T: Serialize> ServiceDiscovery<T> {
     ///
     /// No request is sent if this fails.
     ///
-    /// * [`BadName`](crate::ErrorKind::BadName) if the service name or instance id contains a
-    ///   slash.
-    /// * [`BadPath`](crate::ErrorKind::BadPath) if the service name or instance id is empty, or is
-    ///   otherwise not a valid node name.
-    /// * [`Serialize`](crate::ErrorKind::Serialize) if the payload cannot be serialized to JSON.
-    /// * [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the service type is
+    /// * [`BadName`](ErrorKind::BadName) if the service name is empty, or the instance id contains
+    ///   a slash.
+    /// * [`BadPath`](ErrorKind::BadPath) if the service name or instance id is otherwise not
+    ///   valid in a path.
+    /// * [`Serialize`](ErrorKind::Serialize) if the payload cannot be serialized to JSON.
+    /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if the service type is
     ///   [`DynamicSequential`](ServiceType::DynamicSequential).
     ///
     /// # Panics
@@ -221,8 +231,8 @@ impl<T: Serialize> ServiceDiscovery<T> {
     /// Panics unless called within a tokio runtime that has timers enabled.
     #[doc(alias("registerService", "thisInstance"))]
     pub fn register(&self, instance: ServiceInstance<T>) -> Result<ServiceRegistration<T>, Error> {
-        let service = validate_child_path(self.path(), &instance.name)?;
-        let path = validate_child_path(service.as_path(), &instance.id)?;
+        let service = Service::new(self.path(), &instance.name)?;
+        let path = validate_child_path(service.path.as_path(), &instance.id)?;
         ServiceRegistration::start(&self.client, path, instance)
     }
 }
@@ -239,10 +249,10 @@ impl<T: DeserializeOwned + Send> ServiceDiscovery<T> {
     ///
     /// # Errors
     ///
-    /// * [`BadName`](crate::ErrorKind::BadName) or [`BadPath`](crate::ErrorKind::BadPath) if `name`
-    ///   is not a valid node name.
-    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
+    /// * [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if `name` is empty or
+    ///   is not a valid relative path.
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed.
+    /// * [`Request`](ErrorKind::Request) if a request fails, or the [`Operation`] gives up.
     ///
     /// # Cancellation
     ///
@@ -250,13 +260,13 @@ impl<T: DeserializeOwned + Send> ServiceDiscovery<T> {
     #[doc(alias = "queryForInstances")]
     pub fn instances<'a>(&'a self, name: &'a str) -> Operation<'a, Vec<ServiceInstance<T>>> {
         Operation::read(&self.client, child_path(self.path(), name), async move {
-            let service = validate_child_path(self.path(), name)?;
+            let service = Service::new(self.path(), name)?;
             let client = with_unlimited_retry(&self.client);
-            let nodes = read_readable_children(&client, service.as_path()).await;
+            let nodes = read_readable_children(&client, service.path.as_path()).await;
             let mut instances = Vec::new();
-            for (id, node) in nodes.map_err(|error| Error::from_client(&service, error))? {
+            for (id, node) in nodes.map_err(|error| Error::from_client(&service.path, error))? {
                 coop::consume_budget().await;
-                match instance::deserialize(service.as_path(), &id, &node.data) {
+                match instance::deserialize(&service, &id, &node.data) {
                     Some(Ok(instance)) => instances.push(instance),
                     Some(Err(error)) => tracing::warn!(%error, "skipping invalid service instance"),
                     None => {}
@@ -270,8 +280,9 @@ impl<T: DeserializeOwned + Send> ServiceDiscovery<T> {
     ///
     /// # Errors
     ///
-    /// Same as [`instances`](Self::instances), plus [`Deserialize`](crate::ErrorKind::Deserialize)
-    /// if the node is not a valid instance or has a different payload type.
+    /// Same as [`instances`](Self::instances), plus [`Deserialize`](ErrorKind::Deserialize)
+    /// if the node is not a valid instance or has a different payload type, and
+    /// [`BadName`](ErrorKind::BadName) if `id` contains a slash.
     ///
     /// # Cancellation
     ///
@@ -283,11 +294,11 @@ impl<T: DeserializeOwned + Send> ServiceDiscovery<T> {
         id: &'a str,
     ) -> Operation<'a, Option<ServiceInstance<T>>> {
         Operation::read(&self.client, child_path(self.path(), name), async move {
-            let service = validate_child_path(self.path(), name)?;
-            let path = validate_child_path(service.as_path(), id)?;
+            let service = Service::new(self.path(), name)?;
+            let path = validate_child_path(service.path.as_path(), id)?;
             let client = with_unlimited_retry(&self.client);
             match client.get_data(&path).send().await {
-                Ok(node) => instance::deserialize(service.as_path(), id, &node.data).transpose(),
+                Ok(node) => instance::deserialize(&service, id, &node.data).transpose(),
                 Err(error) if error.is_no_node() => Ok(None),
                 Err(error) => Err(Error::from_client(&path, error)),
             }
@@ -300,15 +311,15 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceDiscovery<T> {
     ///
     /// # Errors
     ///
-    /// [`BadName`](crate::ErrorKind::BadName) or [`BadPath`](crate::ErrorKind::BadPath) if `name`
-    /// is not a valid node name.
+    /// [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if `name` is empty or is
+    /// not a valid relative path.
     ///
     /// # Panics
     ///
     /// Panics unless called within a tokio runtime that has timers enabled.
     #[doc(alias = "serviceCacheBuilder")]
     pub fn cache(&self, name: &str) -> Result<ServiceCache<T>, Error> {
-        let service = validate_child_path(self.path(), name)?;
+        let service = Service::new(self.path(), name)?;
         Ok(ServiceCache::start(&self.client, service))
     }
 
@@ -319,5 +330,30 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceDiscovery<T> {
     }
 }
 
-/// A list of reference-counted service instances, as returned by caches and providers.
-type Instances<T> = Vec<Arc<ServiceInstance<T>>>;
+/// The instances of a service, as returned by caches and providers.
+type Instances<T> = Roster<Arc<ServiceInstance<T>>>;
+
+/// A service's name and the path of its node.
+#[derive(Debug)]
+struct Service {
+    name: String,
+    path: ZPathBuf,
+}
+
+impl Service {
+    fn new(base: ZPath<'_>, name: &str) -> Result<Self, Error> {
+        // Curator ignores a leading and a trailing slash when it joins paths.
+        let relative = name.strip_prefix('/').unwrap_or(name);
+        let relative = relative.strip_suffix('/').unwrap_or(relative);
+        if relative.is_empty() {
+            return Err(Error::new(
+                base.as_str(),
+                ErrorKind::BadName(name.to_owned()),
+            ));
+        }
+        Ok(Self {
+            name: name.to_owned(),
+            path: validate_path(&child_path(base, relative))?,
+        })
+    }
+}

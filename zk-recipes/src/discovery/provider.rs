@@ -1,7 +1,7 @@
 //! `ServiceProvider`: client-side load balancing across a service's instances.
 
 use std::fmt;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -11,6 +11,7 @@ use super::down::{DownInstancePolicy, DownInstances};
 use super::strategy::{ProviderStrategy, RoundRobinStrategy};
 use super::{Instances, ServiceCache, ServiceDiscovery, ServiceInstance};
 use crate::error::Error;
+use crate::kit::cache::roster::Delta;
 use crate::operation::Operation;
 use crate::sync::Mutex;
 
@@ -56,7 +57,48 @@ pub struct ServiceProvider<T = Value> {
 struct Selector<T> {
     strategy: Box<dyn ProviderStrategy<T>>,
     filters: Vec<Filter<T>>,
-    down: Mutex<DownInstances>,
+    candidates: Mutex<Candidates<T>>,
+}
+
+/// The instances that are enabled and not down, updated incrementally.
+struct Candidates<T> {
+    errors: DownInstances,
+    /// The registered instances at the last update.
+    registered: Instances<T>,
+    /// The sorted registration keys of the instances that were down at the last update.
+    down: Vec<(String, i64)>,
+    usable: Instances<T>,
+}
+
+impl<T> Candidates<T> {
+    fn update(&mut self, registered: Instances<T>) -> Instances<T> {
+        let down = self.errors.down_at(Instant::now());
+        let is_usable = |instance: &Arc<ServiceInstance<T>>| {
+            instance.enabled && down.binary_search(&instance.registration_key()).is_err()
+        };
+        let was_down = self.down.iter().map(|(id, time)| (id.as_str(), *time));
+        if self.registered.is_empty() || was_down.ne(down.iter().copied()) {
+            self.usable = registered.filter(is_usable);
+            self.down = down
+                .iter()
+                .map(|&(id, time)| (id.to_owned(), time))
+                .collect();
+        } else {
+            for delta in self.registered.diff(&registered) {
+                match delta {
+                    Delta::Added(new) | Delta::Changed { new, .. } if is_usable(&new.value) => {
+                        self.usable.insert(new);
+                    }
+                    Delta::Removed(old) | Delta::Changed { old, .. } => {
+                        self.usable.remove(old.node.name())
+                    }
+                    Delta::Added(_) => {}
+                }
+            }
+        }
+        self.registered = registered;
+        self.usable.clone()
+    }
 }
 
 impl<T> Clone for ServiceProvider<T> {
@@ -86,6 +128,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     ///
     /// * [`Request`](crate::ErrorKind::Request) if the server rejects the initial load. The cache
     ///   keeps retrying with backoff.
+    /// * An [unreachable](Error::is_unreachable) error if the [`Operation`] gives up before the
+    ///   initial load.
     /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
@@ -118,30 +162,21 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     }
 
     async fn available(&self) -> Result<Instances<T>, Error> {
-        self.cache.wait_loaded().await?;
-        let mut instances = self.cache.instances();
-        {
-            let down = self.lock_down_instances();
-            let down = down.down_at(Instant::now());
-            instances.retain(|instance| {
-                instance.enabled && !down.contains(&instance.registration_key())
-            });
-        }
-        let filters = &self.selector.filters;
-        instances.retain(|instance| filters.iter().all(|predicate| predicate(instance)));
-        Ok(instances)
+        let registered = self.cache.wait_loaded().await?;
+        let usable = self.selector.candidates.lock().update(registered);
+        Ok(match &self.selector.filters[..] {
+            [] => usable,
+            filters => {
+                usable.filter(|instance| filters.iter().all(|predicate| predicate(instance)))
+            }
+        })
     }
 
     /// Reports that a request to the given instance failed. See [`DownInstancePolicy`].
     #[doc(alias = "noteError")]
     pub fn note_error(&self, instance: &ServiceInstance<T>) {
-        self.lock_down_instances()
-            .record_error(instance.registration_key(), Instant::now());
-    }
-
-    fn lock_down_instances(&self) -> MutexGuard<'_, DownInstances> {
-        let down = &self.selector.down;
-        down.lock()
+        let errors = &mut self.selector.candidates.lock().errors;
+        errors.record_error(instance.registration_key(), Instant::now());
     }
 
     /// Returns the underlying cache.
@@ -191,7 +226,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
 
     /// Restricts the provider to instances that match `predicate`, such as those in one zone.
     ///
-    /// If there are several filters, an instance must pass all of them.
+    /// If there are several filters, an instance must pass all of them. As in Curator, every
+    /// pick calls the filters for every instance, so a filter may depend on changing state.
     #[doc(alias("additionalFilter", "InstanceFilter"))]
     pub fn filter(
         mut self,
@@ -224,7 +260,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
             selector: Arc::new(Selector {
                 strategy: self.strategy,
                 filters: self.filters,
-                down: Mutex::new(DownInstances::new(self.policy)),
+                candidates: Mutex::new(Candidates {
+                    errors: DownInstances::new(self.policy),
+                    registered: Instances::default(),
+                    down: Vec::new(),
+                    usable: Instances::default(),
+                }),
             }),
         })
     }

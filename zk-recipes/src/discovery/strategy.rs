@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use super::Instances;
 use super::instance::ServiceInstance;
 use crate::sync::Mutex;
 
@@ -13,7 +14,7 @@ use crate::sync::Mutex;
 ///
 /// ```
 /// use std::sync::Arc;
-/// use zk_recipes::{ProviderStrategy, ServiceInstance};
+/// use zk_recipes::{ProviderStrategy, Roster, ServiceInstance};
 ///
 /// /// Picks the instance with the highest weight in its payload.
 /// struct Heaviest;
@@ -21,7 +22,7 @@ use crate::sync::Mutex;
 /// impl ProviderStrategy<u32> for Heaviest {
 ///     fn choose<'i>(
 ///         &self,
-///         instances: &'i [Arc<ServiceInstance<u32>>],
+///         instances: &'i Roster<Arc<ServiceInstance<u32>>>,
 ///     ) -> &'i Arc<ServiceInstance<u32>> {
 ///         let heaviest = instances.iter().max_by_key(|instance| instance.payload);
 ///         heaviest.expect("`instances` is never empty")
@@ -29,8 +30,8 @@ use crate::sync::Mutex;
 /// }
 /// ```
 pub trait ProviderStrategy<T>: Send + Sync {
-    /// Picks an instance from `instances`. The slice is sorted by id and is never empty.
-    fn choose<'i>(&self, instances: &'i [Arc<ServiceInstance<T>>]) -> &'i Arc<ServiceInstance<T>>;
+    /// Picks an instance from `instances`. The roster is sorted by id and is never empty.
+    fn choose<'i>(&self, instances: &'i Instances<T>) -> &'i Arc<ServiceInstance<T>>;
 }
 
 /// A strategy that picks each instance in turn, starting from a random one.
@@ -48,17 +49,17 @@ impl Default for RoundRobinStrategy {
 }
 
 impl<T> ProviderStrategy<T> for RoundRobinStrategy {
-    fn choose<'i>(&self, instances: &'i [Arc<ServiceInstance<T>>]) -> &'i Arc<ServiceInstance<T>> {
+    fn choose<'i>(&self, instances: &'i Instances<T>) -> &'i Arc<ServiceInstance<T>> {
         &instances[self.next.fetch_add(1, Ordering::Relaxed) % instances.len()]
     }
 }
 
 /// A strategy that picks a random instance each time.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RandomStrategy;
 
 impl<T> ProviderStrategy<T> for RandomStrategy {
-    fn choose<'i>(&self, instances: &'i [Arc<ServiceInstance<T>>]) -> &'i Arc<ServiceInstance<T>> {
+    fn choose<'i>(&self, instances: &'i Instances<T>) -> &'i Arc<ServiceInstance<T>> {
         &instances[fastrand::usize(..) % instances.len()]
     }
 }
@@ -85,11 +86,14 @@ impl<S> StickyStrategy<S> {
 }
 
 impl<T, S: ProviderStrategy<T>> ProviderStrategy<T> for StickyStrategy<S> {
-    fn choose<'i>(&self, instances: &'i [Arc<ServiceInstance<T>>]) -> &'i Arc<ServiceInstance<T>> {
+    fn choose<'i>(&self, instances: &'i Instances<T>) -> &'i Arc<ServiceInstance<T>> {
         let mut chosen = self.chosen.lock();
-        let mut candidates = instances.iter();
-        if let Some(current) = candidates.find(|instance| chosen.as_ref() == Some(&instance.id)) {
-            return current;
+        if let Some(id) = chosen.as_deref() {
+            // The node name is the id, except for `DynamicSequential` instances.
+            let mut candidates = instances.get(id).into_iter().chain(instances);
+            if let Some(current) = candidates.find(|instance| instance.id == id) {
+                return current;
+            }
         }
         let other = self.inner.choose(instances);
         *chosen = Some(other.id.clone());
@@ -102,10 +106,17 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::kit::cache::roster::tests::entry;
 
-    fn instances(ids: &[&str]) -> Vec<Arc<ServiceInstance<()>>> {
-        let instance = |id: &&str| Arc::new(ServiceInstance::builder("web").id(*id).build());
-        ids.iter().map(instance).collect()
+    fn instances(ids: &[&str]) -> Instances<()> {
+        let mut instances = Instances::default();
+        for id in ids {
+            instances.insert(entry(
+                id,
+                Arc::new(ServiceInstance::builder("web").id(*id).build()),
+            ));
+        }
+        instances
     }
 
     /// Curator's round-robin counter overflows after 2^31 calls. Curator then fails to pick an

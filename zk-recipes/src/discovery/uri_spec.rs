@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::error::{Error, ErrorKind};
 
@@ -20,18 +20,15 @@ use crate::error::{Error, ErrorKind};
 /// | `[`, `]` | a literal `{` and `}` |
 ///
 /// Unset and unknown variables expand to the empty string.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 pub struct UriSpec {
-    #[serde(default)]
-    parts: Vec<Part>,
+    pub(super) parts: Vec<Part>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Part {
-    #[serde(default)]
-    value: String,
-    #[serde(default)]
-    variable: bool,
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
+pub(super) struct Part {
+    pub(super) value: String,
+    pub(super) variable: bool,
 }
 
 impl UriSpec {

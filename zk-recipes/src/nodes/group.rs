@@ -3,11 +3,14 @@
 //! As in Curator, each member is an ephemeral node at `<path>/<id>`.
 
 use bytes::Bytes;
-use zk_client::{Client, IntoData, IntoPath, NodeData, SessionId, ZPath, ZPathBuf};
+use zk_client::{Client, IntoData, IntoPath, SessionId, Stat, ZPath, ZPathBuf};
 
 use super::persistent_node::{NodeStateChanges, validate_child_path, validate_path};
 use crate::error::Error;
-use crate::kit::cache::children::{ChildrenCache, ChildrenDiff, read_readable_children};
+use crate::kit::cache::children::read_readable_children;
+use crate::kit::cache::parsed_children::{OnRefusal, ParsedChildren, Subscriber, partition};
+use crate::kit::cache::roster::Roster;
+use crate::kit::cache::tree_cache::node::CachedNode;
 use crate::kit::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::stream::{Unfold, stream};
@@ -43,7 +46,7 @@ pub struct Group {
 }
 
 /// A member of a [`Group`], as read from the server.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Member {
     /// The member's id, which is unique within the group.
@@ -55,12 +58,12 @@ pub struct Member {
 }
 
 impl Member {
-    fn new(id: &str, node: &NodeData) -> Self {
+    fn new(id: &str, data: &[u8], stat: &Stat) -> Self {
         Self {
             id: id.to_owned(),
             // Copy the data so that it does not keep the whole receive buffer alive.
-            data: Bytes::copy_from_slice(&node.data),
-            session: node.stat.ephemeral_owner,
+            data: Bytes::copy_from_slice(data),
+            session: stat.ephemeral_owner,
         }
     }
 }
@@ -104,7 +107,7 @@ impl Group {
             let children = children.map_err(|error| Error::from_client(&self.path, error))?;
             Ok(children
                 .iter()
-                .map(|(id, node)| Member::new(id, node))
+                .map(|(id, node)| Member::new(id, &node.data, &node.stat))
                 .collect())
         })
     }
@@ -113,12 +116,23 @@ impl Group {
     ///
     /// The first item lists all current members. The stream survives connection loss and session
     /// expiry. Changes in quick succession are coalesced, and a member that is restarted is not
-    /// reported as having left.
+    /// reported as having left. A member that this client cannot read is omitted.
+    ///
+    /// Each stream has its own cache of the group, which starts when the stream is first polled.
     pub fn changes(&self) -> GroupChanges {
-        let cache = ChildrenCache::new(with_unlimited_retry(&self.client), self.path.clone());
         GroupChanges {
-            items: Unfold::new(Some(cache), next_change),
+            items: Unfold::new(Source::Unstarted(self.clone()), next_change),
         }
+    }
+
+    fn subscribe(self) -> Subscriber<Member> {
+        let parse =
+            |node: &CachedNode| Some(Ok(Member::new(node.name(), node.data(), &node.stat())));
+        let is_equivalent = |old: &CachedNode, new: &CachedNode| {
+            old.data() == new.data() && old.stat().ephemeral_owner == new.stat().ephemeral_owner
+        };
+        ParsedChildren::start(&self.client, self.path, parse, is_equivalent)
+            .subscribe(OnRefusal::Fail)
     }
 }
 
@@ -136,35 +150,14 @@ pub struct GroupChange {
     /// The members whose data or session has changed, with their current state.
     pub changed: Vec<Member>,
     /// All current members, sorted by id.
-    pub members: Vec<Member>,
-}
-
-impl GroupChange {
-    fn new(diff: ChildrenDiff, cache: &ChildrenCache) -> Self {
-        let members: Vec<_> = cache
-            .cached()
-            .map(|(id, node)| Member::new(id, node))
-            .collect();
-        let select = |names: &[String]| {
-            let selected = members.iter().filter(|member| names.contains(&member.id));
-            selected.cloned().collect()
-        };
-        Self {
-            joined: select(&diff.added),
-            changed: select(&diff.changed),
-            left: diff
-                .removed
-                .iter()
-                .map(|(id, node)| Member::new(id, node))
-                .collect(),
-            members,
-        }
-    }
+    pub members: Roster<Member>,
 }
 
 /// A stream of membership changes in a [`Group`].
 ///
-/// Created by [`Group::changes`]. The stream ends after an error.
+/// Created by [`Group::changes`]. The stream continues after the `Group` is dropped, but does not
+/// keep a [`GroupMember`] in the group. It yields an error and ends if the client is closed, or is
+/// not allowed to read the group's node.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct GroupChanges {
@@ -178,13 +171,30 @@ stream! {
     GroupChanges, Result<GroupChange, Error>
 }
 
-async fn next_change(
-    cache: Option<ChildrenCache>,
-) -> Option<(Result<GroupChange, Error>, Option<ChildrenCache>)> {
-    let mut cache = cache?;
-    Some(match cache.next().await {
-        Ok(diff) => (Ok(GroupChange::new(diff, &cache)), Some(cache)),
-        Err(error) => (Err(Error::from_attempt(cache.path(), error)), None),
+enum Source {
+    Unstarted(Group),
+    Running(Subscriber<Member>),
+    Ended,
+}
+
+async fn next_change(source: Source) -> Option<(Result<GroupChange, Error>, Source)> {
+    let mut subscriber = match source {
+        Source::Unstarted(group) => group.subscribe(),
+        Source::Running(subscriber) => subscriber,
+        Source::Ended => return None,
+    };
+    Some(match subscriber.next().await {
+        Ok((deltas, members)) => {
+            let [joined, left, changed] = partition(deltas);
+            let change = GroupChange {
+                joined,
+                left,
+                changed,
+                members,
+            };
+            (Ok(change), Source::Running(subscriber))
+        }
+        Err(error) => (Err(error), Source::Ended),
     })
 }
 

@@ -1,0 +1,231 @@
+//! The children of a node, parsed into a [`Roster`] that follows a [`TreeCache`] of depth 1.
+//!
+//! The roster is updated on demand. Each version of a child is parsed at most once, regardless of
+//! how many clones and subscribers read it.
+
+use std::sync::Arc;
+
+use tokio::task::{coop, yield_now};
+use zk_client::{Client, ZPathBuf};
+
+use super::roster::{Delta, Entry, Roster};
+use super::tree_cache::diff::TreeDiff;
+use super::tree_cache::node::CachedNode;
+use super::tree_cache::tree::Tree;
+use super::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
+use crate::error::{Error, ErrorKind};
+use crate::sync::Mutex;
+
+/// The number of children to parse before yielding to other tasks.
+const MAX_PARSES_PER_POLL: usize = 1024;
+
+/// Parses a child. Returns `None` to ignore it.
+type Parse<T> = Box<dyn Fn(&CachedNode) -> Option<Result<T, Error>> + Send>;
+
+/// Returns whether two versions of a child parse to the same value.
+type IsEquivalent = fn(&CachedNode, &CachedNode) -> bool;
+
+/// An owning handle to a cache of parsed children.
+pub(crate) struct ParsedChildren<T> {
+    cache: TreeCache,
+    is_equivalent: IsEquivalent,
+    state: Arc<Mutex<State<T>>>,
+}
+
+struct State<T> {
+    parse: Parse<T>,
+    tree: Tree,
+    /// The nodes whose entries may not match `tree` yet.
+    outdated: Vec<CachedNode>,
+    valid: Roster<T>,
+    invalid: Roster<Error>,
+}
+
+impl<T> ParsedChildren<T> {
+    /// Starts caching the children of `path`. Must be called within a tokio runtime.
+    ///
+    /// A child that is replaced in a single transaction never disappears from the roster.
+    pub(crate) fn start(
+        client: &Client,
+        path: ZPathBuf,
+        parse: impl Fn(&CachedNode) -> Option<Result<T, Error>> + Send + 'static,
+        is_equivalent: IsEquivalent,
+    ) -> Self {
+        let state = State {
+            parse: Box::new(parse),
+            tree: Tree::new(path.as_path()),
+            outdated: Vec::new(),
+            valid: Roster::default(),
+            invalid: Roster::default(),
+        };
+        let scope = CacheScope {
+            path,
+            max_depth: 1,
+            cache_data: true,
+            keep_replaced: true,
+        };
+        Self {
+            cache: TreeCache::start(client, scope),
+            is_equivalent,
+            state: Arc::new(Mutex::new(state)),
+        }
+    }
+
+    pub(crate) fn cache(&self) -> &TreeCache {
+        &self.cache
+    }
+
+    /// Returns the valid children. If many have changed, this yields while it parses them.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn roster(&self) -> Roster<T> {
+        coop::consume_budget().await;
+        loop {
+            if let Some((valid, _)) = self.update(MAX_PARSES_PER_POLL) {
+                return valid;
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Returns the valid children and the errors of the invalid ones, without yielding.
+    #[cfg(feature = "discovery")]
+    pub(crate) fn rosters_now(&self) -> (Roster<T>, Roster<Error>) {
+        self.update(usize::MAX)
+            .expect("there is no limit on the number of parses")
+    }
+
+    /// Parses up to `limit` changed children. Returns the rosters if they are now up to date.
+    fn update(&self, limit: usize) -> Option<(Roster<T>, Roster<Error>)> {
+        let mut state = self.state.lock();
+        let tree = self.cache.watcher().with_tree(Tree::clone);
+        let TreeDiff { deleted, upserted } = TreeDiff::between(&state.tree, &tree);
+        state.tree = tree;
+        state.outdated.extend(deleted);
+        state
+            .outdated
+            .extend(upserted.into_iter().map(|(_, node)| node));
+        let rest = state.outdated.len().saturating_sub(limit);
+        for node in state.outdated.split_off(rest) {
+            state.update_child(node.name(), self.is_equivalent);
+        }
+        (rest == 0).then(|| (state.valid.clone(), state.invalid.clone()))
+    }
+
+    pub(crate) fn subscribe(&self, on_refusal: OnRefusal) -> Subscriber<T> {
+        Subscriber {
+            source: self.clone(),
+            watcher: self.cache.watcher().clone(),
+            on_refusal,
+            seen: None,
+        }
+    }
+}
+
+impl<T> Clone for ParsedChildren<T> {
+    fn clone(&self) -> Self {
+        Self {
+            cache: self.cache.clone(),
+            is_equivalent: self.is_equivalent,
+            state: Arc::clone(&self.state),
+        }
+    }
+}
+
+impl<T> State<T> {
+    /// Makes the entry for `name` match the tree. This is idempotent, so it does no harm if `name`
+    /// belongs to the parent, which the tree also contains.
+    fn update_child(&mut self, name: &str, is_equivalent: IsEquivalent) {
+        let dir = self.tree.root().and_then(|root| root.children.as_ref());
+        let node = dir.and_then(|dir| Some(CachedNode::new(&dir.prefix, &dir.get(name)?.record)));
+        let old = self.valid.entry(name).map(|entry| &entry.node);
+        let old = old.or_else(|| self.invalid.entry(name).map(|entry| &entry.node));
+        if old
+            .zip(node.as_ref())
+            .is_some_and(|(old, new)| is_equivalent(old, new))
+        {
+            return;
+        }
+        self.invalid.remove(name);
+        match node.and_then(|node| Some(((self.parse)(&node)?, node))) {
+            Some((Ok(value), node)) => self.valid.insert(Arc::new(Entry { node, value })),
+            Some((Err(value), node)) => {
+                self.valid.remove(name);
+                self.invalid.insert(Arc::new(Entry { node, value }));
+            }
+            None => self.valid.remove(name),
+        }
+    }
+}
+
+/// What a [`Subscriber`] does when the server refuses to let the cache read the parent node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnRefusal {
+    Fail,
+    /// Wait while the cache retries.
+    #[cfg(feature = "discovery")]
+    Wait,
+}
+
+/// A subscription to the changes of a roster. It keeps the cache running.
+pub(crate) struct Subscriber<T> {
+    source: ParsedChildren<T>,
+    watcher: TreeCacheWatcher,
+    on_refusal: OnRefusal,
+    /// The last roster that was reported, or `None` before the initial load.
+    seen: Option<Roster<T>>,
+}
+
+impl<T> Subscriber<T> {
+    /// Waits for a change, and returns it with the resulting roster.
+    ///
+    /// The first call returns after the initial load, even if there are no children.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<(Vec<Delta<T>>, Roster<T>), Error> {
+        loop {
+            let is_live = self.watcher.snapshot().is_live;
+            let roster = self.source.roster().await;
+            if is_live || self.seen.is_some() {
+                let seen = self.seen.replace(roster.clone());
+                let is_first = seen.is_none();
+                let mut deltas = seen.unwrap_or_default().diff(&roster);
+                // A child can change and change back between two calls.
+                deltas.retain(|delta| match delta {
+                    Delta::Changed { old, new } => {
+                        !(self.source.is_equivalent)(&old.node, &new.node)
+                    }
+                    Delta::Added(_) | Delta::Removed(_) => true,
+                });
+                if is_first || !deltas.is_empty() {
+                    return Ok((deltas, roster));
+                }
+            }
+            if self.on_refusal == OnRefusal::Fail
+                && let CacheState::Refused(error) = self.watcher.state()
+            {
+                return Err(error);
+            }
+            if !self.watcher.changed().await {
+                return Err(Error::new(self.watcher.path().as_str(), ErrorKind::Closed));
+            }
+        }
+    }
+}
+
+/// Splits `deltas` into the added, removed and changed values.
+pub(crate) fn partition<T: Clone>(deltas: Vec<Delta<T>>) -> [Vec<T>; 3] {
+    let [mut added, mut removed, mut changed] = [const { Vec::new() }; 3];
+    for delta in deltas {
+        match delta {
+            Delta::Added(new) => added.push(new.value.clone()),
+            Delta::Removed(old) => removed.push(old.value.clone()),
+            Delta::Changed { new, .. } => changed.push(new.value.clone()),
+        }
+    }
+    [added, removed, changed]
+}
