@@ -3,10 +3,10 @@
 //! In the put workload, producers add items one at a time. In the take workload, consumers drain a
 //! prefilled queue.
 //!
-//! Each producer and consumer has its own session. Consumers pipeline their acknowledgments and
-//! wait for all of them at the end. Consumers also lock each item that they take (Curator's "lock
-//! safety"), so an item is redelivered if its consumer dies. `zk-bench/java/CuratorLoad.java` runs
-//! the same workloads with Apache Curator.
+//! Each producer and consumer has its own session. Consumers prefetch [`PREFETCH_ITEMS`] items,
+//! pipeline their acknowledgments and wait for all of them at the end. Consumers also lock each
+//! item that they take (Curator's "lock safety"), so an item is redelivered if its consumer dies.
+//! `zk-bench/java/CuratorLoad.java` runs the same workloads with Apache Curator.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -22,6 +22,9 @@ use crate::recipes::{Load, LoadResult, connect};
 
 /// The payload of every item.
 const ITEM: [u8; 100] = [b'x'; 100];
+
+/// How many items each consumer claims ahead. The recipe's default is zero.
+const PREFETCH_ITEMS: usize = 64;
 
 type TaskResult = Result<(), Box<dyn Error + Send + Sync>>;
 
@@ -64,7 +67,7 @@ pub(crate) async fn take(
                     delivery = consumer.next() => delivery.ok_or("a consumer's client was closed")??,
                     () = async { drop(remaining_rx.wait_for(|remaining| *remaining == 0).await) } => break,
                 };
-                delivery.ack_in_background().await;
+                delivery.ack_in_background().await?;
                 remaining.send_modify(|remaining| *remaining -= 1);
             }
             Ok(queue.flush().await?)
@@ -92,7 +95,8 @@ where
     let start = Instant::now();
     let mut tasks = JoinSet::new();
     for client in &clients {
-        tasks.spawn(work(DistributedQueue::new(client, path)?));
+        let queue = DistributedQueue::builder(client, path).prefetch(PREFETCH_ITEMS);
+        tasks.spawn(work(queue.build()?));
     }
     while let Some(joined) = tasks.join_next().await {
         joined??;

@@ -94,6 +94,8 @@
 //!
 //! * [`DistributedQueue`] distributes work to available consumers. [`DistributedPriorityQueue`],
 //!   [`DistributedDelayQueue`] and [`DistributedIdQueue`] add priorities, delays and item ids.
+//!   Failed items are redelivered with backoff, up to an optional
+//!   [limit](QueueBuilder::max_deliveries). The `serde` feature adds typed items.
 //! * [`SimpleDistributedQueue`] is a queue for items that you can afford to lose.
 //! * [`QueueSharder`] spreads a queue over several paths when it grows too large for one.
 //!
@@ -263,10 +265,12 @@ pub use nodes::{
 };
 pub use operation::Operation;
 pub use pending_acquire::PendingAcquire;
+#[cfg(feature = "serde")]
+pub use queues::Typed;
 pub use queues::{
     Delivery, DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue,
-    DistributedQueue, Put, QueueBuilder, QueueConsumer, QueueSharder, QueueSharderBuilder,
-    QueuedItem, ShardedConsumer, SimpleDistributedQueue,
+    DistributedQueue, IntoItem, Put, QueueBuilder, QueueConsumer, QueueSerializer, QueueSharder,
+    QueueSharderBuilder, QueuedItem, RawBytes, ShardedConsumer, SimpleDistributedQueue,
 };
 pub use revocation::{REVOKE_MESSAGE, Revocations, Revoker};
 #[doc(no_inline)]

@@ -22,14 +22,16 @@ async fn consume(
     handle: impl AsyncFn(&Bytes),
     shutdown: impl Future,
 ) -> Result<(), Error> {
-    let mut consumer = DistributedQueue::new(client, QUEUE)?.consume();
+    // A job that fails five times is moved to the dead-letter queue.
+    let queue = DistributedQueue::builder(client, QUEUE).max_deliveries(5);
+    let mut consumer = queue.build()?.consume();
     tokio::pin!(shutdown);
     loop {
         let next = tokio::select! {
             _ = &mut shutdown => None,
             next = consumer.next() => next,
         };
-        let Some(job) = next else { return Ok(()) };
+        let Some(job) = next else { break };
         let process = async {
             let job = job?;
             // `run` cancels the handler before another consumer can claim the job.
@@ -41,6 +43,8 @@ async fn consume(
             eprintln!("failed to process a job: {error}");
         }
     }
+    // Release any claim that was made for the canceled `next`.
+    consumer.close().await.map(drop)
 }
 
 #[tokio::main]

@@ -78,7 +78,7 @@ async fn put_and_ack_errors_are_not_lost_if_flush_is_cancelled_during_ack() {
             client.delete(item).await.unwrap();
         }
         proxy.stall(Direction::ToServer, true);
-        delivery.ack_in_background().await;
+        delivery.ack_in_background().await.unwrap();
         timeout(SHORT_WAIT, queue.flush()).await.unwrap_err();
         proxy.heal();
         with_timeout(queue.flush()).await.unwrap_err();
@@ -144,12 +144,12 @@ async fn item_is_not_lost_if_next_is_cancelled_while_removing_it() {
             "next" => {
                 proxy.heal();
                 assert_eq!(item_text(&next_delivery(&mut consumer).await), then);
-                assert!(with_timeout(consumer.close()).await.is_empty());
+                assert!(with_timeout(consumer.close()).await.unwrap().is_empty());
             }
             "close" => {
                 timeout(SHORT_WAIT, consumer.close()).await.unwrap_err();
                 proxy.heal();
-                let left = with_timeout(consumer.close()).await.into_iter();
+                let left = with_timeout(consumer.close()).await.unwrap().into_iter();
                 let left: Vec<_> = left.map(|item| item_text(&item.unwrap())).collect();
                 assert_eq!(left, [then]);
                 assert!(with_timeout(consumer.next()).await.is_none());
@@ -177,7 +177,7 @@ async fn close_error_contains_item_if_removal_outcome_is_unknown() {
     fixture.kill_session(&client).await;
     proxy.disconnect_all();
     proxy.heal();
-    let left = with_timeout(consumer.close()).await;
+    let left = with_timeout(consumer.close()).await.unwrap();
     let [Err(error)] = &left[..] else {
         panic!("{left:?}");
     };
@@ -190,11 +190,14 @@ async fn close_error_contains_item_if_removal_outcome_is_unknown() {
 async fn prefetched_items_are_released_when_consumer_is_closed() {
     let fixture = fixture("prefetched").await;
     let client = fixture.client().await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    let queue = DistributedQueue::builder(&client, &fixture.path)
+        .prefetch(8)
+        .build()
+        .unwrap();
     queue.put_all(["item"; 10]).await.unwrap();
     let mut consumer = queue.consume();
     drain(&mut consumer, 4).await;
-    assert!(with_timeout(consumer.close()).await.is_empty());
+    assert!(with_timeout(consumer.close()).await.unwrap().is_empty());
     drain(&mut queue.consume(), 6).await;
     assert!(with_timeout(consumer.next()).await.is_none());
 }
@@ -203,12 +206,13 @@ async fn prefetched_items_are_released_when_consumer_is_closed() {
 async fn at_most_once_requeue_completes_even_if_cancelled() {
     let fixture = fixture("requeue").await;
     let client = fixture.client().await;
-    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    let queue = DistributedQueue::builder(&client, &fixture.path)
+        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
+        .build()
+        .unwrap();
     let mut consumer = queue.consume_at_most_once();
     queue.put("1").await.unwrap();
-    // Skip the drop points before the first poll, because an unpolled `requeue` simply drops the
-    // delivery.
-    for point in drop_points(3).skip(2) {
+    for point in drop_points(3) {
         let delivery = next_delivery(&mut consumer).await;
         assert_eq!(item_text(&delivery), "1");
         if let Some(requeued) = with_timeout(drop_at(delivery.requeue(), point)).await {

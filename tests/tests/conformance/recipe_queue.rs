@@ -72,7 +72,7 @@ pub(super) async fn wait_remaining(fixture: &RecipeFixture, client: &Client, ite
         async || {
             let locks = format!("{}-locks", fixture.path);
             for name in child_names(client, &locks).await {
-                // An expired session leaves an empty container, which the server deletes later.
+                // An expired session leaves an empty node, which a later consumer deletes.
                 let is_owner = name.starts_with("owner-");
                 if !is_owner
                     || !child_names(client, &format!("{locks}/{name}"))
@@ -237,7 +237,7 @@ async fn flush_waits_for_background_acks_and_reports_failures() {
     for item in 0..300 {
         let delivery = next_delivery(&mut consumer).await;
         assert_eq!(item_text(&delivery), item.to_string());
-        with_timeout(delivery.ack_in_background()).await;
+        with_timeout(delivery.ack_in_background()).await.unwrap();
     }
     with_timeout(queue.flush()).await.unwrap();
     assert!(queue.is_empty().await.unwrap());
@@ -246,7 +246,7 @@ async fn flush_waits_for_background_acks_and_reports_failures() {
     // An operator deletes the item before it is acknowledged.
     let node = format!("{}/{}", fixture.path, delivery.node());
     client.delete(&node).await.unwrap();
-    delivery.ack_in_background().await;
+    delivery.ack_in_background().await.unwrap();
     assert!(with_timeout(queue.flush()).await.unwrap_err().is_lost());
     with_timeout(queue.flush()).await.unwrap();
 }
@@ -309,10 +309,16 @@ async fn curator_56_requeue_preserves_item_attributes() {
         }
         first.unwrap()
     };
-    let plain = DistributedQueue::new(&client, path("plain")).unwrap();
+    let plain = DistributedQueue::builder(&client, path("plain"))
+        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
+        .build()
+        .unwrap();
     with_timeout(plain.put("x").send()).await.unwrap();
     assert_eq!(requeue_repeatedly(plain.consume(), 20).await.0, "queue-");
-    let id_queue = DistributedIdQueue::new(&client, path("id")).unwrap();
+    let id_queue = DistributedIdQueue::builder(&client, path("id"))
+        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
+        .build()
+        .unwrap();
     with_timeout(id_queue.put("x", "7").send()).await.unwrap();
     assert_eq!(
         requeue_repeatedly(id_queue.consume(), testkit::scaled(20, 1000))
@@ -321,7 +327,10 @@ async fn curator_56_requeue_preserves_item_attributes() {
             .as_deref(),
         Some("7")
     );
-    let priority_queue = DistributedPriorityQueue::new(&client, path("priority")).unwrap();
+    let priority_queue = DistributedPriorityQueue::builder(&client, path("priority"))
+        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
+        .build()
+        .unwrap();
     with_timeout(priority_queue.put("x", -7).send())
         .await
         .unwrap();
@@ -329,7 +338,10 @@ async fn curator_56_requeue_preserves_item_attributes() {
         requeue_repeatedly(priority_queue.consume(), 20).await.2,
         Some(-7)
     );
-    let delay_queue = DistributedDelayQueue::new(&client, path("delay")).unwrap();
+    let delay_queue = DistributedDelayQueue::builder(&client, path("delay"))
+        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
+        .build()
+        .unwrap();
     let due = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_123);
     with_timeout(delay_queue.put_at("x", due).send())
         .await
@@ -538,8 +550,8 @@ async fn full_queue_applies_backpressure_to_producers() {
     })
     .await;
     let full = wait_stable("queue length", async || queue.len().await.unwrap()).await as usize;
-    // The limit is soft, because producers check for room concurrently and may each add an item,
-    // and because background puts are sent in batches.
+    // The limit is soft, because separate instances check for room concurrently, and because
+    // background puts are sent in batches.
     assert!(
         (LIMIT..2 * LIMIT + PRODUCERS).contains(&full),
         "{full} items"
@@ -655,7 +667,10 @@ async fn idle_consumer_releases_claims_and_sends_no_requests() {
     let client = fixture.client().await;
     let proxy = fixture.server.proxy().await;
     let proxied = proxy.client(LONG_SESSION).await;
-    let queue = DistributedQueue::new(&proxied, &fixture.path).unwrap();
+    let queue = DistributedQueue::builder(&proxied, &fixture.path)
+        .prefetch(16)
+        .build()
+        .unwrap();
     let items: Vec<_> = (0..300).map(|number| number.to_string()).collect();
     with_timeout(queue.put_all(&items).send()).await.unwrap();
     let mut consumer = queue.consume();
@@ -749,12 +764,8 @@ async fn stream_ends_and_claims_are_released_when_client_is_closed() {
     let () = ended;
     assert!(with_timeout(held.ack()).await.is_err());
     assert!(with_timeout(queue.put("late").send()).await.is_err());
-    assert!(
-        with_timeout(queue.put("late").in_background())
-            .await
-            .is_ok()
-    );
-    assert!(with_timeout(queue.flush()).await.is_err());
+    let error = with_timeout(queue.put("late").in_background()).await;
+    assert!(error.unwrap_err().is_closed());
     let queue = DistributedQueue::new(&other, &fixture.path).unwrap();
     assert_eq!(drain(&mut queue.consume(), 1).await, ["held"]);
     drop(queue);

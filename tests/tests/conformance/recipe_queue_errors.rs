@@ -47,11 +47,7 @@ async fn fs_r15_consume_and_peek_fail_if_child_list_is_too_large() {
     // limit.
     let unlimited = DistributedQueue::new(&client, &fixture.path).unwrap();
     assert_eq!(drain(&mut unlimited.consume(), 200).await, items[..200]);
-    // The previous consumer may have prefetched some of the remaining items, so they can arrive out
-    // of order.
-    let mut rest = drain(&mut queue.consume(), 100).await;
-    rest.sort();
-    assert_eq!(rest, items[200..]);
+    assert_eq!(drain(&mut queue.consume(), 100).await, items[200..]);
 }
 
 #[tokio::test]
@@ -122,7 +118,7 @@ async fn maximum_size_items_can_be_requeued_and_acked() {
 /// The queue, lock and dead-letter paths must all differ. Otherwise an item's node could double as
 /// its lock node, or a dead-lettered item could be redelivered to the same consumer forever.
 #[tokio::test]
-async fn builder_requires_distinct_queue_lock_and_dead_letter_paths() {
+async fn builder_rejects_equal_paths_and_invalid_limits() {
     let fixture = fixture("paths").await;
     let client = fixture.client().await;
     let builder = || DistributedQueue::builder(&client, "/jobs");
@@ -130,6 +126,8 @@ async fn builder_requires_distinct_queue_lock_and_dead_letter_paths() {
         builder().lock_path("/jobs"),
         builder().dead_letter_path("/jobs"),
         builder().dead_letter_path("/jobs-locks"),
+        builder().max_deliveries(0),
+        builder().redelivery_backoff(Duration::MAX, Duration::ZERO),
     ] {
         let error = builder.build().unwrap_err();
         assert!(

@@ -25,7 +25,10 @@ async fn run_all_operations(client: &Client, observer: &Client, path: &str) {
             .await
             .len()
     };
-    let queue = DistributedIdQueue::new(client, path).unwrap();
+    let queue = DistributedIdQueue::builder(client, path)
+        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
+        .build()
+        .unwrap();
     with_timeout(queue.put("1", "one").send()).await.unwrap();
     assert_eq!(count("").await, 1, "item count after put");
     let mut consumer = queue.consume();
@@ -275,7 +278,10 @@ async fn curator_308_consumer_recovers_when_queue_is_deleted() {
 async fn cancelled_operations_neither_lose_nor_duplicate_items() {
     let fixture = fixture("dropped-anywhere").await;
     let client = fixture.client().await;
-    let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
+    let queue = DistributedIdQueue::builder(&client, &fixture.path)
+        .redelivery_backoff(Duration::ZERO, Duration::ZERO)
+        .build()
+        .unwrap();
     let dead_letters = DistributedIdQueue::new(&client, format!("{}-aside", fixture.path)).unwrap();
     let len = async |queue: &DistributedIdQueue| with_timeout(queue.len()).await.unwrap();
     // Cancels `$call` at successively later points, and runs `$then` after each attempt. The loop

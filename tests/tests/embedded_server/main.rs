@@ -20,6 +20,8 @@ mod mutex;
 mod mutex_chaos;
 mod paused_time;
 mod process_ensemble;
+mod queue_cost;
+mod queue_delivery;
 mod queues;
 mod request_counts;
 mod safety_deadline;

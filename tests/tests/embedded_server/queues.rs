@@ -170,12 +170,15 @@ async fn each_item_is_acked_once_under_chaos() {
                 .all(|item| confirmed.contains(item) || unknown.contains(item))
         );
     }
-    // Expired claims leave empty container nodes behind, and the server deletes those only once a
-    // minute.
     eventually(
         "all claims and watches are removed",
-        STEP_TIMEOUT + Duration::from_secs(120),
+        STEP_TIMEOUT,
         async || {
+            // A new consumer deletes what expired sessions left behind for items that are gone.
+            let consumer = DistributedQueue::new(&observer, PATH).unwrap().consume();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            drop(consumer);
+            tokio::time::sleep(Duration::from_secs(1)).await;
             let claims = children(&format!("{PATH}-locks")).await;
             (claims == 0 && server.watches() == 0).then_some(())
         },
@@ -313,13 +316,13 @@ async fn consumer_dropped_during_outage_leaks_no_tasks() {
 async fn idle_consumer_releases_last_prefetched_item() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let client = server.proxy().client(TIMEOUT).await;
-    let queue = DistributedQueue::new(&client, "/jobs").unwrap();
+    let queue = DistributedQueue::builder(&client, "/jobs")
+        .prefetch(4)
+        .build()
+        .unwrap();
     queue.put("1").await.unwrap();
     let mut idle = queue.consume();
     let _first = idle.next().await.unwrap().unwrap();
-    // Calling `next` again right away turns on prefetching. Canceling that call leaves the consumer
-    // idle.
-    assert!(drop_after(idle.next(), 1).await.is_none());
     queue.put("2").await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     let claims = client.get_children("/jobs-locks").await.unwrap().names;
@@ -331,31 +334,21 @@ async fn idle_consumer_releases_last_prefetched_item() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_consumer_releases_prefetched_items() {
+async fn oversized_item_does_not_stop_consumer() {
     let server = SimulatedServer::start(Duration::from_millis(100));
     let client = server.proxy().client(TIMEOUT).await;
     let queue = DistributedQueue::new(&client, "/jobs").unwrap();
-    queue.put("1").await.unwrap();
     let narrow = server.proxy().builder(TIMEOUT);
     let narrow = narrow.max_request_bytes(4_096).max_reply_bytes(0);
     let narrow = narrow.connect().await.unwrap();
-    let mut failed = DistributedQueue::new(&narrow, "/jobs").unwrap().consume();
-    let _first = failed.next().await.unwrap().unwrap();
-    assert!(drop_after(failed.next(), 1).await.is_none());
-    // The consumer prefetches both items, and fails because the second exceeds its client's reply
-    // size limit.
-    queue.put_all(["2", &"x".repeat(20_000)]).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    failed.next().await.unwrap().unwrap_err();
-
-    let mut consumer = queue.consume();
-    let mut sizes = BTreeSet::new();
-    for _ in 0..2 {
-        let item = with_timeout(consumer.next()).await.unwrap().unwrap();
-        sizes.insert(item.data().len());
-        item.ack().await.unwrap();
-    }
-    assert_eq!(sizes, [1, 20_000].into());
+    let large = "x".repeat(20_000);
+    queue.put_all([&large, "small"]).await.unwrap();
+    let mut consumer = DistributedQueue::new(&narrow, "/jobs").unwrap().consume();
+    with_timeout(consumer.next()).await.unwrap().unwrap_err();
+    let small = with_timeout(consumer.next()).await.unwrap().unwrap();
+    assert_eq!(small.data(), "small");
+    let item = with_timeout(queue.consume().next()).await.unwrap().unwrap();
+    assert_eq!(*item.data(), large);
 }
 
 #[tokio::test(start_paused = true)]
@@ -386,17 +379,18 @@ async fn sharded_consumer_polls_other_shards_after_one_fails() {
         .start()
         .unwrap();
     let mut consumer = sharder.consume();
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(drop_after(consumer.next(), 1).await.is_none());
-    tokio::time::sleep(Duration::from_millis(100)).await;
-
-    consumer.next().await.unwrap().unwrap_err();
-    let started = Instant::now();
-    for expected in ["1", "2"] {
-        let item = with_timeout(consumer.next()).await.unwrap().unwrap();
-        assert_eq!(item.data(), expected);
-        item.ack().await.unwrap();
+    let (started, mut items, mut errors) = (Instant::now(), Vec::new(), 0);
+    for _ in 0..3 {
+        match with_timeout(consumer.next()).await.unwrap() {
+            Ok(item) => {
+                items.push(item.data().clone());
+                item.ack().await.unwrap();
+            }
+            Err(_) => errors += 1,
+        }
     }
+    assert_eq!(errors, 1);
+    assert_eq!(items, ["1", "2"]);
     assert!(
         started.elapsed() < Duration::from_secs(1),
         "shard c was skipped"

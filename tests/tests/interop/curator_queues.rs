@@ -97,7 +97,7 @@ fn queue_item_format_matches_curator() {
                     Queue::Id(_) => assert_eq!(item.id(), Some("job_1")),
                     Queue::Plain | Queue::Simple => {}
                 }
-                // Curator must be able to consume the requeued item.
+                // Curator must be able to consume the requeued item, which has an attempt count.
                 with_timeout(item.requeue()).await.unwrap();
             }
             let mut items = theirs.consume(queue, PATH, LOCKS).await;

@@ -15,14 +15,24 @@ pub enum QueueError {
         /// The maximum number of items in the queue.
         limit: u32,
     },
-    /// A node in the queue does not contain a valid item.
+    /// A node in the queue is malformed, or its item could not be deserialized.
     ///
     /// The node was moved to the dead-letter path, and the consumer remains usable.
     InvalidItem {
         /// The name of the node.
         node: String,
         /// The reason the item is invalid.
-        reason: &'static str,
+        reason: String,
+    },
+    /// The queue contains an item that was put by another type of queue, such as a delayed item in
+    /// a [`DistributedQueue`](crate::DistributedQueue).
+    ///
+    /// Such items are left in the queue. A consumer reports only the first one, and remains usable.
+    WrongKind {
+        /// The name of the item's node.
+        node: String,
+        /// The type of queue that uses such names.
+        found: &'static str,
     },
     /// The session ended while an item was being taken from a queue, so it is unknown whether the
     /// item was removed.
@@ -46,6 +56,11 @@ impl fmt::Display for QueueError {
                 f,
                 "invalid queue item {node}: {reason}; the item was moved to the dead-letter path \
                  for inspection"
+            ),
+            Self::WrongKind { node, found } => write!(
+                f,
+                "item {node} belongs to a {found} and was left in the queue; use the same kind of \
+                 queue as the producer"
             ),
             Self::TakeOutcomeUnknown { data } => write!(
                 f,

@@ -7,23 +7,27 @@
 //!
 //! * Each item has at most one claim attempt in flight, and no new attempt is made while this
 //!   consumer holds the claim.
-//! * An item claimed by another consumer is retried only after that claim is gone.
+//! * An item whose claim is being watched is retried only after that claim is gone.
 //! * Without contention, items are claimed in queue order. Under contention, a consumer starts at a
 //!   random offset among items of equal priority, so that consumers do not all race for the same
 //!   items.
+//! * A new item wakes all idle consumers. Those that lost their last race pause for a random time,
+//!   after which most of them find the item claimed or gone.
+//! * Only a new listing takes time proportional to the number of items.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::names::{ItemKey, Kind};
+use super::redelivery::Backoff;
 
 /// The maximum range of the random offset at which a consumer starts claiming items under
 /// contention.
 const MAX_SPREAD: usize = 1024;
-/// The initial delay before a consumer tries to reclaim an item that it has released. The delay
-/// doubles with each release, up to [`MAX_BACKOFF`].
-const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// The longest pause before a contended consumer reacts to a new item.
+const MAX_PAUSE_MS: usize = 50;
+/// How often to retry an item whose claim cannot be watched.
+const BLOCKED_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum time to sleep while waiting for a delayed item. The sleep is capped because the wall
 /// clock may be adjusted in the meantime.
@@ -38,17 +42,40 @@ pub(super) struct Now {
     pub(super) monotonic: Duration,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Owner {
-    ThisConsumer,
-    OtherConsumer,
+/// Returns a random pause that keeps idle consumers from racing for a new item.
+pub(super) fn herd_pause(random: usize) -> Duration {
+    Duration::from_millis((random % MAX_PAUSE_MS) as u64)
 }
 
-/// The retry backoff for an item that this consumer delivered and then released.
-#[derive(Clone, Copy, Debug)]
-struct Backoff {
-    attempts: u32,
-    until: Duration,
+/// The reason why an item cannot be claimed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Status {
+    /// This consumer holds the claim or is trying to create it.
+    Reserved,
+    /// Another consumer holds the claim.
+    Held,
+    /// The item must not be claimed before this monotonic time.
+    Deferred(Duration),
+}
+
+/// An item that the consumer should try to claim.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Candidate {
+    pub(super) key: ItemKey,
+    /// Whether the attempt is likely to fail.
+    pub(super) is_contended: bool,
+    /// The [backoff](Backoff::failures) that this consumer has already waited for, if any.
+    pub(super) elapsed_backoff: Option<u32>,
+}
+
+/// When the consumer can next claim an item.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Availability {
+    Now,
+    /// Check again after this time.
+    After(Duration),
+    /// Not before the queue or a claim changes.
+    Never,
 }
 
 #[derive(Debug)]
@@ -56,10 +83,18 @@ pub(super) struct Backlog {
     kind: Kind,
     /// The items that, as far as this consumer knows, are unclaimed.
     available: BTreeSet<ItemKey>,
-    claimed: BTreeMap<ItemKey, Owner>,
-    backoffs: BTreeMap<ItemKey, Backoff>,
+    unavailable: BTreeMap<ItemKey, Status>,
+    /// The deferred items, ordered by the end of their wait.
+    timers: BTreeSet<(Duration, ItemKey)>,
+    /// The most recent backoff that each item was deferred for.
+    backoffs: BTreeMap<ItemKey, u32>,
     /// The number of items at the front of the queue from which a random starting point is chosen.
     spread: usize,
+    /// Whether this consumer's last attempt failed. A new consumer assumes that it has competitors.
+    is_contended: bool,
+    /// Whether there was nothing to claim at the last check.
+    is_idle: bool,
+    paused_until: Duration,
 }
 
 impl Backlog {
@@ -67,73 +102,89 @@ impl Backlog {
         Self {
             kind,
             available: BTreeSet::new(),
-            claimed: BTreeMap::new(),
+            unavailable: BTreeMap::new(),
+            timers: BTreeSet::new(),
             backoffs: BTreeMap::new(),
             spread: 1,
+            is_contended: true,
+            is_idle: false,
+            paused_until: Duration::ZERO,
         }
     }
 
-    /// Updates the backlog from a complete list of the queue's child nodes.
-    ///
-    /// Returns the name of a child that is not a valid queue item, or `None` if all children are
-    /// valid.
-    pub(super) fn on_listed(&mut self, names: &[String]) -> Option<String> {
-        let mut non_item = None;
-        let mut all = BTreeSet::new();
-        for name in names {
-            match self.kind.parse_key(name) {
-                Some(key) => drop(all.insert(key)),
-                None => non_item = Some(name.clone()),
-            }
-        }
-        self.claimed.retain(|key, _| all.contains(key));
-        self.backoffs.retain(|key, _| all.contains(key));
-        all.retain(|key| !self.claimed.contains_key(key));
-        self.available = all;
-        non_item
+    /// Updates the backlog from a complete list of the queue's items.
+    pub(super) fn on_listed(&mut self, mut keys: BTreeSet<ItemKey>) {
+        self.timers.retain(|(_, key)| keys.contains(key));
+        self.backoffs.retain(|key, _| keys.contains(key));
+        self.unavailable.retain(|key, _| keys.remove(key));
+        self.available = keys;
+        self.is_idle = false;
     }
 
-    pub(super) fn on_added(&mut self, name: &str) {
-        if let Some(key) = self.kind.parse_key(name)
-            && !self.claimed.contains_key(&key)
-        {
+    pub(super) fn on_added(&mut self, key: ItemKey) {
+        if !self.unavailable.contains_key(&key) {
             self.available.insert(key);
-        }
-    }
-
-    pub(super) fn on_removed(&mut self, name: &str) {
-        if let Some(key) = self.kind.parse_key(name) {
-            self.remove(&key);
         }
     }
 
     pub(super) fn remove(&mut self, key: &ItemKey) {
         self.available.remove(key);
-        self.claimed.remove(key);
         self.backoffs.remove(key);
-    }
-
-    fn is_backing_off(&self, key: &ItemKey, now: Now) -> bool {
-        let backoff = self.backoffs.get(key);
-        backoff.is_some_and(|backoff| backoff.until > now.monotonic)
+        if let Some(Status::Deferred(until)) = self.unavailable.remove(key) {
+            self.timers.remove(&(until, key.clone()));
+        }
     }
 
     fn is_due(&self, key: &ItemKey, now: Now) -> bool {
         self.kind != Kind::Delay || key.rank <= now.wall_ms
     }
 
+    /// Ends the waits that have elapsed, and returns when an item can be claimed.
+    pub(super) fn availability(&mut self, now: Now, random: usize) -> Availability {
+        while self
+            .timers
+            .first()
+            .is_some_and(|(until, _)| *until <= now.monotonic)
+            && let Some((_, key)) = self.timers.pop_first()
+        {
+            self.unavailable.remove(&key);
+            self.available.insert(key);
+        }
+        let first = self.available.first();
+        if first.is_some_and(|key| self.is_due(key, now)) {
+            if std::mem::take(&mut self.is_idle) && self.is_contended {
+                self.paused_until = now.monotonic + herd_pause(random);
+            }
+            return match self.paused_until.saturating_sub(now.monotonic) {
+                Duration::ZERO => Availability::Now,
+                pause => Availability::After(pause),
+            };
+        }
+        self.is_idle = true;
+        let next_due = first.map(|key| {
+            let remaining = key.rank.saturating_sub(now.wall_ms);
+            Duration::from_millis(remaining.try_into().unwrap_or_default())
+                .min(WALL_CLOCK_CHECK_INTERVAL)
+        });
+        let next_timer = self
+            .timers
+            .first()
+            .map(|(until, _)| until.saturating_sub(now.monotonic));
+        let wait = next_due.into_iter().chain(next_timer).min();
+        wait.map_or(Availability::Never, Availability::After)
+    }
+
     /// Selects up to `count` items for this consumer to claim, and marks them as reserved.
     ///
     /// Each item stays reserved until the caller reports the outcome of its claim.
-    pub(super) fn reserve(&mut self, count: usize, now: Now, random: usize) -> Vec<ItemKey> {
+    pub(super) fn reserve(&mut self, count: usize, now: Now, random: usize) -> Vec<Candidate> {
         let offset = random % self.spread;
         // Delayed items are sorted by due time, so stop at the first one that is not due.
         let due = self
             .available
             .iter()
             .take_while(|key| self.is_due(key, now));
-        let ready = due.filter(|key| !self.is_backing_off(key, now));
-        let ready: Vec<_> = ready.take(offset.saturating_add(count)).collect();
+        let ready: Vec<_> = due.take(offset.saturating_add(count)).collect();
         let Some(first) = ready.first() else {
             return Vec::new();
         };
@@ -144,99 +195,74 @@ impl Backlog {
             same_rank.take_while(|key| self.kind == Kind::Delay || key.rank == first.rank);
         let offset = offset % same_rank.count();
         let reserved = ready.into_iter().skip(offset).take(count);
-        let reserved: Vec<_> = reserved.cloned().collect();
-        for key in &reserved {
+        let reserved = reserved.map(|key| Candidate {
+            key: key.clone(),
+            is_contended: self.is_contended,
+            elapsed_backoff: self.backoffs.get(key).copied(),
+        });
+        let reserved: Vec<_> = reserved.collect();
+        for Candidate { key, .. } in &reserved {
             self.available.remove(key);
-            self.claimed.insert(key.clone(), Owner::ThisConsumer);
+            self.unavailable.insert(key.clone(), Status::Reserved);
         }
         reserved
     }
 
-    /// Records that another consumer has claimed the item.
-    pub(super) fn on_contended(&mut self, key: ItemKey) {
-        self.claimed.insert(key, Owner::OtherConsumer);
-    }
-
-    /// Adjusts the range of the random starting offset after a batch of claim attempts.
+    /// Records the results of a batch of claim attempts, of which `contended` found another
+    /// consumer's claim and `missed` failed for other reasons.
     ///
-    /// The range grows if another consumer had already claimed any item in the batch. It shrinks if
-    /// the batch was claimed without contention.
-    pub(super) fn adjust_spread(&mut self, won: usize, contended: usize) {
+    /// The range of the random starting offset grows with contention, and shrinks without it.
+    pub(super) fn on_batch_done(&mut self, contended: usize, missed: usize) {
+        self.is_contended = contended + missed > 0;
         if contended > 0 {
             self.spread = (self.spread * 2).min(MAX_SPREAD);
-        } else if won > 0 {
+        } else if missed == 0 {
             self.spread -= self.spread.div_ceil(8).min(self.spread - 1);
         }
     }
 
-    /// Marks an item as available again after this consumer has released it.
-    ///
-    /// If the item was delivered before it was released, the application may have failed to process
-    /// it. In that case, this consumer waits before retrying, which gives other consumers a chance
-    /// to claim the item.
-    pub(super) fn on_released(&mut self, key: ItemKey, was_delivered: bool, now: Now) {
-        // Do nothing if a watch event has already reported that the item was deleted.
-        if self.claimed.remove(&key).is_none() {
+    /// Changes the status of an item if it is `from`. `None` makes the item available. Does nothing
+    /// if, for example, a watch event has already reported that the item was deleted.
+    fn transition(&mut self, key: ItemKey, from: Status, to: Option<Status>) {
+        if self.unavailable.get(&key) != Some(&from) {
             return;
         }
-        if was_delivered {
-            let attempts = self
-                .backoffs
-                .get(&key)
-                .map_or(0, |backoff| backoff.attempts);
-            let delay = INITIAL_BACKOFF.saturating_mul(1 << attempts.min(16));
-            let until = now.monotonic + delay.min(MAX_BACKOFF);
-            let attempts = attempts.saturating_add(1);
-            self.backoffs
-                .insert(key.clone(), Backoff { attempts, until });
+        if let Some(Status::Deferred(until)) = to {
+            self.timers.insert((until, key.clone()));
         }
-        self.available.insert(key);
+        if let Some(status) = to {
+            self.unavailable.insert(key, status);
+        } else {
+            self.unavailable.remove(&key);
+            self.available.insert(key);
+        }
     }
 
-    /// Returns `true` if any item is known to be claimed by another consumer.
-    pub(super) fn has_foreign_claims(&self) -> bool {
-        self.claimed
-            .values()
-            .any(|owner| *owner == Owner::OtherConsumer)
+    /// Records that another consumer holds the claim on a reserved item.
+    pub(super) fn on_held(&mut self, key: ItemKey) {
+        self.transition(key, Status::Reserved, Some(Status::Held));
     }
 
-    /// Updates the backlog from a list of the existing claim nodes.
-    ///
-    /// If another consumer's claim is no longer in `names`, its item becomes available again.
-    pub(super) fn on_claims_listed(&mut self, names: &[String]) {
-        let claims: BTreeSet<_> = names.iter().map(String::as_str).collect();
-        let (available, claimed) = (&mut self.available, &mut self.claimed);
-        claimed.retain(|key, owner| {
-            let is_claimed = *owner == Owner::ThisConsumer || claims.contains(&*key.name);
-            if !is_claimed {
-                available.insert(key.clone());
-            }
-            is_claimed
-        });
+    /// Records that another consumer's claim may be gone.
+    pub(super) fn on_claim_changed(&mut self, key: ItemKey) {
+        self.transition(key, Status::Held, None);
     }
 
-    /// Returns how long to wait before checking whether a delayed item has become due or a backoff
-    /// has expired.
-    pub(super) fn next_available_in(&self, now: Now) -> Option<Duration> {
-        let mut delayed = self.available.iter();
-        let next_due = match self.kind {
-            Kind::Delay => delayed.find(|key| !self.is_due(key, now)),
-            _ => None,
-        };
-        let next_due = next_due.map(|key| {
-            let remaining = key.rank.saturating_sub(now.wall_ms);
-            Duration::from_millis(remaining.try_into().unwrap_or_default())
-                .min(WALL_CLOCK_CHECK_INTERVAL)
-        });
-        let backoffs = self
-            .backoffs
-            .iter()
-            .filter(|(key, _)| self.available.contains(key));
-        let backoffs = backoffs.map(|(_, backoff)| backoff.until.saturating_sub(now.monotonic));
-        backoffs
-            .filter(|remaining| !remaining.is_zero())
-            .chain(next_due)
-            .min()
+    /// Records that a reserved item could not be claimed and must be retried later.
+    pub(super) fn on_blocked(&mut self, key: ItemKey, now: Now) {
+        let until = now.monotonic + BLOCKED_RETRY_INTERVAL;
+        self.transition(key, Status::Reserved, Some(Status::Deferred(until)));
+    }
+
+    /// Makes a reserved item available again, after `backoff` if there is one.
+    pub(super) fn on_released(&mut self, key: ItemKey, backoff: Option<Backoff>, now: Now) {
+        if let Some(backoff) = backoff
+            && self.unavailable.get(&key) == Some(&Status::Reserved)
+        {
+            self.backoffs.insert(key.clone(), backoff.failures);
+        }
+        let until = backoff.map(|backoff| now.monotonic.saturating_add(backoff.delay));
+        self.transition(key, Status::Reserved, until.map(Status::Deferred));
     }
 }
 
@@ -248,12 +274,32 @@ mod tests {
         format!("queue-{number:010}")
     }
 
-    fn names(numbers: impl IntoIterator<Item = usize>) -> Vec<String> {
-        numbers.into_iter().map(name).collect()
+    fn key(number: usize) -> ItemKey {
+        Kind::Plain.parse_key(&name(number)).unwrap()
     }
 
-    fn key_names(keys: &[ItemKey]) -> Vec<&str> {
-        keys.iter().map(|key| &*key.name).collect()
+    fn keys(numbers: impl IntoIterator<Item = usize>) -> BTreeSet<ItemKey> {
+        numbers.into_iter().map(key).collect()
+    }
+
+    fn listed(kind: Kind, names: &[impl AsRef<str>]) -> Backlog {
+        let mut backlog = Backlog::new(kind);
+        let keys = names
+            .iter()
+            .map(|name| kind.parse_key(name.as_ref()).unwrap());
+        backlog.on_listed(keys.collect());
+        backlog
+    }
+
+    fn key_names(candidates: &[Candidate]) -> Vec<&str> {
+        candidates
+            .iter()
+            .map(|candidate| &*candidate.key.name)
+            .collect()
+    }
+
+    fn after(millis: u64) -> Availability {
+        Availability::After(Duration::from_millis(millis))
     }
 
     fn at(millis: u64) -> Now {
@@ -265,125 +311,108 @@ mod tests {
 
     #[test]
     fn uncontended_consumer_reserves_each_item_once_in_queue_order() {
-        let mut backlog = Backlog::new(Kind::Plain);
-        let non_item = backlog.on_listed(&[name(2), name(1), "stray".to_owned()]);
-        assert_eq!(non_item.as_deref(), Some("stray"));
-        backlog.on_added(&name(3));
+        let mut backlog = listed(Kind::Plain, &[name(2), name(1)]);
+        backlog.on_added(key(3));
         for (random, expected) in [(7, 1), (3, 2), (9, 3)] {
             let next = backlog.reserve(1, at(0), random);
             assert_eq!(key_names(&next), [name(expected)]);
-            backlog.adjust_spread(1, 0);
+            backlog.on_batch_done(0, 0);
         }
         assert_eq!(backlog.reserve(1, at(0), 0), []);
         // A stale listing or a late event must not make a reserved item available again.
-        backlog.on_added(&name(1));
-        backlog.on_listed(&names(1..=3));
+        backlog.on_added(key(1));
+        backlog.on_listed(keys(1..=3));
         assert_eq!(backlog.reserve(1, at(0), 0), []);
-        backlog.on_removed(&name(1));
-        backlog.on_listed(&names(2..=4));
+        backlog.remove(&key(1));
+        backlog.on_listed(keys(2..=4));
         assert_eq!(key_names(&backlog.reserve(9, at(0), 0)), [name(4)]);
     }
 
     #[test]
     fn item_is_retried_after_other_consumer_releases_it() {
-        let mut backlog = Backlog::new(Kind::Plain);
-        backlog.on_listed(&names(1..=2));
-        for key in backlog.reserve(2, at(0), 0) {
-            backlog.on_contended(key);
+        let mut backlog = listed(Kind::Plain, &[name(1), name(2)]);
+        for candidate in backlog.reserve(2, at(0), 0) {
+            backlog.on_held(candidate.key);
         }
-        backlog.on_claims_listed(&names(1..=2));
-        assert!(backlog.has_foreign_claims());
-        assert_eq!(backlog.reserve(2, at(0), 0), []);
-        backlog.on_claims_listed(&names([1]));
+        assert_eq!(backlog.availability(at(0), 0), Availability::Never);
+        backlog.on_claim_changed(key(2));
         assert_eq!(key_names(&backlog.reserve(2, at(0), 0)), [name(2)]);
-        // A stale listing may be missing this consumer's own claim. That must not make the item
-        // available again.
-        backlog.on_claims_listed(&[]);
-        assert_eq!(key_names(&backlog.reserve(2, at(0), 0)), [name(1)]);
-        assert!(!backlog.has_foreign_claims());
+        // A late event must not make an item available that this consumer has since reserved.
+        backlog.on_claim_changed(key(2));
+        assert_eq!(backlog.reserve(2, at(0), 0), []);
     }
 
     #[test]
-    fn backoff_doubles_each_time_item_is_released() {
-        let mut backlog = Backlog::new(Kind::Plain);
-        backlog.on_listed(&names(1..=1));
-        let mut now = 0;
-        for backoff in [100, 200, 400] {
-            let key = backlog.reserve(1, at(now), 0).remove(0);
-            backlog.on_released(key, true, at(now));
-            assert_eq!(backlog.reserve(1, at(now), 0), []);
-            assert_eq!(
-                backlog.next_available_in(at(now)),
-                Some(Duration::from_millis(backoff))
-            );
-            now += backoff;
+    fn item_is_unavailable_during_backoff() {
+        let mut backlog = listed(Kind::Plain, &[name(1)]);
+        let backoff = Some(Backoff {
+            failures: 3,
+            delay: Duration::from_millis(400),
+        });
+        assert_eq!(backlog.reserve(1, at(0), 0)[0].elapsed_backoff, None);
+        backlog.on_released(key(1), backoff, at(0));
+        backlog.on_listed(keys([1]));
+        assert_eq!(backlog.availability(at(100), 0), after(300));
+        assert_eq!(backlog.availability(at(400), 0), Availability::Now);
+        assert_eq!(backlog.reserve(1, at(400), 0)[0].elapsed_backoff, Some(3));
+        backlog.on_released(key(1), backoff, at(400));
+        backlog.remove(&key(1));
+        backlog.on_released(key(1), None, at(400));
+        assert_eq!(backlog.availability(at(60_000), 0), Availability::Never);
+    }
+
+    #[test]
+    fn idle_consumer_pauses_only_after_losing_a_race() {
+        for (contended, expected) in [(0, Availability::Now), (1, after(7))] {
+            let mut backlog = Backlog::new(Kind::Plain);
+            backlog.on_batch_done(contended, 0);
+            assert_eq!(backlog.availability(at(0), 7), Availability::Never);
+            backlog.on_added(key(1));
+            assert_eq!(backlog.availability(at(0), 7), expected);
+            assert_eq!(backlog.availability(at(7), 7), Availability::Now);
         }
-        let key = backlog.reserve(1, at(now), 0).remove(0);
-        // An item that was never delivered is released without a backoff.
-        backlog.on_released(key, false, at(now));
-        let key = backlog.reserve(1, at(now), 0).remove(0);
-        backlog.on_removed(&name(1));
-        backlog.on_released(key, true, at(now));
-        assert_eq!(
-            backlog.reserve(1, at(60_000), 0),
-            [],
-            "an item deleted before its release must not become available"
-        );
-        assert_eq!(backlog.next_available_in(at(now)), None);
     }
 
     #[test]
     fn delayed_item_is_unavailable_until_due() {
-        let mut backlog = Backlog::new(Kind::Delay);
         let items = ["queue-|000003E8|0000000001", "queue-|000007D0|0000000000"];
-        backlog.on_listed(&items.map(str::to_owned));
+        let mut backlog = listed(Kind::Delay, &items);
         let at = |wall_ms| Now {
             wall_ms,
             monotonic: Duration::ZERO,
         };
         assert_eq!(backlog.reserve(2, at(999), 0), []);
-        assert_eq!(
-            backlog.next_available_in(at(999)),
-            Some(Duration::from_millis(1))
-        );
+        assert_eq!(backlog.availability(at(999), 0), after(1));
         assert_eq!(key_names(&backlog.reserve(2, at(1000), 0)), [items[0]]);
-        assert_eq!(
-            backlog.next_available_in(at(1000)),
-            Some(Duration::from_secs(1))
-        );
+        assert_eq!(backlog.availability(at(1000), 0), after(1000));
     }
 
     /// Regression test for CURATOR-115 and CURATOR-116. The test moves the wall clock forward and
     /// then back.
     #[test]
     fn curator_116_clock_change_is_noticed_within_one_second() {
-        let mut backlog = Backlog::new(Kind::Delay);
         let hour = 3_600_000;
         let item = format!("queue-|{hour:08X}|0000000000");
-        backlog.on_listed(std::slice::from_ref(&item));
+        let mut backlog = listed(Kind::Delay, &[&item]);
         let at = |wall_ms, monotonic| Now {
             wall_ms,
             monotonic: Duration::from_secs(monotonic),
         };
         assert_eq!(backlog.reserve(1, at(0, 0), 0), []);
-        assert_eq!(
-            backlog.next_available_in(at(0, 0)),
-            Some(Duration::from_secs(1))
-        );
+        assert_eq!(backlog.availability(at(0, 0), 0), after(1000));
         let found = backlog.reserve(1, at(hour, 1), 0);
         assert_eq!(key_names(&found), [&*item]);
         // After the clock jumps back, the released item is no longer due.
-        backlog.on_released(found[0].clone(), false, at(5, 2));
+        backlog.on_released(found[0].key.clone(), None, at(5, 2));
         assert_eq!(backlog.reserve(1, at(5, 2), 0), []);
     }
 
     #[test]
     fn random_offset_never_skips_higher_priority_item() {
-        let mut backlog = Backlog::new(Kind::Priority);
-        backlog.spread = MAX_SPREAD;
         let mut items = vec!["queue-1000000010000000099".to_owned()];
         items.extend((0..50).map(|number| format!("queue-100000002{number:010}")));
-        backlog.on_listed(&items);
+        let mut backlog = listed(Kind::Priority, &items);
+        backlog.spread = MAX_SPREAD;
         assert_eq!(key_names(&backlog.reserve(1, at(0), 17)), [&*items[0]]);
         assert_eq!(key_names(&backlog.reserve(1, at(0), 17)), [&*items[18]]);
     }
@@ -394,10 +423,10 @@ mod tests {
     fn many_consumers_claim_each_item_once_with_few_conflicts() {
         const ITEMS: usize = 5_000;
         for prefetch in [1, 16] {
-            let all = names(0..ITEMS);
+            let all = keys(0..ITEMS);
             let mut consumers: Vec<_> = (0..8).map(|_| Backlog::new(Kind::Plain)).collect();
             for consumer in &mut consumers {
-                consumer.on_listed(&all);
+                consumer.on_listed(all.clone());
             }
             let (mut claims, mut done, mut conflicts) = (BTreeSet::new(), 0, 0);
             let mut random = 1_usize;
@@ -412,23 +441,21 @@ mod tests {
                 });
                 let attempts: Vec<_> = attempts.collect();
                 for (consumer, keys) in consumers.iter_mut().zip(attempts) {
-                    let (mut won, mut contended) = (0, 0);
-                    for key in keys {
-                        if claims.insert(key.name.clone()) {
-                            won += 1;
-                        } else {
+                    let mut contended = 0;
+                    for Candidate { key, .. } in keys {
+                        if !claims.insert(key.clone()) {
                             contended += 1;
-                            consumer.on_contended(key);
+                            consumer.on_held(key);
                         }
                     }
                     conflicts += contended;
-                    consumer.adjust_spread(won, contended);
+                    consumer.on_batch_done(contended, 0);
                 }
                 // Acknowledge the claimed items and notify every consumer.
                 done += claims.len();
-                for name in std::mem::take(&mut claims) {
+                for key in std::mem::take(&mut claims) {
                     for consumer in &mut consumers {
-                        consumer.on_removed(&name);
+                        consumer.remove(&key);
                     }
                 }
             }

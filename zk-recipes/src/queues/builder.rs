@@ -1,26 +1,36 @@
 //! The [`QueueBuilder`] type, which is shared by the queue recipes.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use zk_client::Client;
 use zk_proto::ZPathBuf;
 
 use super::acks::BackgroundAcks;
+use super::capacity::Capacity;
+use super::consumer::Source;
 use super::failures::Failures;
 use super::names::Kind;
 use super::put::Shared;
-use super::store::ItemStore;
+use super::store::{ItemStore, Options};
 use crate::error::{Error, ErrorKind};
 use crate::kit::commit_marker::CommitMarkers;
-use crate::kit::session::client_views::{with_bounded_retry, with_unlimited_retry};
+use crate::kit::session::client_views::with_unlimited_retry;
+
+/// A queue handle of any type.
+pub(super) trait Queue: Clone + Send + Sync + 'static {
+    type Item: Send + 'static;
+
+    /// Returns what a consumer needs to receive this handle's items.
+    fn source(&self) -> Source<Self::Item>;
+}
 
 /// A queue type that [`QueueBuilder`] can build.
-pub(super) trait Queue: Clone + Send + Sync + 'static {
+pub(super) trait RawQueue: Queue {
     const KIND: Kind;
 
     fn from_shared(shared: Arc<Shared>) -> Self;
-
-    fn shared(&self) -> &Shared;
 }
 
 /// A builder for a distributed queue.
@@ -38,6 +48,7 @@ pub(super) trait Queue: Clone + Send + Sync + 'static {
 /// let jobs = DistributedQueue::builder(&client, "/jobs")
 ///     .lock_path("/jobs-locks")
 ///     .max_items(1000)
+///     .max_deliveries(5)
 ///     .build()?;
 /// # drop(jobs);
 /// # Ok(()) }
@@ -49,7 +60,7 @@ pub struct QueueBuilder<Q> {
     path: String,
     lock_path: Option<String>,
     dead_letter_path: Option<String>,
-    max_items: Option<u32>,
+    options: Options,
     queue: std::marker::PhantomData<fn() -> Q>,
 }
 
@@ -57,14 +68,14 @@ pub struct QueueBuilder<Q> {
     private_bounds,
     reason = "the trait is private so that only this crate's queue types can implement it"
 )]
-impl<Q: Queue> QueueBuilder<Q> {
+impl<Q: RawQueue> QueueBuilder<Q> {
     pub(super) fn new(client: &Client, path: &str) -> Self {
         Self {
             client: client.clone(),
             path: path.to_owned(),
             lock_path: None,
             dead_letter_path: None,
-            max_items: None,
+            options: Options::default(),
             queue: std::marker::PhantomData,
         }
     }
@@ -87,8 +98,9 @@ impl<Q: Queue> QueueBuilder<Q> {
 
     /// Sets the path of the dead-letter queue.
     ///
-    /// Items are moved to this queue if they are [dead-lettered](super::Delivery::dead_letter) or
-    /// cannot be decoded. The default is the main queue's path followed by `-aside`.
+    /// Items are moved to this queue if they are [dead-lettered](super::Delivery::dead_letter),
+    /// reach the [delivery limit](Self::max_deliveries) or cannot be decoded. The default is the
+    /// main queue's path followed by `-aside`. A dead-lettered item's attempt count starts over.
     ///
     /// The dead-letter queue has the same type as this queue and can be
     /// [inspected](super::DistributedQueue::peek_many) and consumed like any other. Malformed items
@@ -101,11 +113,46 @@ impl<Q: Queue> QueueBuilder<Q> {
 
     /// Limits the number of items in the queue. A put waits while the queue is full.
     ///
-    /// As in Curator, this is a soft limit: concurrent producers may each see free capacity and
-    /// together exceed it. Setting a limit costs one extra request per put.
+    /// A queue handle and its clones never exceed the limit. As in Curator, producers that were
+    /// built separately may each see the same free capacity and together exceed it. Requeued items
+    /// are exempt. Setting a limit costs one extra request per put.
     #[doc(alias = "maxItems")]
     pub fn max_items(mut self, items: u32) -> Self {
-        self.max_items = Some(items);
+        self.options.max_items = Some(items);
+        self
+    }
+
+    /// Lets each consumer claim up to `items` items before they are requested. Defaults to zero.
+    ///
+    /// Prefetching hides the server's latency when items take only milliseconds to process. It has
+    /// a price: other consumers cannot take the prefetched items, and a new item with a higher
+    /// priority may wait for them. Items that are not requested within one second are released.
+    /// At-most-once consumers never prefetch, because a crash would lose the items.
+    #[doc(alias("prefetch_count", "minItemsBeforeRefresh"))]
+    pub fn prefetch(mut self, items: usize) -> Self {
+        self.options.prefetch = items;
+        self
+    }
+
+    /// Sets how long an item is withheld after it is [requeued](super::Delivery::requeue) or
+    /// dropped. Defaults to 250 ms at first and at most 30 seconds.
+    ///
+    /// The first delay is `initial`. Later delays grow exponentially, with jitter, up to `max`.
+    /// Other items are delivered in the meantime. The delay is stored with the item, so all
+    /// consumers from this crate observe it. Curator's consumers ignore it.
+    pub fn redelivery_backoff(mut self, initial: Duration, max: Duration) -> Self {
+        self.options.redelivery.initial_backoff = initial;
+        self.options.redelivery.max_backoff = max;
+        self
+    }
+
+    /// Dead-letters an item after `deliveries` failed [attempts](super::Delivery::attempt). By
+    /// default, there is no limit.
+    ///
+    /// Consumers enforce the limit, so give them all the same value.
+    #[doc(alias("max_attempts", "delivery_limit", "maxReceiveCount"))]
+    pub fn max_deliveries(mut self, deliveries: u32) -> Self {
+        self.options.redelivery.max_deliveries = Some(deliveries);
         self
     }
 
@@ -115,7 +162,8 @@ impl<Q: Queue> QueueBuilder<Q> {
     ///
     /// * [`BadPath`](ErrorKind::BadPath) if a path is malformed.
     /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if the queue path, lock path and
-    ///   dead-letter path are not all different.
+    ///   dead-letter path are not all different, if the delivery limit is zero, or if the initial
+    ///   backoff exceeds the maximum.
     pub fn build(self) -> Result<Q, Error> {
         let parse_path = |path: String| {
             let path = ZPathBuf::new(&path).map_err(|error| (path, error));
@@ -134,13 +182,23 @@ impl<Q: Queue> QueueBuilder<Q> {
         let dead_letter_path = path_or_sibling(self.dead_letter_path, "-aside")?;
         // If two paths were equal, an item and its claim could be the same node, or an item could
         // be dead-lettered in an endless loop.
-        if path == lock_path || path == dead_letter_path || lock_path == dead_letter_path {
-            let message = "the queue path, lock path and dead-letter path must all be different";
-            return Err(Error::new(self.path, ErrorKind::InvalidArgument(message)));
+        let redelivery = self.options.redelivery;
+        let problem =
+            if path == lock_path || path == dead_letter_path || lock_path == dead_letter_path {
+                Some("the queue path, lock path and dead-letter path must all be different")
+            } else if redelivery.max_deliveries == Some(0) {
+                Some("max_deliveries must be at least 1")
+            } else if redelivery.initial_backoff > redelivery.max_backoff {
+                Some("the initial redelivery backoff must not exceed the maximum")
+            } else {
+                None
+            };
+        if let Some(problem) = problem {
+            return Err(Error::new(self.path, ErrorKind::InvalidArgument(problem)));
         }
         let client = with_unlimited_retry(&self.client);
         let store = ItemStore {
-            query_client: with_bounded_retry(&self.client),
+            user_client: self.client,
             kind: Q::KIND,
             path,
             acks: BackgroundAcks::default(),
@@ -149,7 +207,9 @@ impl<Q: Queue> QueueBuilder<Q> {
             client,
             lock_path,
             dead_letter_path,
-            max_items: self.max_items,
+            options: self.options,
+            capacity: Capacity::default(),
+            are_markers_denied: AtomicBool::new(false),
         };
         Ok(Q::from_shared(Arc::new(Shared::new(store))))
     }

@@ -5,20 +5,22 @@
 //! item deletes the node. See the [parent module](super) for the invariants.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, mpsc, watch};
 
-use zk_client::{CreateMode, ErrorCode, Multi, Outcome, QuorumHeartbeat, Stat};
+use zk_client::{CreateMode, ErrorCode, Multi, OneshotWatch, Outcome, QuorumHeartbeat, Stat};
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
-use super::claim_nodes::{ClaimNodes, CreateError};
+use super::backlog::Candidate;
+use super::claim_nodes::{ClaimNodes, CreateError, StaleOwner};
 use super::delivery::Delivery;
-use super::envelope;
+use super::envelope::{self, Envelope};
 use super::names::ItemKey;
 use super::prefetch_buffer::PrefetchBuffer;
-use super::store::{ItemStore, NewItem, create_path};
+use super::redelivery::{Backoff, History, wall_ms};
+use super::store::{ItemStore, create_path, is_no_auth, is_unreadable};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::guard::GuardWatcher;
 use crate::kit::cache::children::child_path;
@@ -28,6 +30,7 @@ use crate::kit::hold::state::{HoldState, LossReason};
 use crate::kit::node::ANY_VERSION;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::ConnectionMonitor;
+use crate::operation::WriteFlag;
 
 /// The hint attached to the error when a claim is lost. The default hint suggests acquiring the
 /// lock again, which does not apply to queue items.
@@ -40,6 +43,8 @@ pub(super) struct Claimer {
     pub(super) connection: ConnectionMonitor,
     /// A channel that asks the consumer task to release a claim when the claim is dropped.
     pub(super) release_tx: mpsc::UnboundedSender<ClaimRelease>,
+    /// Has one receiver for each release that has not completed.
+    pub(super) pending_releases: watch::Sender<()>,
 }
 
 /// A request to release a claim.
@@ -49,8 +54,9 @@ pub(super) struct ClaimRelease {
     nodes: ClaimNodes,
     session: SessionId,
     token: Zxid,
-    /// Whether the item was delivered to the application.
-    pub(super) was_delivered: bool,
+    /// The czxid of the item's node, if the application received an item and did not finish it.
+    failed_item: Option<Zxid>,
+    _pending: watch::Receiver<()>,
 }
 
 /// The result of trying to claim an item, or to remove it for at-most-once delivery.
@@ -58,48 +64,93 @@ pub(super) struct ClaimRelease {
 pub(super) enum ClaimResult {
     /// The attempt succeeded. Contains one delivery per item in the node.
     Claimed(Vec<Delivery>),
-    /// Another consumer has claimed the item.
-    Contended(ItemKey),
+    /// Another consumer claimed the item first.
+    Contended,
+    /// Another consumer holds the claim. The watch fires when the claim is gone.
+    Held(OneshotWatch),
+    /// The item cannot be claimed yet, and an ACL prevents watching for that to change.
+    Blocked,
+    /// The item's redelivery backoff has not ended.
+    BackingOff(Backoff),
     /// The item was left in the queue because the application is not currently waiting for an item.
-    NoWaiter(ItemKey),
+    NoWaiter,
     /// The item no longer exists.
-    Gone(ItemKey),
+    Gone,
     /// The node's items cannot be delivered. Contains the errors to return to the application.
-    Invalid(ItemKey, Vec<Error>),
+    Invalid(Vec<Error>),
 }
 
 impl Claimer {
     /// Claims an item using the given session, and then reads the item's data.
     pub(super) async fn claim(
         self,
-        key: ItemKey,
+        candidate: &Candidate,
         session: SessionId,
     ) -> Result<ClaimResult, AttemptError> {
         let client = self.store.client.with_session(session);
-        let item_path = self.store.item_path(&key);
-        let nodes = ClaimNodes::new(self.store.lock_path.as_path(), &key.name);
+        let item_path = self.store.item_path(&candidate.key);
+        let nodes = ClaimNodes::new(self.store.lock_path.as_path(), &candidate.key.name);
+        if !candidate.is_contended {
+            return self.create_claim(candidate, nodes, session).await;
+        }
+        // The claim is likely to fail, so check with reads, which cost the ensemble less. The watch
+        // is kept until the claim fires it, which saves the request to remove it.
+        let watch = match client.exists(&nodes.claim).watch().send().await {
+            Ok((Some(_), watch)) => return Ok(ClaimResult::Held(watch)),
+            Ok((None, watch)) => Some(watch),
+            Err(error) if is_no_auth(&error) => None,
+            Err(error) => return Err(error.into()),
+        };
+        let node = match client.get_data(&item_path).send().await {
+            Ok(node) => node,
+            Err(error) => return on_read_error(&item_path, error),
+        };
+        if let Some(backoff) = self.remaining_backoff(candidate, &node.data) {
+            return Ok(ClaimResult::BackingOff(backoff));
+        }
+        match self.create_claim(candidate, nodes, session).await? {
+            ClaimResult::Contended if watch.is_none() => Ok(ClaimResult::Blocked),
+            result => Ok(result),
+        }
+    }
+
+    /// Returns how long this consumer must still wait for the item whose node contains `data`.
+    fn remaining_backoff(&self, candidate: &Candidate, data: &Bytes) -> Option<Backoff> {
+        let history = self.store.decode(data.clone()).ok()?.history;
+        let backoff = history.remaining_backoff(wall_ms())?;
+        (candidate.elapsed_backoff != Some(backoff.failures)).then_some(backoff)
+    }
+
+    async fn create_claim(
+        self,
+        candidate: &Candidate,
+        nodes: ClaimNodes,
+        session: SessionId,
+    ) -> Result<ClaimResult, AttemptError> {
+        let client = self.store.client.with_session(session);
+        let item_path = self.store.item_path(&candidate.key);
         let mut connection = self.connection.clone();
-        let mut stale_tokens = None;
+        let mut stale: Option<StaleOwner> = None;
         let (token, mut read) = loop {
             connection.mark_seen();
             // Pipeline the create and the read, in that order, so that together they take a single
             // round trip.
-            let create = nodes.create(&client, stale_tokens.as_deref());
+            let create = nodes.create(&client, stale.as_ref().map(|stale| &stale.tokens[..]));
             let (created, read) = tokio::join!(biased; create, client.get_data(&item_path).send());
             match created {
                 Ok(Some(token)) => break (token, read),
                 Ok(None) if read.is_err_and(|error| error.is_no_node()) => {
-                    return Ok(ClaimResult::Gone(key));
+                    return Ok(ClaimResult::Gone);
                 }
-                Ok(None) => return Ok(ClaimResult::Contended(key)),
+                Ok(None) => return Ok(ClaimResult::Contended),
                 Err(CreateError::NoLockPath) => create_path(&client, &self.store.lock_path).await?,
-                Err(CreateError::StaleOwner) => match nodes.stale_tokens(&client).await {
-                    Ok(tokens) => stale_tokens = tokens,
-                    Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => {
-                        return Ok(ClaimResult::Contended(key));
-                    }
-                    Err(error) => return Err(error.into()),
-                },
+                Err(CreateError::ProtectedOwner) => return Ok(ClaimResult::Blocked),
+                Err(CreateError::StaleOwner)
+                    if stale.as_ref().is_some_and(|stale| stale.czxid.is_none()) =>
+                {
+                    return Ok(ClaimResult::Blocked);
+                }
+                Err(CreateError::StaleOwner) => stale = nodes.stale_owner(&client).await?,
                 // The session ended before the reply arrived. If the claim was created, the server
                 // deletes it along with the session.
                 Err(CreateError::Failed(_)) if connection.state().session() != Some(session) => {
@@ -112,15 +163,16 @@ impl Claimer {
         if !client.wait_until_safe(session).await {
             return Err(connection.state().into());
         }
-        let claim = Claim {
+        let mut claim = Claim {
             _heartbeat: Some(heartbeat),
             nodes,
             claimer: self,
-            key,
+            key: candidate.key.clone(),
             session,
             token,
             state: watch::Sender::new(HoldState::Held),
-            was_delivered: AtomicBool::new(false),
+            unfinished: AtomicUsize::new(0),
+            history: History::default(),
             node: Mutex::default(),
         };
         // If the connection was lost, the create may have been retried after the read. The previous
@@ -130,66 +182,123 @@ impl Claimer {
         }
         let node = match read {
             Ok(node) => node,
-            Err(error) if error.is_no_node() => return Ok(ClaimResult::Gone(claim.key.clone())),
-            Err(error) => return on_read_error(claim.key.clone(), &item_path, error),
+            Err(error) => return on_read_error(&item_path, error),
         };
         // Copy the data so that it does not keep the whole receive buffer alive.
-        claim
-            .into_deliveries(Bytes::copy_from_slice(&node.data), &node.stat)
-            .await
+        let data = Bytes::copy_from_slice(&node.data);
+        // Item names can be reused, so ignore an owner that is older than the item.
+        let has_crashed =
+            stale.is_some_and(|stale| stale.czxid.is_none_or(|czxid| czxid > node.stat.czxid));
+        if !has_crashed && let Some(backoff) = claim.claimer.remaining_backoff(candidate, &data) {
+            return Ok(ClaimResult::BackingOff(backoff));
+        }
+        let decoded = claim.load(data, &node.stat);
+        if has_crashed && decoded.is_ok() {
+            claim.record_crash().await?;
+        }
+        claim.into_deliveries(decoded).await
     }
 
     /// Deletes an item from the queue and returns it for delivery. Used by at-most-once consumers.
     ///
     /// The item is lost if this process exits before processing it.
-    pub(super) async fn take(
+    pub(super) async fn take<T>(
         self,
-        key: ItemKey,
-        buffer: &PrefetchBuffer,
+        candidate: &Candidate,
+        buffer: &PrefetchBuffer<T>,
     ) -> Result<ClaimResult, AttemptError> {
-        let item_path = self.store.item_path(&key);
+        let item_path = self.store.item_path(&candidate.key);
         let read = self.store.client.get_data(&item_path).send();
         let node = match buffer.unless_closed(read).await? {
             Ok(node) => node,
-            Err(error) if error.is_no_node() => return Ok(ClaimResult::Gone(key)),
-            Err(error) => return on_read_error(key, &item_path, error),
+            Err(error) => return on_read_error(&item_path, error),
         };
+        if let Some(backoff) = self.remaining_backoff(candidate, &node.data) {
+            return Ok(ClaimResult::BackingOff(backoff));
+        }
         if !buffer.has_waiting_caller().await {
-            return Ok(ClaimResult::NoWaiter(key));
+            return Ok(ClaimResult::NoWaiter);
         }
         let data = Bytes::copy_from_slice(&node.data);
         match take_item(&self.store, &item_path, node.stat.version, &data).await? {
             TakeResult::Taken => {}
-            TakeResult::Gone => return Ok(ClaimResult::Gone(key)),
+            TakeResult::Gone => return Ok(ClaimResult::Gone),
             TakeResult::InDoubt(error) => {
                 let errors = match self.store.decode(data) {
-                    Ok(items) => items.into_iter().map(|data| {
+                    Ok(Envelope { items, .. }) => items.into_iter().map(|data| {
                         let kind = ErrorKind::Queue(QueueError::TakeOutcomeUnknown { data });
                         Error::new(item_path.as_str(), kind)
                     }),
                     // The data is malformed, so there are no individual items to report.
-                    Err(_) => return Ok(ClaimResult::Invalid(key, vec![error])),
+                    Err(_) => return Ok(ClaimResult::Invalid(vec![error])),
                 };
-                return Ok(ClaimResult::Invalid(key, errors.collect()));
+                return Ok(ClaimResult::Invalid(errors.collect()));
             }
         }
-        let claim = Claim {
+        let mut claim = Claim {
             _heartbeat: None,
-            nodes: ClaimNodes::new(self.store.lock_path.as_path(), &key.name),
+            nodes: ClaimNodes::new(self.store.lock_path.as_path(), &candidate.key.name),
             claimer: self,
-            key,
+            key: candidate.key.clone(),
             session: SessionId(0),
             token: node.stat.czxid,
             state: watch::Sender::new(HoldState::Released),
-            was_delivered: AtomicBool::new(false),
+            unfinished: AtomicUsize::new(0),
+            history: History::default(),
             node: Mutex::default(),
         };
-        claim.into_deliveries(data, &node.stat).await
+        let decoded = claim.load(data, &node.stat);
+        claim.into_deliveries(decoded).await
     }
 
-    /// Deletes a claim's nodes. If the item has since been claimed again, the new claim is left
-    /// intact.
-    pub(super) async fn release(&self, release: &ClaimRelease) {
+    /// Deletes a claim's nodes, and returns the item's backoff if its delivery failed. If the item
+    /// has since been claimed again, the new claim is left intact.
+    pub(super) async fn release(&self, release: &ClaimRelease) -> Option<Backoff> {
+        let mut history = None;
+        match self.release_failed(release, &mut history).await {
+            Ok(true) => {}
+            Ok(false) => self.delete_claim(release).await,
+            Err(error) => {
+                log_uncounted(&error);
+                self.delete_claim(release).await;
+            }
+        }
+        history?.remaining_backoff(wall_ms())
+    }
+
+    /// Counts a failed delivery and deletes the claim, in one transaction. Stores the item's new
+    /// history in `history`. Returns `false` if the claim may still exist.
+    async fn release_failed(
+        &self,
+        release: &ClaimRelease,
+        history: &mut Option<History>,
+    ) -> Result<bool, zk_client::Error> {
+        let Some(czxid) = release.failed_item else {
+            return Ok(false);
+        };
+        let client = self.store.client.with_session(release.session);
+        let item_path = self.store.item_path(&release.key);
+        // A canceled ack may have changed the node, so read it again.
+        let node = client.get_data(&item_path).send().await?;
+        let stored = envelope::decode(node.data.clone()).ok();
+        let Some(stored) = stored.filter(|_| node.stat.czxid == czxid) else {
+            return Ok(false);
+        };
+        let next = self
+            .store
+            .options
+            .redelivery
+            .after_failure(stored.history, wall_ms());
+        let data = envelope::encode(&stored.items, *history.insert(next));
+        let write = |multi: &mut Multi<'_>| {
+            multi.set_data(&item_path, &data).version(node.stat.version);
+            release.nodes.add_delete_ops(multi);
+        };
+        let proof = CommitProof::Deletes(&release.nodes.token, release.token);
+        Ok(commit(&client, write, proof).await?.is_some())
+    }
+
+    async fn delete_claim(&self, release: &ClaimRelease) {
         let client = self.store.client.with_session(release.session);
         let Err(failed) = release.nodes.release(&client, release.token).await else {
             return;
@@ -207,22 +316,31 @@ impl Claimer {
     }
 }
 
+/// Logs that an item's history could not be written, unless the claim or the item is simply gone.
+fn log_uncounted(error: &zk_client::Error) {
+    let is_lost = error.is_no_node() || error.is_bad_version();
+    if !is_lost && matches!(error.clone().into(), AttemptError::Request(_)) && !error.is_transient()
+    {
+        tracing::warn!(
+            %error,
+            "failed to count a failed delivery; it does not count toward the item's delivery limit"
+        );
+    }
+}
+
 /// Handles a failure to read an item.
 ///
-/// `NoAuth` does not stop the consumer, because it affects only this item. The item's ACL may still
-/// allow other consumers to read it.
-fn on_read_error(
-    key: ItemKey,
-    item_path: &str,
-    error: zk_client::Error,
-) -> Result<ClaimResult, AttemptError> {
-    if error.code() == Some(ErrorCode::NO_AUTH) {
-        return Ok(ClaimResult::Invalid(
-            key,
-            vec![Error::from_client(item_path, error)],
-        ));
+/// An unreadable item does not stop the consumer. Other consumers may still be able to read it.
+fn on_read_error(item_path: &str, error: zk_client::Error) -> Result<ClaimResult, AttemptError> {
+    if error.is_no_node() {
+        Ok(ClaimResult::Gone)
+    } else if is_unreadable(&error) {
+        Ok(ClaimResult::Invalid(vec![Error::from_client(
+            item_path, error,
+        )]))
+    } else {
+        Err(error.into())
     }
-    Err(error.into())
 }
 
 /// The result of deleting an item without claiming it.
@@ -243,7 +361,7 @@ pub(super) async fn take_item(
     data: &Bytes,
 ) -> Result<TakeResult, AttemptError> {
     loop {
-        let taken = store.commit_markers.commit(|multi| {
+        let taken = store.commit(|multi| {
             multi.delete(item_path).version(version);
         });
         let Err(error) = taken.await else {
@@ -266,7 +384,7 @@ pub(super) async fn take_item(
         if store.client.exists(item_path).send().await?.is_none() {
             return Ok(TakeResult::Gone);
         }
-        store.create_paths().await?;
+        store.create_marker_parent().await?;
     }
 }
 
@@ -287,8 +405,10 @@ pub(super) struct Claim {
     /// The state of the claim. It remains `Held` until the item node is deleted or the claim is
     /// released.
     state: watch::Sender<HoldState>,
-    /// Whether any item in the node was delivered to the application.
-    pub(super) was_delivered: AtomicBool,
+    /// The number of items that the application has received and not finished.
+    pub(super) unfinished: AtomicUsize,
+    /// The failed deliveries before this claim.
+    pub(super) history: History,
     node: Mutex<ItemNode>,
     /// Keeps the quorum heartbeat running while the claim exists. `None` in at-most-once mode.
     _heartbeat: Option<QuorumHeartbeat>,
@@ -308,48 +428,125 @@ struct ItemNode {
 }
 
 impl Claim {
-    /// Decodes the node's data into deliveries, or dead-letters the node if it is malformed.
-    async fn into_deliveries(self, data: Bytes, stat: &Stat) -> Result<ClaimResult, AttemptError> {
-        let items: Vec<_> = match self.claimer.store.decode(data.clone()) {
-            Ok(items) => items.into_iter().enumerate().collect(),
-            Err(reason) => {
-                *self.node.lock().await = ItemNode {
-                    czxid: stat.czxid,
-                    version: stat.version,
-                    token_version: 0,
-                    items: vec![(0, data.clone())],
-                };
-                let dead_letter = (self.claimer.store.dead_letter_path.clone(), data);
-                let moved = self.finish(0, Some(dead_letter)).await;
-                let node = self.key.name.to_string();
-                let path = self.claimer.store.path.as_str();
-                let error = match moved {
-                    Ok(()) => Error::new(
-                        path,
-                        ErrorKind::Queue(QueueError::InvalidItem { node, reason }),
-                    ),
-                    // The claim was lost. The node is either still in the queue or was moved by
-                    // another consumer.
-                    Err(error) if error.is_lost() => return Err(AttemptError::SessionEnded),
-                    Err(error) => error,
-                };
-                tracing::warn!(path, %error, reason, "skipping malformed queue item");
-                return Ok(ClaimResult::Invalid(self.key.clone(), vec![error]));
+    /// Records the state of the item node. Returns the reason if the node is malformed, in which
+    /// case its data is treated as a single item.
+    fn load(&mut self, data: Bytes, stat: &Stat) -> Result<(), &'static str> {
+        let (items, result) = match self.claimer.store.decode(data.clone()) {
+            Ok(Envelope { items, history }) => {
+                self.history = history;
+                (items, Ok(()))
             }
+            Err(reason) => (vec![data], Err(reason)),
         };
-        *self.node.lock().await = ItemNode {
+        *self.node.get_mut() = ItemNode {
             czxid: stat.czxid,
             version: stat.version,
             token_version: 0,
-            items: items.clone(),
+            items: items.into_iter().enumerate().collect(),
         };
+        result
+    }
+
+    /// Counts the previous consumer's crash as a failed delivery. The count is written at once,
+    /// because this consumer may crash too.
+    async fn record_crash(&mut self) -> Result<(), AttemptError> {
+        self.history = self.history.after_crash();
+        let (store, node) = (&self.claimer.store, self.node.get_mut());
+        let (item_path, version) = (store.item_path(&self.key), node.version);
+        let data = envelope::encode(node.items.iter().map(|(_, data)| data), self.history);
+        let write = |multi: &mut Multi<'_>| {
+            self.nodes.add_touch_ops(multi);
+            multi.set_data(&item_path, &data).version(version);
+        };
+        let proof = CommitProof::Version(&self.nodes.token, Some(node.token_version));
+        match commit(&store.client.with_session(self.session), write, proof).await {
+            Ok(_) => {
+                node.version = version.wrapping_add(1);
+                node.token_version += 1;
+            }
+            Err(failed) => {
+                let error = zk_client::Error::from(failed);
+                // The claim may be lost, so start over, as after the end of a session.
+                if error.is_no_node()
+                    || error.is_bad_version()
+                    || error.is_transient()
+                    || error.outcome() != Outcome::NotDone
+                {
+                    return Err(AttemptError::SessionEnded);
+                }
+                log_uncounted(&error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns one delivery per item. Dead-letters the node instead if it is malformed or has
+    /// reached the delivery limit.
+    async fn into_deliveries(
+        mut self,
+        decoded: Result<(), &'static str>,
+    ) -> Result<ClaimResult, AttemptError> {
+        let items = self.node.get_mut().items.clone();
+        let store = &self.claimer.store;
+        if let Err(reason) = decoded {
+            let error = self
+                .reject(0, items[0].1.clone(), reason.to_owned())
+                .await?;
+            return Ok(ClaimResult::Invalid(vec![error]));
+        }
+        if store.options.redelivery.is_exhausted(self.history) {
+            for (index, item) in items {
+                let data = store.encode(&item, History::default());
+                match self.dead_letter(index, data).await {
+                    Ok(()) => self.log_exhausted(),
+                    Err(error) if error.is_lost() => return Err(AttemptError::SessionEnded),
+                    Err(error) => return Ok(ClaimResult::Invalid(vec![error])),
+                }
+            }
+            return Ok(ClaimResult::Invalid(Vec::new()));
+        }
         let claim = Arc::new(self);
-        let deliveries = items.into_iter().map(|(index, data)| Delivery {
-            claim: Arc::clone(&claim),
-            index,
-            data,
-        });
+        let deliveries = items
+            .into_iter()
+            .map(|(index, data)| Delivery::new(&claim, index, data));
         Ok(ClaimResult::Claimed(deliveries.collect()))
+    }
+
+    pub(super) fn log_exhausted(&self) {
+        let path = self.claimer.store.item_path(&self.key);
+        tracing::warn!(
+            path,
+            "dead-lettered a queue item that reached its delivery limit"
+        );
+    }
+
+    async fn dead_letter(&self, index: usize, data: Bytes) -> Result<(), Error> {
+        let target = (self.claimer.store.dead_letter_path.clone(), data);
+        self.finish(index, Some(target), &WriteFlag::default())
+            .await
+    }
+
+    /// Dead-letters an invalid item as a node that contains `data`. Returns the error to yield to
+    /// the application.
+    pub(super) async fn reject(
+        &self,
+        index: usize,
+        data: Bytes,
+        reason: String,
+    ) -> Result<Error, AttemptError> {
+        let (path, node) = (self.claimer.store.path.as_str(), self.key.name.to_string());
+        let error = match self.dead_letter(index, data).await {
+            Ok(()) => Error::new(
+                path,
+                ErrorKind::Queue(QueueError::InvalidItem { node, reason }),
+            ),
+            // The claim was lost. The node is either still in the queue or was moved by another
+            // consumer.
+            Err(error) if error.is_lost() => return Err(AttemptError::SessionEnded),
+            Err(error) => error,
+        };
+        tracing::warn!(path, %error, "skipping invalid queue item");
+        Ok(error)
     }
 
     /// Returns `true` if the items stay in the queue until they are acknowledged.
@@ -369,11 +566,16 @@ impl Claim {
         &self,
         index: usize,
         move_to: Option<(ZPathBuf, Bytes)>,
+        written: &WriteFlag,
     ) -> Result<(), Error> {
         let store = &self.claimer.store;
         if !self.is_at_least_once() {
             return match move_to {
-                Some((path, data)) => self.put_removed(&path, data).await,
+                // The item was already admitted once, so skip the capacity check.
+                Some((path, data)) => {
+                    let node = (self.key.name_prefix().into(), data);
+                    store.create_nodes(&path, &[node], written).await
+                }
                 None => Ok(()),
             };
         }
@@ -394,7 +596,7 @@ impl Claim {
                     Error::lost(&item_path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT)
                 );
             }
-            Err(error) => return Err(self.to_error(error)),
+            Err(error) => return Err(self.to_error(error).with_outcome(Outcome::NotDone)),
         }
         let write = |multi: &mut Multi<'_>| {
             if let Some((path, data)) = &move_to {
@@ -407,7 +609,7 @@ impl Claim {
                 multi.delete(&item_path).version(version);
                 self.nodes.add_delete_ops(multi);
             } else {
-                let data = envelope::encode(remaining.iter().map(|(_, data)| data));
+                let data = envelope::encode(remaining.iter().map(|(_, data)| data), self.history);
                 self.nodes.add_touch_ops(multi);
                 multi.set_data(&item_path, data).version(version);
             }
@@ -419,13 +621,15 @@ impl Claim {
         } else {
             CommitProof::Version(&self.nodes.token, Some(node.token_version))
         };
+        written.set();
         let mut result = commit(&client, write, proof).await;
         if let (Err(failed), Some((path, _))) = (&result, &move_to)
             && failed.failed_index() == Some(0)
             && failed.code() == Some(ErrorCode::NO_NODE)
         {
             let created = create_path(&client, path).await;
-            created.map_err(|error| Error::from_client(path, error))?;
+            created
+                .map_err(|error| Error::from_client(path, error).with_outcome(Outcome::NotDone))?;
             result = commit(&client, write, proof).await;
         }
         match result {
@@ -441,7 +645,10 @@ impl Claim {
                 node.items = remaining;
                 Ok(())
             }
-            Err(failed) => Err(self.to_error(failed.error().clone())),
+            Err(failed) => {
+                let error = failed.error();
+                Err(self.to_error(error.clone()).with_outcome(error.outcome()))
+            }
         }
     }
 
@@ -457,35 +664,6 @@ impl Claim {
         }
         .with_loss_detail(&self.claimer.store.client, self.session)
         .with_hint(REDELIVERY_HINT)
-    }
-
-    /// Adds an item that was already deleted from its original queue to the queue at `path`.
-    async fn put_removed(&self, path: &ZPathBuf, data: Bytes) -> Result<(), Error> {
-        let store = &self.claimer.store;
-        if *path == store.path {
-            let name = self.key.name_prefix().into();
-            let item = store
-                .decode(data)
-                .expect("the data was encoded by this queue");
-            let data = item.into_iter().next().unwrap_or_default();
-            // The item was already admitted to the queue once, so skip the capacity check.
-            return store.put_ignoring_capacity(&[NewItem { name, data }]).await;
-        }
-        let failed = |error| Error::from_client(path, error);
-        loop {
-            let name = child_path(path.as_path(), self.key.name_prefix());
-            let put = store.commit_markers.commit(|multi| {
-                let mode = CreateMode::PersistentSequential;
-                let _ = multi.create(name.as_str(), &data).mode(mode);
-            });
-            match put.await {
-                Err(error) if error.is_no_node() => {
-                    create_path(&store.client, path).await.map_err(failed)?;
-                    store.create_paths().await.map_err(failed)?;
-                }
-                result => return result.map_err(failed),
-            }
-        }
     }
 
     pub(super) fn watcher(&self) -> GuardWatcher {
@@ -513,7 +691,8 @@ impl Drop for Claim {
                 nodes: self.nodes.clone(),
                 session: self.session,
                 token: self.token,
-                was_delivered: *self.was_delivered.get_mut(),
+                failed_item: (*self.unfinished.get_mut() > 0).then(|| self.node.get_mut().czxid),
+                _pending: self.claimer.pending_releases.subscribe(),
             });
         }
     }

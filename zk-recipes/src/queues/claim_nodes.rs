@@ -12,6 +12,11 @@
 //!   first delete any token left by a previous owner.
 //!
 //! As a result, a consumer still owns a claim if its token exists and the claim node has version 1.
+//!
+//! The token's parent is persistent. If it outlives its token, the next consumer knows that the
+//! previous one crashed, and counts a failed delivery.
+
+use std::collections::BTreeSet;
 
 use zk_client::protected::random_id;
 use zk_client::{Client, CreateMode, ErrorCode, Multi, MultiError, Outcome};
@@ -23,12 +28,12 @@ use crate::kit::node::ANY_VERSION;
 use crate::kit::session::connection::ConnectionMonitor;
 
 const CLAIM_VERSION: i32 = 1;
+const OWNER_PREFIX: &str = "owner-";
 
 #[derive(Clone, Debug)]
 pub(super) struct ClaimNodes {
     pub(super) claim: ZPathBuf,
-    /// The parent of the token node. It is a container node, so the server removes it if the
-    /// consumer crashes.
+    /// The parent of the token node.
     owner: ZPathBuf,
     pub(super) token: ZPathBuf,
 }
@@ -49,7 +54,7 @@ impl ClaimNodes {
             ZPathBuf::new(child_path(parent, name))
                 .expect("item names and UUIDs are valid path segments")
         };
-        let owner = join(lock_path, &format!("owner-{item}"));
+        let owner = join(lock_path, &format!("{OWNER_PREFIX}{item}"));
         Self {
             claim: join(lock_path, item),
             token: join(owner.as_path(), &random_id().to_string()),
@@ -60,7 +65,7 @@ impl ClaimNodes {
     /// Creates the claim's nodes and returns their czxid, or `None` if another consumer has claimed
     /// the item.
     ///
-    /// `stale` contains the names of any [token nodes](Self::stale_tokens) left by a previous owner
+    /// `stale` contains the names of any [token nodes](Self::stale_owner) left by a previous owner
     /// of the claim. `client` must be bound to a session.
     pub(super) async fn create(
         &self,
@@ -77,7 +82,7 @@ impl ClaimNodes {
                 }
                 multi.delete(&self.owner);
             }
-            multi.create(&self.owner, "").mode(CreateMode::Container);
+            multi.create(&self.owner, "");
             multi.create(&self.token, "").mode(CreateMode::Ephemeral);
         };
         match commit(client, write, CommitProof::Version(&self.token, None)).await {
@@ -89,24 +94,30 @@ impl ClaimNodes {
             Err(failed) => match (failed.failed_index(), failed.code()) {
                 (Some(0), Some(ErrorCode::NODE_EXISTS)) => Ok(None),
                 (Some(0), Some(ErrorCode::NO_NODE)) => Err(CreateError::NoLockPath),
-                // The previous owner's ACL does not let us delete its nodes. Treat the item as
-                // claimed until that owner's session ends and the nodes disappear.
-                (Some(2..), Some(ErrorCode::NO_AUTH)) if stale.is_some() => Ok(None),
+                (Some(2..), Some(ErrorCode::NO_AUTH)) if stale.is_some() => {
+                    Err(CreateError::ProtectedOwner)
+                }
                 (Some(2..), _) if is_conflict(&failed) => Err(CreateError::StaleOwner),
                 _ => Err(CreateError::Failed(failed.into())),
             },
         }
     }
 
-    /// Lists the token nodes left by a previous owner of the claim. Returns `None` if the parent of
-    /// the token nodes does not exist.
-    pub(super) async fn stale_tokens(
+    /// Reads the nodes left by a previous owner of the claim. Returns `None` if there are none.
+    pub(super) async fn stale_owner(
         &self,
         client: &Client,
-    ) -> Result<Option<Vec<String>>, zk_client::Error> {
+    ) -> Result<Option<StaleOwner>, zk_client::Error> {
         match client.get_children(&self.owner).send().await {
-            Ok(children) => Ok(Some(children.names)),
+            Ok(children) => Ok(Some(StaleOwner {
+                tokens: children.names,
+                czxid: Some(children.stat.czxid),
+            })),
             Err(error) if error.is_no_node() => Ok(None),
+            // The node can still be deleted once it is empty.
+            Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => {
+                Ok(Some(StaleOwner::default()))
+            }
             Err(error) => Err(error),
         }
     }
@@ -193,12 +204,32 @@ impl Existing {
     };
 }
 
+/// The nodes left by a consumer that lost its claim.
+#[derive(Debug, Default)]
+pub(super) struct StaleOwner {
+    pub(super) tokens: Vec<String>,
+    /// When the claim was created, or `None` if this client may not read the nodes.
+    pub(super) czxid: Option<Zxid>,
+}
+
+/// Finds the owner nodes that have no claim among `names`, the children of the lock path. Returns
+/// pairs of node name and item name.
+pub(super) fn abandoned_owners(names: &[String]) -> Vec<(&str, &str)> {
+    let names: BTreeSet<_> = names.iter().map(String::as_str).collect();
+    let owners = names
+        .iter()
+        .filter_map(|name| Some((*name, name.strip_prefix(OWNER_PREFIX)?)));
+    owners.filter(|(_, item)| !names.contains(item)).collect()
+}
+
 /// The reason why a claim could not be created.
 pub(super) enum CreateError {
     NoLockPath,
     /// A previous owner of the claim left nodes behind that must be deleted first. Also returned if
     /// those nodes changed after they were listed.
     StaleOwner,
+    /// The previous owner's ACL protects its token, which exists until that owner's session ends.
+    ProtectedOwner,
     Failed(zk_client::Error),
 }
 

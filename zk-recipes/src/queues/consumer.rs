@@ -1,38 +1,54 @@
 //! [`QueueConsumer`] and the background task that claims items for it.
 //!
 //! The task passes claimed items to the consumer through a [`PrefetchBuffer`].
-//! [`backlog`](super::backlog) decides which items to claim, and [`prefetch`](super::prefetch)
-//! decides how many. The task wakes up when the caller requests an item, a watch event arrives, a
-//! claim is released or a timer fires.
+//! [`backlog`](super::backlog) decides which items to claim. The task wakes up when the caller
+//! requests an item, a watch event arrives, a claim is released or a timer fires.
 
+use std::fmt;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
-use std::time::{Duration, SystemTime};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
-use tokio::sync::mpsc;
-use tokio::task::{JoinError, JoinSet};
-use tokio::time::Instant;
+use bytes::Bytes;
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinError, JoinSet, coop};
 use zk_client::{EventKind, WatchedEvent};
-use zk_proto::ZPathBuf;
+use zk_proto::SessionId;
 
-use super::backlog::{Backlog, Now};
+use super::backlog::{Availability, Backlog, Candidate, Now};
 use super::claim::{ClaimRelease, ClaimResult, Claimer};
+use super::claim_nodes::abandoned_owners;
 use super::delivery::Delivery;
-use super::names::{ItemKey, to_millis};
+use super::names::ItemKey;
 use super::prefetch_buffer::{PrefetchBuffer, TaskExitGuard};
+use super::redelivery::{Backoff, wall_ms};
 use super::reorder::ReorderBuffer;
-use super::store::ItemStore;
+use super::serializer::{Deserializer, QueueSerializer, deserializer};
+use super::store::{ItemStore, Listing, list_children};
 use crate::error::Error;
 use crate::kit::cache::children::child_path;
 use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::operation::Operation;
 
-/// How often to check for claims that other consumers have released or have lost in a crash.
-///
-/// Claims are polled rather than watched, because a watch would notify every consumer of every
-/// claim in the queue.
-const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of watch events to handle before yielding to other tasks.
+const MAX_BATCH_EVENTS: usize = 1024;
+
+/// A queue, and the function that deserializes its items.
+pub(super) struct Source<T> {
+    pub(super) store: Arc<ItemStore>,
+    deserializer: Deserializer<T>,
+}
+
+impl<T> Source<T> {
+    pub(super) fn new(store: &Arc<ItemStore>, serializer: &impl QueueSerializer<Item = T>) -> Self {
+        Self {
+            store: Arc::clone(store),
+            deserializer: deserializer(serializer),
+        }
+    }
+}
 
 /// A stream that yields a queue's items as they become available.
 ///
@@ -59,10 +75,13 @@ const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// The following errors affect only a single item, and the stream continues after yielding them:
 ///
-/// * [`InvalidItem`](crate::QueueError::InvalidItem) if an item cannot be decoded.
+/// * [`InvalidItem`](crate::QueueError::InvalidItem) if an item cannot be decoded or deserialized.
+/// * [`WrongKind`](crate::QueueError::WrongKind) for the first item that was put by another type of
+///   queue.
 /// * [`TakeOutcomeUnknown`](crate::QueueError::TakeOutcomeUnknown) if an item may or may not have
 ///   been taken.
-/// * [`Request`](crate::ErrorKind::Request) if the client has no permission to read an item.
+/// * [`Request`](crate::ErrorKind::Request) if an item cannot be read, for example because of its
+///   ACL or size.
 ///
 /// The stream ends after a fatal error, which occurs when the client is closed or the server
 /// rejects a request that the consumer depends on.
@@ -70,13 +89,14 @@ const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// # Concurrency
 ///
 /// To process several items concurrently, request the next item before acknowledging the previous
-/// one. If items take at most a few milliseconds to process, the consumer prefetches further items
-/// to hide the server's latency. Prefetched items that are not requested within one second are
-/// released, except by an [at-most-once](super::DistributedQueue::consume_at_most_once) consumer.
+/// one. The consumer claims an item only when one is requested, unless the queue was built with a
+/// [prefetch](super::QueueBuilder::prefetch). If the request is canceled, an item that was already
+/// claimed for it is kept for one second and then released.
 ///
 /// A single consumer receives items in queue order. When several consumers compete for the same
 /// queue, each starts at a small random offset so that they do not all race for the first item. The
-/// offset never skips a higher-priority item.
+/// offset never skips a higher-priority item. An idle consumer that is new, or lost its last race,
+/// waits for up to 50 ms before it reacts to a new item.
 ///
 /// # Cancellation
 ///
@@ -87,45 +107,63 @@ const CLAIMS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// When an at-most-once consumer is dropped, it requeues its undelivered items in the background.
 /// This fails if the client is closed first, so call [`close`](Self::close) instead of dropping an
 /// at-most-once consumer.
-#[derive(Debug)]
 #[must_use = "the consumer stops when it is dropped"]
 #[doc(alias = "BlockingQueueConsumer")]
-pub struct QueueConsumer {
-    buffer: Arc<PrefetchBuffer>,
-    at_most_once: bool,
+pub struct QueueConsumer<T = Bytes> {
+    pub(super) buffer: Arc<PrefetchBuffer<T>>,
+    pub(super) store: Arc<ItemStore>,
+    pending_releases: watch::Sender<()>,
 }
 
-impl QueueConsumer {
-    pub(super) fn start(store: &Arc<ItemStore>, at_most_once: bool) -> Self {
-        let buffer = Arc::new(PrefetchBuffer::new());
+impl<T: Send + 'static> QueueConsumer<T> {
+    pub(super) fn start(source: Source<T>, at_most_once: bool) -> Self {
+        let Source {
+            store,
+            deserializer,
+        } = source;
+        // A deleted but undelivered item is lost if the process exits, so never prefetch those.
+        let prefetch = if at_most_once {
+            0
+        } else {
+            store.options.prefetch
+        };
+        let buffer = Arc::new(PrefetchBuffer::new(prefetch));
         let (release_tx, release_rx) = mpsc::unbounded_channel();
+        let pending_releases = watch::Sender::new(());
         let claimer = Claimer {
-            store: Arc::clone(store),
+            store: Arc::clone(&store),
             connection: ConnectionMonitor::new(&store.client),
             release_tx,
+            pending_releases: pending_releases.clone(),
         };
         let scope = WatchScope::recursive(store.path.clone());
         let task = ConsumerTask {
             backlog: Backlog::new(store.kind),
             watch: ManagedWatch::new(store.client.clone(), scope),
+            claim_watches: JoinSet::new(),
             buffer: Arc::clone(&buffer),
+            deserializer,
             claimer,
             release_rx,
             at_most_once,
             needs_listing: false,
-            last_claims_poll: Instant::now(),
             has_warned: false,
+            has_reported_wrong_kind: false,
         };
         let exit_guard = TaskExitGuard(Arc::clone(&buffer));
         tokio::spawn(task.run(exit_guard));
         Self {
             buffer,
-            at_most_once,
+            store,
+            pending_releases,
         }
     }
 
-    pub(super) fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
-        self.buffer.poll(cx)
+    fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery<T>, Error>>> {
+        let budget = ready!(coop::poll_proceed(cx));
+        let next = ready!(self.buffer.poll(cx));
+        budget.made_progress();
+        Poll::Ready(next)
     }
 
     /// Waits for the next item, or returns `None` once the consumer has stopped.
@@ -136,8 +174,8 @@ impl QueueConsumer {
     /// this method is pending. Polling the future once and then dropping it never deletes an item.
     /// If the call is canceled while a delete is in flight, the item is returned by the next call
     /// or by [`close`](Self::close).
-    pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
-        let _waiter = self.at_most_once.then(|| WaiterGuard(&self.buffer));
+    pub async fn next(&mut self) -> Option<Result<Delivery<T>, Error>> {
+        let _waiter = WaiterGuard(&self.buffer);
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
 
@@ -146,39 +184,72 @@ impl QueueConsumer {
     /// The result contains any errors that [`next`](Self::next) has not yet returned. For an
     /// at-most-once consumer, it also contains items that were removed from the queue but not yet
     /// delivered. The caller should process or [requeue](Delivery::requeue) these items. Claims on
-    /// prefetched items are released in the background. After this call, `next` returns `None`.
+    /// prefetched items are released. After this call, `next` returns `None`.
     ///
-    /// If a request to delete or claim an item is in flight, this method waits for the result. If
-    /// the client is disconnected, this includes waiting for it to reconnect.
+    /// Call this before closing the client. Otherwise, each claim that is still held counts as a
+    /// failed [attempt](Delivery::attempt).
+    ///
+    /// # Errors
+    ///
+    /// Returns an [unreachable](Error::is_unreachable) error if requests to delete, claim or
+    /// release items are still in flight after the [shutdown timeout](Operation#shutdown). They
+    /// continue in the background.
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. If the future is dropped, call this method again to get the items.
-    #[must_use = "these items are no longer in the queue"]
-    pub async fn close(&mut self) -> Vec<Result<Delivery, Error>> {
+    /// Cancel safe. If the future is dropped or fails, call this method again to get the items.
+    pub fn close(&mut self) -> Operation<'_, Vec<Result<Delivery<T>, Error>>> {
+        let this = &*self;
+        Operation::shutdown(
+            &this.store.user_client,
+            this.store.path.as_str(),
+            async move {
+                this.stop().await;
+                Ok(this.take_leftovers().collect())
+            },
+        )
+    }
+
+    /// Stops claiming items, and waits until the undelivered ones are released.
+    pub(super) async fn stop(&self) {
         self.buffer.close();
-        std::future::poll_fn(|cx| self.buffer.poll_leftovers(cx)).await
+        std::future::poll_fn(|cx| self.buffer.poll_stopped(cx)).await;
+        self.pending_releases.closed().await;
+    }
+
+    /// Returns the errors and removed items that remain after [`stop`](Self::stop).
+    pub(super) fn take_leftovers(&self) -> impl Iterator<Item = Result<Delivery<T>, Error>> {
+        let errors = self.buffer.take_errors().into_iter().map(Err);
+        errors.chain(self.buffer.drain().into_iter().map(Ok))
     }
 }
 
-/// A guard that unregisters the waker of a `next` call when the call completes or is canceled.
-struct WaiterGuard<'s>(&'s PrefetchBuffer);
+/// A guard that withdraws the request of a `next` call when the call completes or is canceled.
+struct WaiterGuard<'s, T>(&'s PrefetchBuffer<T>);
 
-impl Drop for WaiterGuard<'_> {
+impl<T> Drop for WaiterGuard<'_, T> {
     fn drop(&mut self) {
         self.0.state().waiter = None;
     }
 }
 
-impl futures_core::Stream for QueueConsumer {
-    type Item = Result<Delivery, Error>;
+impl<T: Send + 'static> futures_core::Stream for QueueConsumer<T> {
+    type Item = Result<Delivery<T>, Error>;
 
     fn poll_next(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.poll(cx)
     }
 }
 
-impl Drop for QueueConsumer {
+impl<T> fmt::Debug for QueueConsumer<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("QueueConsumer")
+            .field("path", &self.store.path)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<T> Drop for QueueConsumer<T> {
     fn drop(&mut self) {
         self.buffer.state().is_dropped = true;
         self.buffer.close();
@@ -186,26 +257,29 @@ impl Drop for QueueConsumer {
 }
 
 /// The background task that watches the queue and claims items for one consumer.
-struct ConsumerTask {
+struct ConsumerTask<T> {
     backlog: Backlog,
     watch: ManagedWatch,
-    buffer: Arc<PrefetchBuffer>,
+    /// The watches on other consumers' claims. Each task returns the item whose claim changed.
+    claim_watches: JoinSet<ItemKey>,
+    buffer: Arc<PrefetchBuffer<T>>,
+    deserializer: Deserializer<T>,
     claimer: Claimer,
     release_rx: mpsc::UnboundedReceiver<ClaimRelease>,
     at_most_once: bool,
     /// Set when watch events may have been missed. Cleared once the queue's children have been
     /// listed again.
     needs_listing: bool,
-    last_claims_poll: Instant,
     has_warned: bool,
+    has_reported_wrong_kind: bool,
 }
 
-impl ConsumerTask {
+impl<T: Send + 'static> ConsumerTask<T> {
     /// Runs the consumer's event loop, and then releases any remaining claims.
     ///
     /// Dropping `exit_guard` wakes any pending `next` call, so the caller is notified even if this
     /// task is aborted.
-    async fn run(mut self, exit_guard: TaskExitGuard) {
+    async fn run(mut self, exit_guard: TaskExitGuard<T>) {
         if let Err(error) = self.run_loop().await
             && !(matches!(error, AttemptError::Closed) && self.buffer.state().is_closed)
         {
@@ -217,20 +291,23 @@ impl ConsumerTask {
             mut claimer,
             mut release_rx,
             watch,
+            claim_watches,
             buffer,
             at_most_once,
             ..
         } = self;
-        drop(watch);
+        drop((watch, claim_watches));
         // After an error, the caller can still receive the items that are already buffered.
         while !buffer.state().is_dropped {
             let next_idle_check = release_idle(&buffer, at_most_once);
             tokio::select! {
-                biased;
-                Some(release) = release_rx.recv() => claimer.release(&release).await,
-                () = buffer.wake_task.notified() => {}
-                () = sleep(next_idle_check) => {}
+                            biased;
+                            Some(release) = release_rx.recv() => {
+            release_all(&claimer, release, &mut release_rx).await;
             }
+                            () = buffer.wake_task.notified() => {}
+                            () = sleep(next_idle_check) => {}
+                        }
         }
         for error in buffer
             .take_errors()
@@ -247,14 +324,36 @@ impl ConsumerTask {
         // ends once the last delivery is dropped.
         claimer.release_tx = mpsc::unbounded_channel().0;
         while let Some(release) = release_rx.recv().await {
-            claimer.release(&release).await;
+            release_all(&claimer, release, &mut release_rx).await;
         }
     }
 
     async fn run_loop(&mut self) -> Result<(), AttemptError> {
-        let mut wait = Some(Duration::ZERO);
+        let buffer = Arc::clone(&self.buffer);
         loop {
-            let buffer = Arc::clone(&self.buffer);
+            self.handle_pending().await?;
+            if buffer.state().is_closed {
+                return Ok(());
+            }
+            if self.needs_listing {
+                self.list_items().await?;
+                continue;
+            }
+            let (now, random) = (self.now(), fastrand::u32(..) as usize);
+            let availability = self.backlog.availability(now, random);
+            buffer.set_has_candidates(availability == Availability::Now);
+            let wanted = buffer.state().demand(now.monotonic);
+            let next_available = match availability {
+                Availability::Now if wanted > 0 => {
+                    let candidates = self.backlog.reserve(wanted, now, random);
+                    self.claim(candidates).await?;
+                    continue;
+                }
+                Availability::After(wait) => Some(wait),
+                Availability::Now | Availability::Never => None,
+            };
+            let next_idle_check = release_idle(&buffer, self.at_most_once);
+            let wait = next_available.into_iter().chain(next_idle_check).min();
             tokio::select! {
                 biased;
                 () = buffer.wake_task.notified() => {}
@@ -262,145 +361,157 @@ impl ConsumerTask {
                     self.on_event(event.ok_or(AttemptError::Closed)??);
                 }
                 Some(release) = self.release_rx.recv() => self.release_claims(release).await,
+                Some(changed) = self.claim_watches.join_next() => self.on_claim_changed(changed),
                 () = sleep(wait) => {}
             }
-            if let Ok(release) = self.release_rx.try_recv() {
-                self.release_claims(release).await;
-            }
-            self.drain_events()?;
-            if buffer.state().is_closed {
-                return Ok(());
-            }
-            if self.needs_listing {
-                self.list_items().await?;
-            }
-            let has_demand = buffer.has_demand();
-            if has_demand
-                && self.last_claims_poll.elapsed() >= CLAIMS_POLL_INTERVAL
-                && self.backlog.has_foreign_claims()
-            {
-                self.poll_claims().await?;
-            }
-            let exhausted_at = self.fill_buffer().await?;
-            // Call this after `fill_buffer`, so that the idle timer includes the items just
-            // prefetched.
-            let next_idle_check = release_idle(&buffer, self.at_most_once);
-            let should_poll_claims = has_demand && self.backlog.has_foreign_claims();
-            let next_claims_poll = should_poll_claims
-                .then(|| CLAIMS_POLL_INTERVAL.saturating_sub(self.last_claims_poll.elapsed()));
-            // Compute the delay from the time at which `fill_buffer` ran out of items, not from the
-            // current time. Otherwise, no timer would be set for an item that has become due since
-            // then.
-            let next_available = exhausted_at.and_then(|now| self.backlog.next_available_in(now));
-            wait = [next_idle_check, next_claims_poll, next_available]
-                .into_iter()
-                .flatten()
-                .min();
         }
     }
 
     fn now(&self) -> Now {
-        let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         Now {
-            wall_ms: to_millis(wall.unwrap_or_default()),
+            wall_ms: wall_ms(),
             monotonic: self.buffer.now(),
         }
     }
 
-    /// Handles all pending watch events without waiting.
-    fn drain_events(&mut self) -> Result<(), AttemptError> {
-        let mut noop_cx = Context::from_waker(Waker::noop());
-        while let Poll::Ready(event) = self.watch.poll_next(&mut noop_cx) {
-            self.on_event(event.ok_or(AttemptError::Closed)??);
+    /// Handles the releases and watch events that have already arrived.
+    async fn handle_pending(&mut self) -> Result<(), AttemptError> {
+        if let Ok(release) = self.release_rx.try_recv() {
+            self.release_claims(release).await;
+        }
+        while let Some(changed) = self.claim_watches.try_join_next() {
+            self.on_claim_changed(changed);
+        }
+        // An ack deletes the item before its claim. Handling the item's events last keeps this
+        // consumer from trying to claim it again.
+        while self.drain_events()? == MAX_BATCH_EVENTS {
+            tokio::task::yield_now().await;
         }
         Ok(())
     }
 
+    /// Handles up to [`MAX_BATCH_EVENTS`] buffered events, and returns their number.
+    fn drain_events(&mut self) -> Result<usize, AttemptError> {
+        let mut noop_cx = Context::from_waker(Waker::noop());
+        for count in 0..MAX_BATCH_EVENTS {
+            let Poll::Ready(event) = self.watch.poll_next(&mut noop_cx) else {
+                return Ok(count);
+            };
+            self.on_event(event.ok_or(AttemptError::Closed)??);
+        }
+        Ok(MAX_BATCH_EVENTS)
+    }
+
     fn on_event(&mut self, event: WatchedEvent) {
-        let prefix = child_path(self.claimer.store.path(), "");
-        let name = event.path.as_str().strip_prefix(&prefix);
-        let name = name.filter(|name| !name.is_empty() && !name.contains('/'));
-        match (event.kind, name) {
-            (EventKind::Gap, _) => self.needs_listing = true,
-            (EventKind::Created, Some(name)) => self.backlog.on_added(name),
-            (EventKind::Deleted, Some(name)) => self.backlog.on_removed(name),
+        if event.kind == EventKind::Gap {
+            self.needs_listing = true;
+            return;
+        }
+        let store = &self.claimer.store;
+        let name = event
+            .path
+            .as_str()
+            .strip_prefix(&child_path(store.path(), ""));
+        let Some(name) = name.filter(|name| !name.contains('/')) else {
+            return;
+        };
+        match (event.kind, store.kind.parse_key(name)) {
+            (EventKind::Created, Some(key)) => self.backlog.on_added(key),
+            (EventKind::Created, None) => self.report_wrong_kind(store.wrong_kind(name)),
+            (EventKind::Deleted, Some(key)) => self.backlog.remove(&key),
             _ => {}
         }
     }
 
-    /// Releases the claim `first`, along with any other claims that are queued for release.
-    ///
-    /// The requests are pipelined, so they complete in a single round trip.
-    async fn release_claims(&mut self, first: ClaimRelease) {
-        let mut in_flight = JoinSet::new();
-        let mut next = Some(first);
-        while let Some(release) = next {
-            let claimer = self.claimer.clone();
-            in_flight.spawn(async move {
-                claimer.release(&release).await;
-                release
-            });
-            next = self.release_rx.try_recv().ok();
+    fn on_claim_changed(&mut self, joined: Result<ItemKey, JoinError>) {
+        if let Some(key) = join_output(joined) {
+            self.backlog.on_claim_changed(key);
         }
-        while let Some(joined) = in_flight.join_next().await {
-            if let Some(release) = join_output(joined) {
-                let now = self.now();
-                self.backlog
-                    .on_released(release.key, release.was_delivered, now);
-            }
+    }
+
+    fn report_wrong_kind(&mut self, error: Option<Error>) {
+        if let Some(error) = error
+            && !std::mem::replace(&mut self.has_reported_wrong_kind, true)
+        {
+            self.buffer.push_error(error);
+        }
+    }
+
+    async fn release_claims(&mut self, first: ClaimRelease) {
+        let released = release_all(&self.claimer, first, &mut self.release_rx).await;
+        let now = self.now();
+        for (key, backoff) in released {
+            self.backlog.on_released(key, backoff, now);
         }
     }
 
     async fn list_items(&mut self) -> Result<(), AttemptError> {
-        let store = Arc::clone(&self.claimer.store);
-        let names = list_children(&self.buffer, &store, &store.path).await?;
+        let store = &self.claimer.store;
+        let listing = if self.at_most_once {
+            self.buffer.unless_closed(store.list()).await??
+        } else {
+            self.buffer
+                .unless_closed(list_and_clean_up(store))
+                .await??
+        };
         self.needs_listing = false;
-        if let (Some(child), false) = (self.backlog.on_listed(&names), self.has_warned) {
-            self.has_warned = true;
+        if let Some(child) = listing.stray
+            && !std::mem::replace(&mut self.has_warned, true)
+        {
             tracing::warn!(
                 path = %store.path,
                 child,
                 "ignoring a node under the queue path because its name is not a valid item name"
             );
         }
+        self.report_wrong_kind(listing.wrong_kind);
+        self.backlog.on_listed(listing.keys);
         Ok(())
     }
 
-    async fn poll_claims(&mut self) -> Result<(), AttemptError> {
-        let store = Arc::clone(&self.claimer.store);
-        let names = list_children(&self.buffer, &store, &store.lock_path).await?;
-        self.last_claims_poll = Instant::now();
-        self.backlog.on_claims_listed(&names);
-        Ok(())
-    }
-
-    /// Claims items until the prefetch buffer has enough of them.
-    ///
-    /// Returns `None` if the buffer was filled. If no more items are available, returns the time at
-    /// which the backlog was last checked.
-    async fn fill_buffer(&mut self) -> Result<Option<Now>, AttemptError> {
-        loop {
-            let now = self.buffer.now();
-            let mut wanted = self.buffer.state().demand(now);
-            if self.at_most_once {
-                // Never prefetch, because a deleted but undelivered item is lost if the process
-                // exits.
-                wanted = wanted.min(1) * usize::from(self.buffer.state().waiter.is_some());
+    /// Returns a future that tries to claim `candidate` and deserializes its items.
+    fn attempt(
+        &self,
+        candidate: Candidate,
+        session: SessionId,
+    ) -> impl Future<Output = Attempt<T>> + use<T> {
+        let (claimer, at_most_once) = (self.claimer.clone(), self.at_most_once);
+        let (buffer, deserializer) = (Arc::clone(&self.buffer), Arc::clone(&self.deserializer));
+        async move {
+            let mut result = if at_most_once {
+                claimer.take(&candidate, &buffer).await
+            } else {
+                claimer.claim(&candidate, session).await
+            };
+            let claimed = match &mut result {
+                Ok(ClaimResult::Claimed(deliveries)) => std::mem::take(deliveries),
+                _ => Vec::new(),
+            };
+            let mut deliveries = Vec::new();
+            for delivery in claimed {
+                match delivery.deserialize(&deserializer).await {
+                    Ok(Ok(delivery)) => deliveries.push(delivery),
+                    Ok(Err(error)) => {
+                        buffer.push_error(error);
+                        // If the item could not be dead-lettered, skip it instead of spinning.
+                        result = Ok(ClaimResult::Invalid(Vec::new()));
+                    }
+                    Err(error) => {
+                        deliveries.clear();
+                        result = Err(error);
+                        break;
+                    }
+                }
             }
-            if wanted == 0 {
-                return Ok(None);
+            Attempt {
+                key: candidate.key,
+                result,
+                deliveries,
             }
-            let random = fastrand::u32(..) as usize;
-            let now = self.now();
-            let next = self.backlog.reserve(wanted, now, random);
-            if next.is_empty() {
-                return Ok(Some(now));
-            }
-            self.claim(next).await?;
         }
     }
 
-    async fn claim(&mut self, keys: Vec<ItemKey>) -> Result<(), AttemptError> {
+    async fn claim(&mut self, candidates: Vec<Candidate>) -> Result<(), AttemptError> {
         let mut connection = self.claimer.connection.clone();
         let connected = self
             .buffer
@@ -409,69 +520,133 @@ impl ConsumerTask {
         let ConnectionState::Connected(session) = connected else {
             return Err(AttemptError::Closed);
         };
+        let keys: Vec<_> = candidates
+            .iter()
+            .map(|candidate| candidate.key.clone())
+            .collect();
         let mut reorder = ReorderBuffer::new(&keys);
-        let mut attempts = JoinSet::new();
-        for key in keys {
-            let (claimer, at_most_once) = (self.claimer.clone(), self.at_most_once);
-            let buffer = Arc::clone(&self.buffer);
-            attempts.spawn(async move {
-                let attempt = if at_most_once {
-                    claimer.take(key.clone(), &buffer).await
-                } else {
-                    claimer.claim(key.clone(), session).await
-                };
-                (key, attempt)
-            });
-        }
-        let (mut won, mut contended) = (0, 0);
+        let attempts = candidates
+            .into_iter()
+            .map(|candidate| self.attempt(candidate, session));
+        let mut attempts: JoinSet<_> = attempts.collect();
+        let (mut contended, mut missed) = (0, 0);
         let mut failure = None;
         while let Some(attempt) = attempts.join_next().await {
-            let Some((key, mut attempt)) = join_output(attempt) else {
-                return Err(AttemptError::Closed);
-            };
-            let claimed = match &mut attempt {
-                Ok(ClaimResult::Claimed(deliveries)) => std::mem::take(deliveries),
-                _ => Vec::new(),
-            };
-            let ready = reorder.complete(&key, claimed);
+            let Attempt {
+                key,
+                result,
+                deliveries,
+            } = join_output(attempt).ok_or(AttemptError::Closed)?;
+            let is_claimed = !deliveries.is_empty();
+            let ready = reorder.complete(&key, deliveries);
             if !ready.is_empty() {
                 self.buffer.push(ready);
             }
-            match attempt {
-                Ok(ClaimResult::Claimed(_)) => won += 1,
-                Ok(ClaimResult::Contended(key)) => {
+            let now = self.now();
+            match result {
+                // The node stays reserved if only some of its items are invalid.
+                Ok(ClaimResult::Invalid(_)) if is_claimed => {}
+                Ok(ClaimResult::Claimed(_)) => {}
+                // The next attempt on this item finds the claim and watches it.
+                Ok(ClaimResult::Contended) => {
                     contended += 1;
-                    self.backlog.on_contended(key);
+                    self.backlog.on_released(key, None, now);
                 }
-                Ok(ClaimResult::NoWaiter(key)) => {
-                    let now = self.now();
-                    self.backlog.on_released(key, false, now);
+                Ok(ClaimResult::Held(changed)) => {
+                    contended += 1;
+                    self.backlog.on_held(key.clone());
+                    self.claim_watches.spawn(async move {
+                        changed.await;
+                        key
+                    });
                 }
-                Ok(ClaimResult::Gone(key)) => self.backlog.remove(&key),
-                Ok(ClaimResult::Invalid(key, errors)) => {
+                Ok(ClaimResult::Blocked) => self.backlog.on_blocked(key, now),
+                Ok(ClaimResult::BackingOff(backoff)) => {
+                    missed += 1;
+                    self.backlog.on_released(key, Some(backoff), now);
+                }
+                Ok(ClaimResult::Gone) => {
+                    missed += 1;
+                    self.backlog.remove(&key);
+                }
+                Ok(ClaimResult::Invalid(errors)) => {
                     self.backlog.remove(&key);
                     for error in errors {
                         self.buffer.push_error(error);
                     }
                 }
-                // Retry the item in the next session.
-                Err(AttemptError::SessionEnded) => {
-                    let now = self.now();
-                    self.backlog.on_released(key, false, now);
+                // Retry the item on the next request, or in the next session.
+                Ok(ClaimResult::NoWaiter) | Err(AttemptError::SessionEnded) => {
+                    self.backlog.on_released(key, None, now);
                 }
                 // Let the other attempts finish before failing. Abandoning an attempt could leak
                 // its claim until the session ends.
                 Err(error) => failure = Some(error),
             }
         }
-        self.backlog.adjust_spread(won, contended);
+        self.backlog.on_batch_done(contended, missed);
         failure.map_or(Ok(()), Err)
     }
 }
 
+/// A completed attempt to claim a node.
+struct Attempt<T> {
+    key: ItemKey,
+    result: Result<ClaimResult, AttemptError>,
+    deliveries: Vec<Delivery<T>>,
+}
+
+/// Releases the claim `first` and all claims that are queued for release, and returns their items.
+///
+/// The requests are pipelined.
+async fn release_all(
+    claimer: &Claimer,
+    first: ClaimRelease,
+    queued: &mut mpsc::UnboundedReceiver<ClaimRelease>,
+) -> Vec<(ItemKey, Option<Backoff>)> {
+    let mut in_flight = JoinSet::new();
+    for release in std::iter::once(first).chain(std::iter::from_fn(|| queued.try_recv().ok())) {
+        let claimer = claimer.clone();
+        in_flight.spawn(async move {
+            let backoff = claimer.release(&release).await;
+            (release.key, backoff)
+        });
+    }
+    let mut released = Vec::new();
+    while let Some(joined) = in_flight.join_next().await {
+        released.extend(join_output(joined));
+    }
+    released
+}
+
+/// Lists the queue's items, and deletes what crashed consumers left behind for items that are gone.
+///
+/// The next claim on an item normally deletes these nodes, but Curator or an operator may remove
+/// the item first. A failed cleanup is harmless, and is retried by the next listing.
+async fn list_and_clean_up(store: &ItemStore) -> Result<Listing, zk_client::Error> {
+    let log = |error: &_| tracing::debug!(%error, "failed to clean up a queue's lock path");
+    // List the lock path first, so that an item that is missing afterward is gone for good.
+    let (locks, listing) =
+        tokio::join!(biased; list_children(&store.client, &store.lock_path), store.list());
+    let (locks, listing) = (locks.inspect_err(log).unwrap_or_default(), listing?);
+    for (owner, item) in abandoned_owners(&locks) {
+        if store
+            .kind
+            .parse_key(item)
+            .is_some_and(|key| !listing.keys.contains(&key))
+        {
+            let owner = child_path(store.lock_path.as_path(), owner);
+            if let Err(error) = store.client.delete(owner).send().await {
+                log(&error);
+            }
+        }
+    }
+    Ok(listing)
+}
+
 /// Releases prefetched items that the application has not requested in time. Returns how long to
 /// wait before checking again.
-fn release_idle(buffer: &PrefetchBuffer, at_most_once: bool) -> Option<Duration> {
+fn release_idle<T>(buffer: &PrefetchBuffer<T>, at_most_once: bool) -> Option<Duration> {
     // An at-most-once consumer keeps its buffered items. They have already been deleted from the
     // queue, so putting them back would lose their position.
     if at_most_once {
@@ -486,20 +661,6 @@ async fn sleep(duration: Option<Duration>) {
     match duration {
         Some(duration) => tokio::time::sleep(duration).await,
         None => std::future::pending().await,
-    }
-}
-
-/// Lists the children of `path`. Returns an empty list if the node does not exist.
-async fn list_children(
-    buffer: &PrefetchBuffer,
-    store: &ItemStore,
-    path: &ZPathBuf,
-) -> Result<Vec<String>, AttemptError> {
-    let list = store.client.get_children(path).send();
-    match buffer.unless_closed(list).await? {
-        Ok(children) => Ok(children.names),
-        Err(error) if error.is_no_node() => Ok(Vec::new()),
-        Err(error) => Err(error.into()),
     }
 }
 

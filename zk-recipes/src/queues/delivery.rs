@@ -6,14 +6,17 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use zk_proto::ZPathBuf;
 
 use super::claim::{Claim, REDELIVERY_HINT};
 use super::consumer::join_output;
 use super::names::ItemKey;
+use super::redelivery::{History, wall_ms};
+use super::serializer::Deserializer;
 use crate::error::{Error, ErrorKind};
 use crate::guard::GuardWatcher;
+use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::background_result::BackgroundResult;
+use crate::operation::{Operation, WriteFlag};
 
 const MOVE_FAILED_MESSAGE: &str =
     "failed to requeue an item that was already removed from its queue";
@@ -44,8 +47,9 @@ const MOVE_FAILED_MESSAGE: &str =
 ///
 /// No other consumer receives the item while this value exists and the session is alive. If the
 /// delivery is dropped without calling [`ack`](Self::ack), the item is released. It keeps its
-/// position in the queue and is redelivered. If the process dies, the item is released when the
-/// session expires. Items can therefore be delivered more than once, so processing must be
+/// position in the queue and is redelivered after a
+/// [backoff](super::QueueBuilder::redelivery_backoff). If the process dies, the item is released
+/// when the session expires. Items can therefore be delivered more than once, so processing must be
 /// idempotent.
 ///
 /// An item from [`consume_at_most_once`](super::DistributedQueue::consume_at_most_once) has already
@@ -63,15 +67,58 @@ const MOVE_FAILED_MESSAGE: &str =
 /// deleted too, the old claims remain, and new items can reuse the names of the claimed items. To
 /// detect this, `ack` reads the item before deleting it. However, Curator's node layout does not
 /// allow this check to be atomic. If a new item replaces the old one between the read and the
-/// delete, `ack` deletes the new item.
+/// delete, `ack` deletes the new item. Counting a failed attempt can overwrite it in the same way.
 #[must_use = "a dropped item is redelivered, or lost if it came from an at-most-once consumer"]
-pub struct Delivery {
-    pub(super) claim: Arc<Claim>,
-    pub(super) index: usize,
-    pub(super) data: Bytes,
+pub struct Delivery<T = Bytes> {
+    claim: Arc<Claim>,
+    index: usize,
+    data: Bytes,
+    item: T,
+}
+
+/// How the application finishes a delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Ack,
+    Requeue,
+    DeadLetter,
 }
 
 impl Delivery {
+    pub(super) fn new(claim: &Arc<Claim>, index: usize, data: Bytes) -> Self {
+        Self {
+            claim: Arc::clone(claim),
+            index,
+            item: data.clone(),
+            data,
+        }
+    }
+
+    /// Deserializes the item. If that fails, dead-letters it and returns the error to yield.
+    pub(super) async fn deserialize<T>(
+        self,
+        deserializer: &Deserializer<T>,
+    ) -> Result<Result<Delivery<T>, Error>, AttemptError> {
+        let Self {
+            claim, index, data, ..
+        } = self;
+        let reason = match deserializer(&data) {
+            Ok(item) => {
+                return Ok(Ok(Delivery {
+                    claim,
+                    index,
+                    data,
+                    item,
+                }));
+            }
+            Err(reason) => reason,
+        };
+        let data = claim.claimer.store.encode(&data, History::default());
+        claim.reject(index, data, reason).await.map(Err)
+    }
+}
+
+impl<T> Delivery<T> {
     /// Returns the key used to sort deliveries. They are sorted first by the node's position in the
     /// queue, and then by the item's index within the node.
     pub(super) fn sort_key(&self) -> (ItemKey, usize) {
@@ -84,7 +131,7 @@ impl Delivery {
     }
 
     pub(super) fn mark_delivered(&self) {
-        self.claim.was_delivered.store(true, Ordering::Relaxed);
+        self.claim.unfinished.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns `true` if the item has already been deleted from the queue.
@@ -95,15 +142,46 @@ impl Delivery {
     /// Releases an item that was never delivered. If the item was already deleted from the queue,
     /// it is added back at the end of the queue.
     pub(super) async fn release_undelivered(self) {
-        let client = self.claim.claimer.store.client.clone();
-        if self.is_removed()
-            && let Err(error) = self.requeue().await
+        if !self.is_removed() {
+            return;
+        }
+        let Self {
+            claim, index, data, ..
+        } = self;
+        let store = &claim.claimer.store;
+        let target = (store.path.clone(), store.encode(&data, claim.history));
+        if let Err(error) = claim
+            .finish(index, Some(target), &WriteFlag::default())
+            .await
         {
-            client.report_background_error(MOVE_FAILED_MESSAGE, error);
+            store
+                .client
+                .report_background_error(MOVE_FAILED_MESSAGE, error);
         }
     }
 
-    /// Returns the item's payload.
+    /// Returns the item, as deserialized by the queue's [serializer](super::QueueSerializer).
+    pub fn item(&self) -> &T {
+        &self.item
+    }
+
+    /// Returns the number of this delivery attempt, starting at 1.
+    ///
+    /// An attempt fails if the delivery is requeued or dropped, or if the consumer's session ends
+    /// while it holds the claim. That includes claims on prefetched items. The count is stored with
+    /// the item, so it holds across consumers and processes, with these exceptions:
+    ///
+    /// * Curator's consumers do not count attempts, and reset the count when they requeue an item.
+    /// * Items from one call to Curator's `putMulti` share a count until they are requeued.
+    /// * Counting a drop or a crash requires permission to write the item's node.
+    /// * A [`SimpleDistributedQueue`](super::SimpleDistributedQueue) stores only the payload, so
+    ///   this always returns 1.
+    #[doc(alias("delivery_count", "redelivered"))]
+    pub fn attempt(&self) -> u32 {
+        self.claim.history.failures.saturating_add(1)
+    }
+
+    /// Returns the item's serialized payload.
     pub fn data(&self) -> &Bytes {
         &self.data
     }
@@ -147,11 +225,13 @@ impl Delivery {
     /// # Cancellation
     ///
     /// Cancel safe if `work` is. Dropping the future drops `work`.
-    pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
+    pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
+        let work = work.into_future();
         if self.claim.is_at_least_once() {
             let result = self.claim.watcher().run(work).await;
             result.map_err(|error| error.with_hint(REDELIVERY_HINT))
         } else {
+            tokio::task::coop::consume_budget().await;
             Ok(work.await)
         }
     }
@@ -179,16 +259,16 @@ impl Delivery {
     ///
     /// * [`Lost`](crate::ErrorKind::Lost) if the session had already ended or another client
     ///   deleted the item. The item may be redelivered, or may already have been redelivered.
-    /// * [`Request`](crate::ErrorKind::Request) if the server rejects the request, or if the
-    ///   session ended while it was in flight. In the latter case it is unknown whether the item
-    ///   will be redelivered.
+    /// * [`Request`](crate::ErrorKind::Request) if the server rejects the request or is
+    ///   [unreachable](Error::is_unreachable), or if the session ended while the request was in
+    ///   flight. If the [`outcome`](Error::outcome) is `NotDone`, the item will be redelivered.
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the item is either removed from the queue or redelivered.
     #[doc(alias("acknowledge", "consume", "task_done"))]
-    pub async fn ack(self) -> Result<(), Error> {
-        self.claim.finish(self.index, None).await
+    pub fn ack(self) -> Operation<'static, ()> {
+        self.finish(Action::Ack)
     }
 
     /// Like [`ack`](Self::ack), but does not wait for the server's reply.
@@ -198,6 +278,11 @@ impl Delivery {
     /// method waits for all background acks and reports failures, which are also logged. Items
     /// whose acks are still in flight when the process exits may be redelivered.
     ///
+    /// # Errors
+    ///
+    /// Returns an [unreachable](Error::is_unreachable) error if the client's retry policy gives up
+    /// while this method waits. The item will be redelivered.
+    ///
     /// # Cancellation
     ///
     /// If the future is dropped, the item is redelivered.
@@ -205,18 +290,28 @@ impl Delivery {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
-    pub async fn ack_in_background(self) {
+    pub fn ack_in_background(self) -> Operation<'static, ()> {
         let store = Arc::clone(&self.claim.claimer.store);
-        store
-            .acks
-            .spawn(&store.client, &store.failures, self.ack())
-            .await;
+        let (client, path) = (store.user_client.clone(), store.path.to_string());
+        let ack = apply(
+            self.claim,
+            self.index,
+            self.data,
+            Action::Ack,
+            WriteFlag::default(),
+        );
+        Operation::read(&client, path, async move {
+            store.acks.spawn(&store.client, &store.failures, ack).await;
+            Ok(())
+        })
     }
 
-    /// Atomically releases the item and moves it to the end of the queue.
+    /// Counts a failed attempt, and atomically moves the item to the end of the queue.
     ///
     /// The item keeps its id, priority or due time, and is placed after all other items with the
-    /// same priority or due time.
+    /// same priority or due time. It is redelivered after a
+    /// [backoff](super::QueueBuilder::redelivery_backoff). If this was the [last
+    /// attempt](super::QueueBuilder::max_deliveries), the item is dead-lettered instead.
     ///
     /// # Errors
     ///
@@ -225,13 +320,16 @@ impl Delivery {
     /// # Cancellation
     ///
     /// If the future is dropped, the item either keeps its position or is moved to the end. For an
-    /// at-most-once consumer, the move continues in the background, provided that the future was
-    /// polled at least once. If the move then fails, the failure is reported as a [background
+    /// at-most-once consumer, the move starts immediately and continues in the background, even
+    /// after a timeout. If it then fails, the failure is reported as a [background
     /// error](zk_client::Client::background_errors).
+    ///
+    /// # Panics
+    ///
+    /// For an at-most-once consumer, panics if called outside a tokio runtime.
     #[doc(alias("nack", "REQUEUE"))]
-    pub async fn requeue(self) -> Result<(), Error> {
-        let path = self.claim.claimer.store.path.clone();
-        self.move_to(path).await
+    pub fn requeue(self) -> Operation<'static, ()> {
+        self.finish(Action::Requeue)
     }
 
     /// Atomically moves the item to the dead-letter queue.
@@ -248,33 +346,70 @@ impl Delivery {
     /// If the future is dropped, the item is either redelivered or dead-lettered. For an
     /// at-most-once consumer, see [`requeue`](Self::requeue).
     #[doc(alias("dead letter", "reject"))]
-    pub async fn dead_letter(self) -> Result<(), Error> {
-        let path = self.claim.claimer.store.dead_letter_path.clone();
-        self.move_to(path).await
+    pub fn dead_letter(self) -> Operation<'static, ()> {
+        self.finish(Action::DeadLetter)
     }
 
-    async fn move_to(self, path: ZPathBuf) -> Result<(), Error> {
-        let data = self.claim.claimer.store.encode(&self.data);
-        let (store, is_removed) = (Arc::clone(&self.claim.claimer.store), self.is_removed());
-        let moved = async move { self.claim.finish(self.index, Some((path, data))).await };
-        if !is_removed {
-            return moved.await;
+    fn finish(self, action: Action) -> Operation<'static, ()> {
+        let store = Arc::clone(&self.claim.claimer.store);
+        let path = store.item_path(&self.claim.key);
+        let is_only_copy = self.is_removed() && action != Action::Ack;
+        let Self {
+            claim, index, data, ..
+        } = self;
+        let work = |written| apply(claim, index, data, action, written);
+        if !is_only_copy {
+            return Operation::staged_write(&store.user_client, path, work);
         }
-        // This is the only copy of the item, so the put must finish even if the caller is canceled.
-        let client = store.client.clone();
+        // The item is no longer in the queue, so the put must finish even if the caller is
+        // canceled.
+        let (client, moved) = (store.client.clone(), work(WriteFlag::default()));
         let task = tokio::spawn(async move {
             BackgroundResult::new(&client, MOVE_FAILED_MESSAGE, moved.await)
         });
-        let report = join_output(task.await);
-        let closed = || Error::new(store.path.as_str(), ErrorKind::Closed);
-        report.ok_or_else(closed)?.into_result()
+        Operation::detached(&store.user_client, path.clone(), async move {
+            let closed =
+                || Error::new(path, ErrorKind::Closed).with_outcome(zk_client::Outcome::Unknown);
+            join_output(task.await).ok_or_else(closed)?.into_result()
+        })
     }
 }
 
-impl fmt::Debug for Delivery {
+/// Applies `action` to the item at `index` in the claimed node.
+async fn apply(
+    claim: Arc<Claim>,
+    index: usize,
+    item: Bytes,
+    action: Action,
+    written: WriteFlag,
+) -> Result<(), Error> {
+    let store = &claim.claimer.store;
+    let policy = store.options.redelivery;
+    let history =
+        (action == Action::Requeue).then(|| policy.after_failure(claim.history, wall_ms()));
+    let is_exhausted = history.is_some_and(|history| policy.is_exhausted(history));
+    let target = match history {
+        _ if action == Action::Ack => None,
+        Some(history) if !is_exhausted => Some((&store.path, history)),
+        _ => Some((&store.dead_letter_path, History::default())),
+    };
+    let target = target.map(|(path, history)| (path.clone(), store.encode(&item, history)));
+    claim.finish(index, target, &written).await?;
+    claim.unfinished.fetch_sub(1, Ordering::Relaxed);
+    if is_exhausted {
+        claim.log_exhausted();
+    } else if history.is_some() && !store.kind.has_envelope() {
+        // The node cannot store a backoff, so slow down the caller instead.
+        tokio::time::sleep(policy.initial_backoff).await;
+    }
+    Ok(())
+}
+
+impl<T> fmt::Debug for Delivery<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Delivery")
             .field("node", &self.node())
+            .field("attempt", &self.attempt())
             .field("data", &self.data)
             .finish_non_exhaustive()
     }

@@ -3,19 +3,33 @@
 //! A node holds one or more items. Its data starts with the version `0x00010001`. Each item follows
 //! as the opcode `0x01`, a four-byte length and the payload. The opcode `0x02` marks the end. All
 //! integers are big-endian.
+//!
+//! Curator stops reading at the end opcode. If a delivery has failed, this crate appends the node's
+//! [`History`] there: the tag `RDLV`, the number of failures (four bytes), and the length and start
+//! of the backoff in milliseconds (eight bytes each).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use super::redelivery::History;
 
 const VERSION: u32 = 0x0001_0001;
 const ITEM_OPCODE: u8 = 1;
 const EOF_OPCODE: u8 = 2;
+const HISTORY_TAG: &[u8] = b"RDLV";
+
+/// The contents of an item node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Envelope {
+    pub(super) items: Vec<Bytes>,
+    pub(super) history: History,
+}
 
 /// Returns the encoding overhead, in bytes, for a node that contains `items` items.
 pub(super) fn overhead(items: usize) -> usize {
     5 + items * 5
 }
 
-pub(super) fn encode<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Bytes {
+pub(super) fn encode<'a>(items: impl IntoIterator<Item = &'a Bytes>, history: History) -> Bytes {
     let mut bytes = BytesMut::new();
     bytes.put_u32(VERSION);
     for item in items {
@@ -28,11 +42,17 @@ pub(super) fn encode<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Bytes {
         bytes.put_slice(item);
     }
     bytes.put_u8(EOF_OPCODE);
+    if history != History::default() {
+        bytes.put_slice(HISTORY_TAG);
+        bytes.put_u32(history.failures);
+        bytes.put_i64(history.backoff_ms);
+        bytes.put_i64(history.failed_at_ms);
+    }
     bytes.freeze()
 }
 
 /// Decodes the items in a node, or returns the reason why the data is malformed.
-pub(super) fn decode(mut bytes: Bytes) -> Result<Vec<Bytes>, &'static str> {
+pub(super) fn decode(mut bytes: Bytes) -> Result<Envelope, &'static str> {
     if bytes.try_get_u32() != Ok(VERSION) {
         return Err("missing or unknown version header");
     }
@@ -41,7 +61,11 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<Vec<Bytes>, &'static str> {
         match bytes.try_get_u8() {
             Ok(ITEM_OPCODE) => {}
             Ok(EOF_OPCODE) if items.is_empty() => return Err("node contains no items"),
-            Ok(EOF_OPCODE) => return Ok(items),
+            Ok(EOF_OPCODE) => {
+                // Like Curator, ignore any other trailing bytes.
+                let history = decode_history(&bytes).unwrap_or_default();
+                return Ok(Envelope { items, history });
+            }
             Ok(_) => return Err("unknown opcode"),
             Err(_) => return Err("data is truncated"),
         }
@@ -51,6 +75,15 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<Vec<Bytes>, &'static str> {
             _ => return Err("item length exceeds the remaining data"),
         }
     }
+}
+
+fn decode_history(trailer: &[u8]) -> Option<History> {
+    let mut fields = trailer.strip_prefix(HISTORY_TAG)?;
+    Some(History {
+        failures: fields.try_get_u32().ok()?,
+        backoff_ms: fields.try_get_i64().ok()?,
+        failed_at_ms: fields.try_get_i64().ok()?,
+    })
 }
 
 #[cfg(test)]
@@ -63,12 +96,12 @@ mod tests {
     #[test]
     fn encoding_matches_curator() {
         let one = b"\0\x01\0\x01\x01\0\0\0\x03one\x02";
-        assert_eq!(encode(&[Bytes::from("one")]), &one[..]);
+        assert_eq!(encode(&[Bytes::from("one")], History::default()), &one[..]);
         let three = b"\0\x01\0\x01\x01\0\0\0\x01x\x01\0\0\0\x01y\x01\0\0\0\x01z\x02";
         let items = ["x", "y", "z"].map(Bytes::from);
-        assert_eq!(encode(&items), &three[..]);
+        assert_eq!(encode(&items, History::default()), &three[..]);
         assert_eq!(three.len(), 3 + overhead(3));
-        assert_eq!(decode(Bytes::from_static(three)), Ok(items.to_vec()));
+        assert_eq!(decode(Bytes::from_static(three)).unwrap().items, items);
     }
 
     #[test]
@@ -92,10 +125,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn items_round_trip(items: Vec<Vec<u8>>) {
+        fn items_round_trip(items: Vec<Vec<u8>>, failures: u32, backoff_ms: i64, failed_at_ms: i64) {
             let items: Vec<_> = items.into_iter().map(Bytes::from).collect();
             prop_assume!(!items.is_empty());
-            prop_assert_eq!(decode(encode(&items)), Ok(items));
+            let history = History { failures, backoff_ms, failed_at_ms };
+            prop_assert_eq!(decode(encode(&items, history)), Ok(Envelope { items, history }));
         }
 
         #[test]

@@ -5,31 +5,42 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use zk_client::{Client, IntoData, IntoPath, ZPath};
+use zk_client::{Client, IntoPath, ZPath};
 
-use super::builder::{Queue, QueueBuilder};
-use super::consumer::QueueConsumer;
+use super::builder::{Queue, QueueBuilder, RawQueue};
+use super::consumer::{QueueConsumer, Source};
 use super::failures::FailureCursor;
 use super::names::{self, Kind};
 use super::put::{Put, Shared};
-use super::store::{NewItem, QueuedItem};
+use super::serializer::{IntoItem, QueueSerializer, RawBytes, typed_handles};
+use super::store::QueuedItem;
 use crate::error::Error;
+use crate::operation::Operation;
 
 /// Implements the methods that all queue types share.
 macro_rules! queue {
     ($queue:ident, $kind:expr) => {
-        impl Queue for $queue {
+        impl<S: QueueSerializer> Queue for $queue<S> {
+            type Item = S::Item;
+
+            fn source(&self) -> Source<S::Item> {
+                Source::new(&self.shared.store, &self.serializer)
+            }
+        }
+
+        impl RawQueue for $queue {
             const KIND: Kind = $kind;
 
             fn from_shared(shared: Arc<Shared>) -> Self {
-                let failures = shared.store.failures.cursor();
-                Self { shared, failures }
-            }
-
-            fn shared(&self) -> &Shared {
-                &self.shared
+                Self {
+                    failures: shared.store.failures.cursor(),
+                    shared,
+                    serializer: RawBytes,
+                }
             }
         }
+
+        typed_handles!($queue);
 
         impl $queue {
             /// Creates a handle to the queue at `path` without contacting the server.
@@ -45,7 +56,9 @@ macro_rules! queue {
             pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> QueueBuilder<Self> {
                 QueueBuilder::new(client, &path.into_path())
             }
+        }
 
+        impl<S: QueueSerializer> $queue<S> {
             /// Returns the parent path of the item nodes.
             pub fn path(&self) -> ZPath<'_> {
                 self.shared.store.path()
@@ -60,8 +73,8 @@ macro_rules! queue {
             /// Panics if called outside a tokio runtime, or if the runtime's time driver is
             /// disabled.
             #[doc(alias = "buildQueue")]
-            pub fn consume(&self) -> QueueConsumer {
-                QueueConsumer::start(&self.shared.store, false)
+            pub fn consume(&self) -> QueueConsumer<S::Item> {
+                QueueConsumer::start(self.source(), false)
             }
 
             /// Starts a consumer with at-most-once delivery.
@@ -77,8 +90,8 @@ macro_rules! queue {
             ///
             /// Panics if called outside a tokio runtime, or if the runtime's time driver is
             /// disabled.
-            pub fn consume_at_most_once(&self) -> QueueConsumer {
-                QueueConsumer::start(&self.shared.store, true)
+            pub fn consume_at_most_once(&self) -> QueueConsumer<S::Item> {
+                QueueConsumer::start(self.source(), true)
             }
 
             /// Returns the first item without removing it, or `None` if the queue is empty.
@@ -88,13 +101,16 @@ macro_rules! queue {
             /// # Errors
             ///
             /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-            /// * [`Request`](crate::ErrorKind::Request) if a request fails.
+            /// * [`Request`](crate::ErrorKind::Request) if a request fails, or if the client's
+            ///   retry policy gives up.
+            /// * [`WrongKind`](crate::QueueError::WrongKind) if all items belong to another type of
+            ///   queue.
             ///
             /// # Cancellation
             ///
             /// Cancel safe.
-            pub async fn peek(&self) -> Result<Option<QueuedItem>, Error> {
-                self.shared.store.peek().await
+            pub fn peek(&self) -> Operation<'_, Option<QueuedItem>> {
+                self.peek_many(1).and_then(|mut items| Ok(items.pop()))
             }
 
             /// Returns up to `count` items from the front of the queue, in order, without removing
@@ -109,8 +125,8 @@ macro_rules! queue {
             /// # Cancellation
             ///
             /// Cancel safe.
-            pub async fn peek_many(&self, count: usize) -> Result<Vec<QueuedItem>, Error> {
-                self.shared.store.peek_many(count).await
+            pub fn peek_many(&self, count: usize) -> Operation<'_, Vec<QueuedItem>> {
+                self.shared.read(self.shared.store.peek_many(count))
             }
 
             /// Returns the number of items in the queue, including those being processed.
@@ -123,8 +139,8 @@ macro_rules! queue {
             ///
             /// Cancel safe.
             #[doc(alias = "getLastMessageCount")]
-            pub async fn len(&self) -> Result<u32, Error> {
-                self.shared.store.len().await
+            pub fn len(&self) -> Operation<'_, u32> {
+                self.shared.read(self.shared.store.len())
             }
 
             /// Returns `true` if the queue contains no items.
@@ -136,8 +152,8 @@ macro_rules! queue {
             /// # Cancellation
             ///
             /// Cancel safe.
-            pub async fn is_empty(&self) -> Result<bool, Error> {
-                Ok(self.len().await? == 0)
+            pub fn is_empty(&self) -> Operation<'_, bool> {
+                self.len().and_then(|len| Ok(len == 0))
             }
 
             /// Waits for all pending background puts and acks to complete.
@@ -157,6 +173,9 @@ macro_rules! queue {
             /// error. A clone that is created after the failure returns the error only if no other
             /// handle has returned it yet.
             ///
+            /// If the client's retry policy gives up or the timeout expires, the outcome is
+            /// unknown, and the pending work continues in the background.
+            ///
             /// To avoid missing errors, give each task its own clone, and have the task call both
             /// `put` and `flush` on that clone.
             ///
@@ -164,21 +183,16 @@ macro_rules! queue {
             ///
             /// Cancel safe. If the future is dropped, the next call returns any pending error.
             #[doc(alias = "flushPuts")]
-            pub async fn flush(&self) -> Result<(), Error> {
-                self.failures.report_after(self.shared.flush()).await
+            pub fn flush(&self) -> Operation<'_, ()> {
+                self.shared.flush(&self.failures)
             }
 
             fn put_with_prefix(
                 &self,
                 name: &str,
-                items: impl IntoIterator<Item = impl IntoData>,
+                items: impl IntoIterator<Item = impl IntoItem<S>>,
             ) -> Put<'_> {
-                let name: Arc<str> = name.into();
-                let items = items.into_iter().map(|item| NewItem {
-                    name: Arc::clone(&name),
-                    data: item.into_data(),
-                });
-                Put::new(&self.shared, items.collect())
+                Put::new(&self.shared, &self.serializer, name, items)
             }
         }
     };
@@ -205,24 +219,26 @@ macro_rules! queue {
 /// # Ok(()) }
 /// ```
 ///
-/// Clones refer to the same queue instance.
+/// Items are bytes by default. With the `serde` feature, `json` and `with_format` return a handle
+/// for your own item type. Clones refer to the same queue instance.
 #[derive(Clone, Debug)]
-pub struct DistributedQueue {
+pub struct DistributedQueue<S = RawBytes> {
     shared: Arc<Shared>,
     failures: FailureCursor,
+    serializer: S,
 }
 
 queue!(DistributedQueue, Kind::Plain);
 
-impl DistributedQueue {
+impl<S: QueueSerializer> DistributedQueue<S> {
     /// Appends an item to the queue.
-    pub fn put(&self, item: impl IntoData) -> Put<'_> {
+    pub fn put(&self, item: impl IntoItem<S>) -> Put<'_> {
         self.put_all([item])
     }
 
     /// Appends several items to the queue in one transaction.
     #[doc(alias = "putMulti")]
-    pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoData>) -> Put<'_> {
+    pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoItem<S>>) -> Put<'_> {
         self.put_with_prefix(Kind::Plain.item_prefix(), items)
     }
 }
@@ -248,18 +264,19 @@ impl DistributedQueue {
 ///
 /// Clones refer to the same queue instance.
 #[derive(Clone, Debug)]
-pub struct DistributedPriorityQueue {
+pub struct DistributedPriorityQueue<S = RawBytes> {
     shared: Arc<Shared>,
     failures: FailureCursor,
+    serializer: S,
 }
 
 queue!(DistributedPriorityQueue, Kind::Priority);
 
-impl DistributedPriorityQueue {
+impl<S: QueueSerializer> DistributedPriorityQueue<S> {
     /// Adds an item with the given priority.
     ///
     /// Lower numbers are delivered first. Items with equal priority are ordered by insertion.
-    pub fn put(&self, item: impl IntoData, priority: i32) -> Put<'_> {
+    pub fn put(&self, item: impl IntoItem<S>, priority: i32) -> Put<'_> {
         self.put_all([item], priority)
     }
 
@@ -267,7 +284,7 @@ impl DistributedPriorityQueue {
     #[doc(alias = "putMulti")]
     pub fn put_all(
         &self,
-        items: impl IntoIterator<Item = impl IntoData>,
+        items: impl IntoIterator<Item = impl IntoItem<S>>,
         priority: i32,
     ) -> Put<'_> {
         self.put_with_prefix(&names::priority_prefix(priority), items)
@@ -303,16 +320,17 @@ impl DistributedPriorityQueue {
 ///
 /// Clones refer to the same queue instance.
 #[derive(Clone, Debug)]
-pub struct DistributedDelayQueue {
+pub struct DistributedDelayQueue<S = RawBytes> {
     shared: Arc<Shared>,
     failures: FailureCursor,
+    serializer: S,
 }
 
 queue!(DistributedDelayQueue, Kind::Delay);
 
-impl DistributedDelayQueue {
+impl<S: QueueSerializer> DistributedDelayQueue<S> {
     /// Adds an item that becomes available after `delay`.
-    pub fn put(&self, item: impl IntoData, delay: Duration) -> Put<'_> {
+    pub fn put(&self, item: impl IntoItem<S>, delay: Duration) -> Put<'_> {
         self.put_all([item], delay)
     }
 
@@ -320,7 +338,7 @@ impl DistributedDelayQueue {
     #[doc(alias = "putMulti")]
     pub fn put_all(
         &self,
-        items: impl IntoIterator<Item = impl IntoData>,
+        items: impl IntoIterator<Item = impl IntoItem<S>>,
         delay: Duration,
     ) -> Put<'_> {
         let now = SystemTime::now();
@@ -331,7 +349,7 @@ impl DistributedDelayQueue {
     }
 
     /// Adds an item that becomes available at `due`.
-    pub fn put_at(&self, item: impl IntoData, due: SystemTime) -> Put<'_> {
+    pub fn put_at(&self, item: impl IntoItem<S>, due: SystemTime) -> Put<'_> {
         self.put_with_prefix(&names::delay_prefix(due), [item])
     }
 }
@@ -357,22 +375,23 @@ impl DistributedDelayQueue {
 /// As in Curator, `/` and `|` in an id are replaced with `_`. Clones refer to the same queue
 /// instance.
 #[derive(Clone, Debug)]
-pub struct DistributedIdQueue {
+pub struct DistributedIdQueue<S = RawBytes> {
     shared: Arc<Shared>,
     failures: FailureCursor,
+    serializer: S,
 }
 
 queue!(DistributedIdQueue, Kind::Id);
 
-impl DistributedIdQueue {
+impl<S: QueueSerializer> DistributedIdQueue<S> {
     /// Appends an item with the given id. Ids do not have to be unique.
-    pub fn put(&self, item: impl IntoData, id: &str) -> Put<'_> {
+    pub fn put(&self, item: impl IntoItem<S>, id: &str) -> Put<'_> {
         self.put_all([item], id)
     }
 
     /// Appends several items with the same id in one transaction.
     #[doc(alias = "putMulti")]
-    pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoData>, id: &str) -> Put<'_> {
+    pub fn put_all(&self, items: impl IntoIterator<Item = impl IntoItem<S>>, id: &str) -> Put<'_> {
         self.put_with_prefix(&names::id_prefix(id), items)
     }
 
@@ -385,12 +404,18 @@ impl DistributedIdQueue {
     /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
     /// * [`Request`](crate::ErrorKind::Request) if a request fails.
     ///
-    /// Some items may already have been removed when an error is returned.
+    /// Some items may already have been removed, unless the error's [outcome](Error::outcome) is
+    /// `NotDone`.
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, some items may already have been removed.
-    pub async fn remove(&self, id: &str) -> Result<u32, Error> {
-        self.shared.store.remove(id).await
+    pub fn remove(&self, id: &str) -> Operation<'_, u32> {
+        let (store, id) = (&self.shared.store, id.to_owned());
+        Operation::staged_write(
+            &store.user_client,
+            store.path.as_str(),
+            |written| async move { store.remove(&id, &written).await },
+        )
     }
 }

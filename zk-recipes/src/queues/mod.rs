@@ -8,14 +8,16 @@
 //! | [`names`] | Encodes order, priority, id and due time in node names | no |
 //! | [`envelope`] | Encodes items as node data | no |
 //! | [`backlog`] | Selects which items a consumer tries to claim next, and when | no |
-//! | [`prefetch`] | Decides how many items to prefetch | no |
+//! | [`redelivery`] | Computes the backoff and enforces the delivery limit | no |
+//! | [`serializer`] | Converts typed items to and from bytes | no |
 //! | [`reorder`] | Restores queue order among concurrently claimed items | no |
 //! | [`claim`] | Claims, acknowledges and moves items | yes |
 //! | [`claim_nodes`] | Keeps a stale claim from affecting a later claim on the same item | yes |
 //! | [`failures`] | Records background failures for `flush` to report | no |
 //! | [`removal`] | Recovers the item of a canceled `take` | yes |
 //! | [`consumer`] | Runs the consumer's event loop | yes |
-//! | [`store`] | Enforces capacity and puts each item exactly once | yes |
+//! | [`store`] | Puts each item exactly once | yes |
+//! | [`capacity`] | Makes puts wait while the queue is full | yes |
 //!
 //! # Claiming an item
 //!
@@ -30,19 +32,20 @@
 //! * Every request that modifies an item is sent in the session that owns the claim.
 //! * Every multi that acknowledges, moves or releases an item is [fenced](claim_nodes): it fails if
 //!   this consumer's claim has been replaced by another consumer's.
-//! * Every consumer discovers an unclaimed item within [one second](consumer), even if it missed an
-//!   event.
+//! * A consumer that skips a claimed item watches the claim, so it notices when the item is free.
 //!
 //! # Cost of a put
 //!
 //! An item's name cannot include a producer id, because Curator's consumers would not accept such a
 //! name. Each put therefore writes a [commit marker](crate::kit::commit_marker) in the same
 //! transaction. If the reply is lost, the producer checks the marker to find out whether the put
-//! committed.
+//! committed. A producer that may not write to the lock path does without the marker, and reports a
+//! lost reply as an unknown outcome.
 
 mod acks;
 mod backlog;
 mod builder;
+mod capacity;
 mod claim;
 mod claim_nodes;
 mod consumer;
@@ -51,11 +54,12 @@ mod envelope;
 mod failures;
 mod kinds;
 mod names;
-mod prefetch;
 mod prefetch_buffer;
 mod put;
+mod redelivery;
 mod removal;
 mod reorder;
+mod serializer;
 mod sharder;
 mod simple;
 mod store;
@@ -67,6 +71,9 @@ pub use kinds::{
     DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, DistributedQueue,
 };
 pub use put::Put;
+#[cfg(feature = "serde")]
+pub use serializer::Typed;
+pub use serializer::{IntoItem, QueueSerializer, RawBytes};
 pub use sharder::{QueueSharder, QueueSharderBuilder, ShardedConsumer};
 pub use simple::SimpleDistributedQueue;
 pub use store::QueuedItem;

@@ -14,9 +14,10 @@
 //!   written in hex.
 //! * Id: `queue-|<id>|`, with `/` and `|` in the id replaced by `_`.
 //!
-//! Any child whose name starts with `queue-` (`qn-` in a simple queue) counts as an item. When
-//! Curator requeues an item, it omits the priority or due time from the new name. Such items sort
-//! first, both in Curator and in this crate.
+//! Any child whose name starts with `queue-` (`qn-` in a simple queue) counts as an item, unless
+//! its name has the format of another queue type. When Curator requeues an item, it omits the
+//! priority or due time from the new name. Such items sort first, both in Curator and in this
+//! crate.
 
 use std::time::{Duration, SystemTime};
 
@@ -46,8 +47,37 @@ impl Kind {
         self != Self::Simple
     }
 
-    /// Parses a child node's name into a sort key. Returns `None` if the node is not a queue item.
+    /// Returns the queue type that created `name`, if that cannot have been this type.
+    pub(super) fn foreign_type(self, name: &str) -> Option<&'static str> {
+        let (prefix, _) = split_sequence(name)?;
+        let is_hex = |digits: &str| digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+        let (found, is_accepted) = if prefix == Self::Simple.item_prefix() {
+            ("SimpleDistributedQueue", self == Self::Simple)
+        } else {
+            let rest = prefix.strip_prefix(Self::Plain.item_prefix())?;
+            match between_pipes(rest) {
+                // An id can look like a due time.
+                Some(due) if due.len() >= 8 && is_hex(due) => (
+                    "DistributedDelayQueue",
+                    matches!(self, Self::Delay | Self::Id),
+                ),
+                Some(_) => ("DistributedIdQueue", self == Self::Id),
+                None if rest.len() == 9 && rest.starts_with(['0', '1']) && is_hex(rest) => {
+                    ("DistributedPriorityQueue", self == Self::Priority)
+                }
+                // Curator gives a requeued item a plain name.
+                None => ("DistributedQueue", self != Self::Simple),
+            }
+        };
+        (!is_accepted).then_some(found)
+    }
+
+    /// Parses a child node's name into a sort key. Returns `None` if the node is not an item of
+    /// this queue type.
     pub(super) fn parse_key(self, name: &str) -> Option<ItemKey> {
+        if self.foreign_type(name).is_some() {
+            return None;
+        }
         let rest = name.strip_prefix(self.item_prefix())?;
         let sequence_number =
             split_sequence(name).map_or(0, |(_, sequence_number)| sequence_number);
@@ -225,6 +255,28 @@ mod tests {
         assert_eq!(sorted(Kind::Delay, &shuffled), by_time);
         let ids = ["queue-|z|0000000001", "queue-|a|0000000002"];
         assert_eq!(sorted(Kind::Id, &ids), ids);
+    }
+
+    #[test]
+    fn items_of_other_queue_types_are_rejected() {
+        use Kind::{Delay, Id, Plain, Priority, Simple};
+        for (name, accepted_by) in [
+            ("qn-0000000001", &[Simple][..]),
+            ("queue-0000000001", &[Plain, Id, Priority, Delay]),
+            ("queue-1000000050000000001", &[Priority]),
+            ("queue-|1A1FFB9FD29|0000000001", &[Id, Delay]),
+            ("queue-|17|0000000001", &[Id]),
+        ] {
+            for kind in [Simple, Plain, Id, Priority, Delay] {
+                let is_accepted = accepted_by.contains(&kind);
+                assert_eq!(
+                    kind.parse_key(name).is_some(),
+                    is_accepted,
+                    "{kind:?} {name}"
+                );
+                assert_eq!(kind.foreign_type(name).is_none(), is_accepted);
+            }
+        }
     }
 
     #[test]

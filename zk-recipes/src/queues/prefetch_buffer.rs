@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use super::delivery::Delivery;
 use super::names::ItemKey;
-use super::prefetch::PrefetchEstimator;
 use crate::error::Error;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::sync::Mutex;
@@ -19,10 +18,9 @@ use crate::sync::Mutex;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state shared between a consumer and its background task.
-#[derive(Debug)]
-pub(super) struct PrefetchBuffer {
+pub(super) struct PrefetchBuffer<T> {
     started: Instant,
-    state: Mutex<State>,
+    state: Mutex<State<T>>,
     pub(super) wake_task: Notify,
     /// Notified when the consumer is closed. This interrupts operations in the background task that
     /// could otherwise wait forever.
@@ -31,11 +29,15 @@ pub(super) struct PrefetchBuffer {
     polled: Notify,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct State {
-    ready: BTreeMap<(ItemKey, usize), Delivery>,
+pub(super) struct State<T> {
+    ready: BTreeMap<(ItemKey, usize), Delivery<T>>,
     errors: VecDeque<Error>,
-    estimator: PrefetchEstimator,
+    /// How many items to claim before they are requested.
+    prefetch: usize,
+    /// Whether the background task knows of an item that it could claim.
+    has_candidates: bool,
+    /// The waker of a caller that wants to be notified of items, but has not requested one.
+    observer: Option<Waker>,
     /// The waker of the caller that is waiting for an item.
     pub(super) waiter: Option<Waker>,
     /// When the consumer was last polled.
@@ -50,11 +52,23 @@ pub(super) struct State {
     has_task_exited: bool,
 }
 
-impl PrefetchBuffer {
-    pub(super) fn new() -> Self {
+impl<T> PrefetchBuffer<T> {
+    pub(super) fn new(prefetch: usize) -> Self {
         Self {
             started: Instant::now(),
-            state: Mutex::default(),
+            state: Mutex::new(State {
+                ready: BTreeMap::new(),
+                errors: VecDeque::new(),
+                prefetch,
+                has_candidates: false,
+                observer: None,
+                waiter: None,
+                last_poll: Duration::ZERO,
+                last_push: Duration::ZERO,
+                is_closed: false,
+                is_dropped: false,
+                has_task_exited: false,
+            }),
             wake_task: Notify::new(),
             closed: Notify::new(),
             polled: Notify::new(),
@@ -69,21 +83,41 @@ impl PrefetchBuffer {
         self.polled.notify_waiters();
     }
 
-    /// Polls for the background task to stop.
-    ///
-    /// Once the task has stopped, this returns the pending errors and the buffered items whose
-    /// nodes have already been deleted.
-    pub(super) fn poll_leftovers(&self, cx: &Context<'_>) -> Poll<Vec<Result<Delivery, Error>>> {
+    /// Polls for the background task to stop claiming items, and then releases the buffered items
+    /// whose nodes still exist.
+    pub(super) fn poll_stopped(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.state();
         if !state.has_task_exited {
-            state.waiter = Some(cx.waker().clone());
+            state.observer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let errors = std::mem::take(&mut state.errors).into_iter().map(Err);
-        drop(state);
-        // Drop the items whose nodes still exist, so that other consumers can claim them.
-        let removed = self.drain().into_iter().filter(Delivery::is_removed);
-        Poll::Ready(errors.chain(removed.map(Ok)).collect())
+        state.ready.retain(|_, delivery| delivery.is_removed());
+        Poll::Ready(())
+    }
+
+    /// Records whether the background task could claim an item if one were requested.
+    pub(super) fn set_has_candidates(&self, has_candidates: bool) {
+        let mut state = self.state();
+        if std::mem::replace(&mut state.has_candidates, has_candidates) != has_candidates
+            && let Some(observer) = state.observer.take()
+        {
+            observer.wake();
+        }
+    }
+
+    /// Like [`poll`](Self::poll), but requests an item only if `*may_request` is set and this
+    /// consumer is likely to get one. In that case, clears `*may_request`.
+    ///
+    /// This lets a caller wait on several consumers while only one of them claims an item.
+    pub(super) fn poll_shared(
+        &self,
+        cx: &Context<'_>,
+        may_request: &mut bool,
+    ) -> Poll<Option<Result<Delivery<T>, Error>>> {
+        let mut state = self.state();
+        state.observer = Some(cx.waker().clone());
+        let is_request = state.has_candidates && std::mem::take(may_request);
+        self.poll_state(&mut state, is_request.then(|| cx.waker()))
     }
 
     /// Returns `true` if a caller is still waiting for an item.
@@ -102,7 +136,7 @@ impl PrefetchBuffer {
         state.waiter.is_some() && !state.is_closed
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, State<T>> {
         self.state.lock()
     }
 
@@ -113,10 +147,10 @@ impl PrefetchBuffer {
     /// Runs `work` until it completes or the consumer is closed.
     ///
     /// Use this for work that could wait forever while disconnected. `work` must be cancel safe.
-    pub(super) async fn unless_closed<T>(
+    pub(super) async fn unless_closed<R>(
         &self,
-        work: impl Future<Output = T>,
-    ) -> Result<T, AttemptError> {
+        work: impl Future<Output = R>,
+    ) -> Result<R, AttemptError> {
         let closed = self.closed.notified();
         if self.state().is_closed {
             return Err(AttemptError::Closed);
@@ -128,10 +162,18 @@ impl PrefetchBuffer {
         }
     }
 
-    pub(super) fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
+    /// Returns the next item or error, or requests one from the background task.
+    pub(super) fn poll(&self, cx: &Context<'_>) -> Poll<Option<Result<Delivery<T>, Error>>> {
+        self.poll_state(&mut self.state(), Some(cx.waker()))
+    }
+
+    fn poll_state(
+        &self,
+        state: &mut State<T>,
+        waiter: Option<&Waker>,
+    ) -> Poll<Option<Result<Delivery<T>, Error>>> {
         let now = self.now();
-        let mut state = self.state();
-        state.estimator.on_requested(now);
+        state.waiter = None;
         state.last_poll = now;
         if let Some(error) = state.errors.pop_front() {
             return Poll::Ready(Some(Err(error)));
@@ -143,7 +185,6 @@ impl PrefetchBuffer {
                 continue;
             }
             delivery.mark_delivered();
-            state.estimator.on_delivered(now);
             if state.demand(now) > 0 {
                 self.wake_task.notify_one();
             }
@@ -152,13 +193,15 @@ impl PrefetchBuffer {
         if state.has_task_exited {
             return Poll::Ready(None);
         }
-        state.waiter = Some(cx.waker().clone());
-        self.wake_task.notify_one();
-        self.polled.notify_waiters();
+        if let Some(waiter) = waiter {
+            state.waiter = Some(waiter.clone());
+            self.wake_task.notify_one();
+            self.polled.notify_waiters();
+        }
         Poll::Pending
     }
 
-    pub(super) fn push(&self, deliveries: Vec<Delivery>) {
+    pub(super) fn push(&self, deliveries: Vec<Delivery<T>>) {
         let now = self.now();
         let mut state = self.state();
         let deliveries = deliveries.into_iter();
@@ -170,7 +213,7 @@ impl PrefetchBuffer {
     }
 
     /// Removes and returns all buffered items.
-    pub(super) fn drain(&self) -> Vec<Delivery> {
+    pub(super) fn drain(&self) -> Vec<Delivery<T>> {
         std::mem::take(&mut self.state().ready)
             .into_values()
             .collect()
@@ -207,19 +250,15 @@ impl PrefetchBuffer {
         }
         Some(remaining)
     }
-
-    /// Returns `true` if a caller is waiting for an item or has polled recently.
-    pub(super) fn has_demand(&self) -> bool {
-        let now = self.now();
-        let state = self.state();
-        state.waiter.is_some() || state.is_recently_polled(now)
-    }
 }
 
-impl State {
+impl<T> State<T> {
     fn wake(&mut self) {
-        if let Some(waiter) = self.waiter.take() {
-            waiter.wake();
+        for waker in [self.waiter.take(), self.observer.take()]
+            .into_iter()
+            .flatten()
+        {
+            waker.wake();
         }
     }
 
@@ -236,7 +275,7 @@ impl State {
         }
         let ready = self.ready.len();
         let prefetch = if self.is_recently_polled(now) {
-            self.estimator.target()
+            self.prefetch
         } else {
             0
         };
@@ -249,9 +288,9 @@ impl State {
 /// A drop guard that records that the background task has exited.
 ///
 /// Using a guard ensures that the exit is recorded even if a runtime shutdown cancels the task.
-pub(super) struct TaskExitGuard(pub(super) Arc<PrefetchBuffer>);
+pub(super) struct TaskExitGuard<T>(pub(super) Arc<PrefetchBuffer<T>>);
 
-impl Drop for TaskExitGuard {
+impl<T> Drop for TaskExitGuard<T> {
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.has_task_exited = true;

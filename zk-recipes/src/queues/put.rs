@@ -6,13 +6,18 @@
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use zk_client::Outcome;
 
+use super::failures::FailureCursor;
+use super::serializer::IntoItem;
 use super::store::{ItemStore, NewItem};
 use crate::error::{Error, ErrorKind};
 use crate::kit::node::MAX_DATA_BYTES;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::operation::{Operation, WriteFlag};
 
 /// The capacity of the buffer for background puts.
 const MAX_BUFFERED_BYTES: u32 = 8 << 20;
@@ -28,12 +33,13 @@ const MAX_BATCH_ITEMS: usize = 256;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let server = zk_server_lite::ZkServer::start().await?;
 /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use std::time::Duration;
 /// use zk_recipes::DistributedQueue;
 ///
 /// let jobs = DistributedQueue::new(&client, "/jobs")?;
 /// jobs.put("resize 17.png").await?;
 /// // Add both items in one transaction.
-/// jobs.put_all(["resize 18.png", "resize 19.png"]).await?;
+/// jobs.put_all(["resize 18.png", "resize 19.png"]).timeout(Duration::from_secs(10)).await?;
 ///
 /// // Background puts return early and are batched into transactions.
 /// for number in 20..100 {
@@ -46,33 +52,80 @@ const MAX_BATCH_ITEMS: usize = 256;
 #[must_use = "a put does nothing unless awaited"]
 pub struct Put<'q> {
     queue: &'q Shared,
-    items: Vec<NewItem>,
+    /// The items, or the reason why one of them could not be serialized.
+    items: Result<Vec<NewItem>, Error>,
+    timeout: Option<Duration>,
 }
 
 impl<'q> Put<'q> {
-    pub(super) fn new(queue: &'q Shared, items: Vec<NewItem>) -> Self {
-        Self { queue, items }
+    /// Creates a put for `items`, whose node names start with `name`.
+    pub(super) fn new<S>(
+        queue: &'q Shared,
+        serializer: &S,
+        name: &str,
+        items: impl IntoIterator<Item = impl IntoItem<S>>,
+    ) -> Self {
+        let name: Arc<str> = name.into();
+        let items = items.into_iter().map(|item| {
+            let data = item.into_item(serializer).map_err(|reason| {
+                Error::new(
+                    queue.store.path.as_str(),
+                    ErrorKind::Serialize(reason.into()),
+                )
+            })?;
+            let name = Arc::clone(&name);
+            Ok(NewItem { name, data })
+        });
+        Self {
+            queue,
+            items: items.collect(),
+            timeout: None,
+        }
+    }
+
+    /// Fails the put if it has not completed `timeout` after it is first polled.
+    ///
+    /// The client's retry policy can still give up earlier. For a [background
+    /// put](Self::in_background), the timeout limits only the wait for room in the buffer.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Like [`timeout`](Self::timeout), but for an absolute deadline. Await the result immediately.
+    pub fn deadline(self, deadline: tokio::time::Instant) -> Self {
+        self.timeout(deadline.saturating_duration_since(tokio::time::Instant::now()))
     }
 
     /// Adds the items to the queue and waits for the server to commit them.
     ///
-    /// This waits while the queue is full, and retries after a connection loss.
+    /// This waits while the queue is full. Like an [`Operation`], it recovers from connection loss
+    /// until the client's retry policy gives up.
     ///
     /// # Errors
     ///
-    /// * [`TooLarge`](ErrorKind::TooLarge) or [`TooManyItems`](crate::QueueError::TooManyItems) if
-    ///   the items exceed the size limit or the queue's capacity. No request was sent.
+    /// * [`Serialize`](ErrorKind::Serialize), [`TooLarge`](ErrorKind::TooLarge) or
+    ///   [`TooManyItems`](crate::QueueError::TooManyItems) if the items cannot be serialized, or
+    ///   exceed the size limit or the queue's capacity. No request was sent.
+    /// * [`TimedOut`](ErrorKind::TimedOut) if the queue was full until the
+    ///   [timeout](Self::timeout).
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if the server rejects the items, or if the session ended
-    ///   while the request was in flight. If the session ended, the items may or may not have been
-    ///   added. This is the only case in which the [`outcome`](zk_client::Error::outcome) is
-    ///   unknown.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the items or is
+    ///   [unreachable](Error::is_unreachable). The [`outcome`](Error::outcome) is unknown if a
+    ///   reply was lost and the put ran out of time, the session ended, or the client has no
+    ///   permission to write to the [lock path](super::QueueBuilder::lock_path).
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the outcome is unknown: either all items were added or none were.
     pub async fn send(self) -> Result<(), Error> {
-        self.queue.store.put(&self.items).await
+        let store = &self.queue.store;
+        let put = Operation::staged_write(
+            &store.user_client,
+            store.path.as_str(),
+            |written| async move { store.put(&self.items?, &written).await },
+        );
+        with_timeout(put, self.timeout, || store.capacity.is_full()).await
     }
 
     /// Buffers the items and adds them to the queue in the background.
@@ -80,21 +133,50 @@ impl<'q> Put<'q> {
     /// This method returns as soon as there is room for the items in the 8 MiB buffer. A background
     /// task sends buffered items in order, batching many items into each transaction. Call the
     /// queue's `flush` method to wait for the items to be committed and to check for errors.
-    /// Buffered items are lost if the process exits.
+    /// The task keeps retrying during an outage. Buffered items are lost if the process exits.
     ///
     /// # Errors
     ///
-    /// Returns [`TooLarge`](ErrorKind::TooLarge) or
-    /// [`TooManyItems`](crate::QueueError::TooManyItems) if the items exceed the size limit or the
-    /// queue's capacity.
+    /// * [`Serialize`](ErrorKind::Serialize), [`TooLarge`](ErrorKind::TooLarge) or
+    ///   [`TooManyItems`](crate::QueueError::TooManyItems), as for [`send`](Self::send).
+    /// * [`Closed`](ErrorKind::Closed) if the client is closed, or if the runtime of the background
+    ///   task has shut down.
+    /// * [`TimedOut`](ErrorKind::TimedOut) or an [unreachable](Error::is_unreachable) error if the
+    ///   buffer stays full until the timeout, or until the client's retry policy gives up.
+    ///
+    /// In all cases, the items are not added.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. If the future is dropped, no items are added.
     #[doc(alias("putInBackground", "setPutInBackground"))]
     pub async fn in_background(self) -> Result<(), Error> {
-        self.queue.put_in_background(self.items).await
+        tokio::task::coop::consume_budget().await;
+        self.queue
+            .put_in_background(self.items?, self.timeout)
+            .await
     }
+}
+
+/// Runs `operation` with an optional timeout. If it expires before anything was written and
+/// `is_blocked` returns `true`, the error reports contention rather than an unresponsive server.
+async fn with_timeout<T: Send>(
+    operation: Operation<'_, T>,
+    timeout: Option<Duration>,
+    is_blocked: impl FnOnce() -> bool,
+) -> Result<T, Error> {
+    let Some(timeout) = timeout else {
+        return operation.await;
+    };
+    operation.timeout(timeout).await.map_err(|error| {
+        let kind = error.client_error().map(zk_client::Error::kind);
+        let has_expired = matches!(kind, Some(zk_client::ErrorKind::DeadlineExceeded));
+        if has_expired && error.outcome() == Outcome::NotDone && is_blocked() {
+            Error::new(error.path(), ErrorKind::TimedOut(timeout))
+        } else {
+            error
+        }
+    })
 }
 
 impl<'q> IntoFuture for Put<'q> {
@@ -110,7 +192,8 @@ impl fmt::Debug for Put<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Put")
             .field("path", &self.queue.store.path)
-            .field("items", &self.items.len())
+            .field("items", &self.items.as_ref().map(Vec::len))
+            .field("timeout", &self.timeout)
             .finish()
     }
 }
@@ -129,6 +212,7 @@ struct BackgroundPuts {
     /// A semaphore that applies backpressure when the buffer is full. Each permit represents one
     /// byte of buffer space.
     buffer_permits: Arc<Semaphore>,
+    connection: ConnectionMonitor,
 }
 
 #[derive(Debug)]
@@ -153,6 +237,7 @@ impl Shared {
             tokio::spawn(run_background_puts(Arc::clone(&self.store), receiver));
             BackgroundPuts {
                 commands,
+                connection: ConnectionMonitor::new(&self.store.client),
                 buffer_permits: Arc::new(Semaphore::new(MAX_BUFFERED_BYTES as usize)),
             }
         })
@@ -162,14 +247,29 @@ impl Shared {
         Error::new(self.store.path.as_str(), ErrorKind::Closed)
     }
 
-    async fn put_in_background(&self, items: Vec<NewItem>) -> Result<(), Error> {
+    async fn put_in_background(
+        &self,
+        items: Vec<NewItem>,
+        timeout: Option<Duration>,
+    ) -> Result<(), Error> {
         self.store.check_limits(&items)?;
         let size = u32::try_from(self.store.request_size(&items)).unwrap_or(MAX_BUFFERED_BYTES);
         let background = self.background();
-        let permit = Arc::clone(&background.buffer_permits)
-            .acquire_many_owned(size)
-            .await;
-        let permit = permit.expect("the semaphore is never closed");
+        if background.connection.state() == ConnectionState::Closed {
+            return Err(self.closed_error());
+        }
+        let permits = || Arc::clone(&background.buffer_permits);
+        let permit = match permits().try_acquire_many_owned(size) {
+            Ok(permit) => permit,
+            Err(_) => {
+                let room =
+                    Operation::read(&self.store.user_client, self.store.path.as_str(), async {
+                        let permit = permits().acquire_many_owned(size).await;
+                        Ok(permit.expect("the semaphore is never closed"))
+                    });
+                with_timeout(room, timeout, || true).await?
+            }
+        };
         let command = Command::Put(items, permit);
         background
             .commands
@@ -177,11 +277,22 @@ impl Shared {
             .map_err(|_| self.closed_error())
     }
 
-    /// Waits for all background puts and acks to complete.
-    ///
-    /// Errors from those operations are recorded in `ItemStore::failures` instead of being
-    /// returned.
-    pub(super) async fn flush(&self) -> Result<(), Error> {
+    /// Bounds a query by the user's retry policy.
+    pub(super) fn read<'a, T: Send + 'a>(
+        &'a self,
+        query: impl Future<Output = Result<T, Error>> + Send + 'a,
+    ) -> Operation<'a, T> {
+        Operation::read(&self.store.user_client, self.store.path.as_str(), query)
+    }
+
+    /// Waits for all background puts and acks, and then reports the failures that `failures` has
+    /// not seen.
+    pub(super) fn flush<'a>(&'a self, failures: &'a FailureCursor) -> Operation<'a, ()> {
+        let flushed = failures.report_after(self.wait_idle());
+        Operation::detached(&self.store.user_client, self.store.path.as_str(), flushed)
+    }
+
+    async fn wait_idle(&self) -> Result<(), Error> {
         if let Some(background) = self.background.get() {
             let (reply, done) = oneshot::channel();
             let sent = background.commands.send(Command::Flush(reply));
@@ -217,12 +328,14 @@ async fn run_background_puts(
         };
         // Wait only until the queue has room for the first put, then batch as many further puts as
         // fit. The queue might never have room for all buffered puts at once.
-        let capacity = store.wait_for_capacity(first.len()).await;
+        let admission = store.capacity.admit(&store, first.len()).await;
         let mut batch = Batch::new(&store, first);
         let mut permits = vec![permit];
-        while let (Ok(capacity), Ok(command)) = (&capacity, commands.try_recv()) {
+        while let Ok(admission) = &admission
+            && let Ok(command) = commands.try_recv()
+        {
             match command {
-                Command::Put(more, permit) if batch.can_fit(&store, &more, *capacity) => {
+                Command::Put(more, permit) if batch.can_fit(&store, &more, admission.room) => {
                     batch.add(&store, &more);
                     permits.push(permit);
                 }
@@ -232,12 +345,15 @@ async fn run_background_puts(
                 }
             }
         }
-        let put = match capacity {
-            Ok(_) => batch.put(&store).await,
+        let put = match admission {
+            Ok(admission) => {
+                let _reservation = admission.reserve(batch.items.len());
+                batch.put(&store).await
+            }
             Err(error) => Err(error),
         };
         if let Err(error) = put {
-            let context = "failed to add queue items in the background; the items are lost";
+            let context = "failed to add queue items in the background; the items may be lost";
             store.client.report_background_error(context, error.clone());
             store.failures.record(error);
         }
@@ -276,7 +392,8 @@ impl Batch {
 
     /// Commits the batch. If any put fails, returns the first error.
     async fn put(self, store: &ItemStore) -> Result<(), Error> {
-        let put = store.put_ignoring_capacity(&self.items).await;
+        let written = WriteFlag::default();
+        let put = store.put_ignoring_capacity(&self.items, &written).await;
         let is_rejected = |error: &Error| {
             let outcome = error.client_error().map(zk_client::Error::outcome);
             outcome == Some(Outcome::NotDone) && !error.is_closed()
@@ -288,7 +405,7 @@ impl Batch {
         let (mut rest, mut result) = (&self.items[..], Ok(()));
         for count in self.put_sizes {
             let (put, others) = rest.split_at(count);
-            result = result.and(store.put_ignoring_capacity(put).await);
+            result = result.and(store.put_ignoring_capacity(put, &written).await);
             rest = others;
         }
         result

@@ -14,6 +14,7 @@ use super::claim::{TakeResult, take_item};
 use super::names::Kind;
 use super::store::{ItemStore, NewItem};
 use crate::error::{Error, ErrorKind};
+use crate::operation::WriteFlag;
 use crate::sync::Mutex;
 
 /// The result of a removal. Contains the item's data, or `None` if another client removed the item
@@ -81,6 +82,11 @@ impl Removals {
         }
     }
 
+    /// Returns `true` if a removal's caller was canceled and no other call has resumed it.
+    pub(super) fn has_abandoned(&self) -> bool {
+        !self.abandoned.lock().is_empty()
+    }
+
     /// Resumes the oldest removal whose caller was canceled. Returns `None` if there is no such
     /// removal.
     pub(super) fn resume(&self) -> Option<Removal<'_>> {
@@ -121,5 +127,7 @@ async fn put_back(store: &ItemStore, result: RemovalResult) -> Result<(), Error>
         return Ok(());
     };
     let name = Kind::Simple.item_prefix().into();
-    store.put_ignoring_capacity(&[NewItem { name, data }]).await
+    store
+        .put_ignoring_capacity(&[NewItem { name, data }], &WriteFlag::default())
+        .await
 }

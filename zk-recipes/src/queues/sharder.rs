@@ -6,25 +6,29 @@
 //! shards and periodically counts their items. All sharders that use the same path elect a leader,
 //! which creates a new shard when all shards are full.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_core::Stream;
 use tokio::sync::watch;
+use tokio::task::coop;
 use zk_client::protected::random_id;
 use zk_client::{Client, IntoPath, OneshotWatch, ZPath, ZPathBuf};
 
-use super::builder::{Queue, QueueBuilder};
-use super::consumer::QueueConsumer;
+use super::builder::{Queue, QueueBuilder, RawQueue};
+use super::consumer::{QueueConsumer, Source};
 use super::delivery::Delivery;
-use super::store::create_path;
+use super::store::{create_path, is_no_auth};
 use crate::error::{Error, ErrorKind};
 use crate::kit::cache::children::child_path;
-use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::leader::LeaderLatch;
+use crate::operation::Operation;
 
 /// A queue that spreads its items across several underlying queues (shards) of the same type.
 ///
@@ -65,6 +69,7 @@ pub struct QueueSharder<Q> {
 }
 
 struct SharderInner<Q> {
+    client: Client,
     path: ZPathBuf,
     shards: watch::Receiver<Shards<Q>>,
     threshold: u32,
@@ -82,6 +87,7 @@ struct Shards<Q> {
 
 #[derive(Clone)]
 struct Shard<Q> {
+    path: String,
     queue: Q,
     /// The number of items at the last refresh.
     item_count: u32,
@@ -107,7 +113,7 @@ impl<Q> fmt::Debug for QueueSharder<Q> {
     private_bounds,
     reason = "only this crate's queue types can be sharded"
 )]
-impl<Q: Queue> QueueSharder<Q> {
+impl<Q: RawQueue> QueueSharder<Q> {
     /// Returns a builder for a sharder whose shards are the children of `path`.
     pub fn builder<'p>(client: &Client, path: impl IntoPath<'p>) -> QueueSharderBuilder<Q> {
         let path = path.into_path();
@@ -119,10 +125,16 @@ impl<Q: Queue> QueueSharder<Q> {
             threshold: 10_000,
             max_queues: 10,
             interval: Duration::from_secs(30),
-            queue: std::marker::PhantomData,
+            allocator: Arc::new(|shard| shard.builder().build()),
         }
     }
+}
 
+#[expect(
+    private_bounds,
+    reason = "only this crate's queue types can be sharded"
+)]
+impl<Q: Queue> QueueSharder<Q> {
     /// Returns the parent path of the shards.
     pub fn path(&self) -> ZPath<'_> {
         self.shared.path.as_path()
@@ -137,14 +149,23 @@ impl<Q: Queue> QueueSharder<Q> {
     /// # Errors
     ///
     /// * [`Request`](ErrorKind::Request) if no shard is known yet and the server rejected the
-    ///   request to list the shards or create one.
+    ///   request to list the shards or create one, or the client's retry policy gave up.
+    /// * The error from the [allocator](QueueSharderBuilder::allocator), if it failed.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
     #[doc(alias = "getQueue")]
-    pub async fn queue(&self) -> Result<Q, Error> {
+    pub fn queue(&self) -> Operation<'_, Q> {
+        Operation::read(
+            &self.shared.client,
+            self.shared.path.as_str(),
+            self.select_shard(),
+        )
+    }
+
+    async fn select_shard(&self) -> Result<Q, Error> {
         let mut shards = self.shared.shards.clone();
         let is_ready = |shards: &Shards<Q>| !shards.list.is_empty() || shards.error.is_some();
         let Ok(shards) = shards.wait_for(is_ready).await else {
@@ -176,12 +197,26 @@ impl<Q: Queue> QueueSharder<Q> {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
-    pub fn consume(&self) -> ShardedConsumer<Q> {
+    pub fn consume<T: Send + 'static>(&self) -> ShardedConsumer<T>
+    where
+        Q: Queue<Item = T>,
+    {
         let mut shards = self.shared.shards.clone();
         shards.mark_changed();
+        // The stream owns a clone of the sharder, which keeps the background task running.
+        let changes = futures_util::stream::unfold(
+            (self.clone(), shards),
+            |(sharder, mut shards)| async move {
+                shards.changed().await.ok()?;
+                let Shards { list, error } = shards.borrow().clone();
+                let sources = list.iter().map(|shard| shard.queue.source()).collect();
+                Some(((sources, error), (sharder, shards)))
+            },
+        );
         ShardedConsumer {
-            sharder: self.clone(),
-            changes: Some(wait_changed(shards)),
+            client: self.shared.client.clone(),
+            path: self.shared.path.clone(),
+            changes: Some(Box::pin(changes)),
             consumers: Vec::new(),
             next_index: 0,
         }
@@ -201,7 +236,7 @@ fn choose<Q>(shards: &[Shard<Q>], threshold: u32, random: usize) -> Option<&Shar
 }
 
 /// A builder for a [`QueueSharder`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "a builder does nothing until it is started"]
 #[doc(alias = "QueueSharderPolicies")]
 pub struct QueueSharderBuilder<Q> {
@@ -212,7 +247,73 @@ pub struct QueueSharderBuilder<Q> {
     threshold: u32,
     max_queues: usize,
     interval: Duration,
-    queue: std::marker::PhantomData<fn() -> Q>,
+    allocator: Allocator<Q>,
+}
+
+/// A function that builds the queue handle for a shard.
+type Allocator<Q> = Arc<dyn Fn(ShardPaths<'_>) -> Result<Q, Error> + Send + Sync>;
+
+struct ShardPaths<'a> {
+    client: &'a Client,
+    path: &'a str,
+    lock_path: String,
+    dead_letter_path: String,
+}
+
+impl ShardPaths<'_> {
+    fn builder<Q: RawQueue>(self) -> QueueBuilder<Q> {
+        QueueBuilder::new(self.client, self.path)
+            .lock_path(self.lock_path)
+            .dead_letter_path(self.dead_letter_path)
+    }
+}
+
+impl<Q> fmt::Debug for QueueSharderBuilder<Q> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("QueueSharderBuilder")
+            .field("path", &self.path)
+            .field("threshold", &self.threshold)
+            .field("max_queues", &self.max_queues)
+            .finish_non_exhaustive()
+    }
+}
+
+#[expect(
+    private_bounds,
+    reason = "only this crate's queue types can be sharded"
+)]
+impl<Q: RawQueue> QueueSharderBuilder<Q> {
+    /// Sets the function that builds each shard's queue, for example to set a delivery limit or to
+    /// make the shards typed.
+    ///
+    /// The function receives a builder whose paths are already set. Options such as
+    /// [`prefetch`](QueueBuilder::prefetch) apply to each shard separately.
+    ///
+    /// ```
+    /// # fn example(client: &zk_client::Client) -> Result<(), zk_recipes::Error> {
+    /// use zk_recipes::{DistributedQueue, QueueSharder};
+    ///
+    /// let jobs = QueueSharder::<DistributedQueue>::builder(client, "/jobs")
+    ///     .allocator(|shard| shard.max_deliveries(5).build())
+    ///     .start()?;
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "QueueAllocator")]
+    pub fn allocator<R: Queue>(
+        self,
+        build: impl Fn(QueueBuilder<Q>) -> Result<R, Error> + Send + Sync + 'static,
+    ) -> QueueSharderBuilder<R> {
+        QueueSharderBuilder {
+            client: self.client,
+            path: self.path,
+            lock_path: self.lock_path,
+            leader_path: self.leader_path,
+            threshold: self.threshold,
+            max_queues: self.max_queues,
+            interval: self.interval,
+            allocator: Arc::new(move |shard| build(shard.builder())),
+        }
+    }
 }
 
 #[expect(
@@ -272,7 +373,7 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
     pub fn start(self) -> Result<QueueSharder<Q>, Error> {
         let path = ZPathBuf::new(&self.path);
         let path = path.map_err(|error| Error::new(&*self.path, ErrorKind::BadPath(error)))?;
-        ZPathBuf::new(&self.lock_path)
+        let lock_path = ZPathBuf::new(&self.lock_path)
             .map_err(|error| Error::new(&*self.lock_path, ErrorKind::BadPath(error)))?;
         let latch = LeaderLatch::builder(&self.client, &self.leader_path).start()?;
         let (shards_tx, shards) = watch::channel(Shards {
@@ -280,10 +381,11 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
             error: None,
         });
         let (shutdown, shutdown_guard) = watch::channel(());
-        let threshold = self.threshold;
+        let (client, threshold) = (self.client.clone(), self.threshold);
         let task = SharderTask {
             client: with_unlimited_retry(&self.client),
             path: path.clone(),
+            lock_path,
             options: self,
             latch,
             shards_tx,
@@ -296,6 +398,7 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
             }
         });
         let shared = Arc::new(SharderInner {
+            client,
             path,
             shards,
             threshold,
@@ -309,6 +412,7 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
 struct SharderTask<Q> {
     client: Client,
     path: ZPathBuf,
+    lock_path: ZPathBuf,
     options: QueueSharderBuilder<Q>,
     latch: LeaderLatch,
     shards_tx: watch::Sender<Shards<Q>>,
@@ -320,9 +424,7 @@ impl<Q: Queue> SharderTask<Q> {
             let changed = match self.refresh().await {
                 Ok(changed) => Some(changed),
                 Err(error) => {
-                    let is_closed =
-                        matches!(AttemptError::from(error.clone()), AttemptError::Closed);
-                    let error = Error::from_client(&self.path, error);
+                    let is_closed = error.is_closed();
                     let context = "failed to refresh the list of queue shards";
                     self.client.report_background_error(context, error.clone());
                     self.shards_tx
@@ -348,7 +450,9 @@ impl<Q: Queue> SharderTask<Q> {
     }
 
     /// Lists the shards, counts their items, and creates a new shard if needed.
-    async fn refresh(&self) -> Result<OneshotWatch, zk_client::Error> {
+    async fn refresh(&self) -> Result<OneshotWatch, Error> {
+        let failed =
+            |error| Error::from_client(&self.path, error).with_outcome(zk_client::Outcome::NotDone);
         let (names, changed) = loop {
             match self.client.get_children(&self.path).watch().send().await {
                 Ok((mut children, changed)) => {
@@ -358,36 +462,50 @@ impl<Q: Queue> SharderTask<Q> {
                     }
                 }
                 Err(error) if error.is_no_node() => {}
-                Err(error) => return Err(error),
+                Err(error) => return Err(failed(error)),
             }
-            self.create_shard().await?;
+            self.create_shard().await.map_err(failed)?;
         };
         let previous = self.shards_tx.borrow().list.clone();
-        let mut shards = Vec::new();
+        let mut previous: BTreeMap<_, _> = previous
+            .into_iter()
+            .map(|shard| (shard.path, shard.queue))
+            .collect();
+        let (mut shards, mut has_unreadable) = (Vec::new(), false);
         for name in names {
             let path = child_path(self.path.as_path(), &name);
-            let stat = self.client.exists(&path).send().await?;
-            let Some(stat) = stat else { continue };
-            let mut existing = previous.iter().map(|shard| &shard.queue);
-            let existing = existing.find(|queue| queue.shared().store.path.as_str() == path);
-            let lock_path = format!("{}/{name}", self.options.lock_path.trim_end_matches('/'));
-            let queue = match existing {
-                Some(queue) => queue.clone(),
-                None => QueueBuilder::new(&self.options.client, &path)
-                    .lock_path(lock_path)
-                    .dead_letter_path(dead_letter_path(&self.path))
-                    .build()
-                    .expect("shard paths are children of validated paths"),
+            let stat = match self.client.exists(&path).send().await {
+                Ok(Some(stat)) => stat,
+                Ok(None) => continue,
+                Err(error) if is_no_auth(&error) => {
+                    tracing::warn!(path, %error, "skipping unreadable queue shard");
+                    has_unreadable = true;
+                    continue;
+                }
+                Err(error) => return Err(failed(error)),
+            };
+            let queue = match previous.remove(&path) {
+                Some(queue) => queue,
+                None => (self.options.allocator)(ShardPaths {
+                    client: &self.options.client,
+                    path: &path,
+                    lock_path: child_path(self.lock_path.as_path(), &name),
+                    dead_letter_path: dead_letter_path(&self.path),
+                })?,
             };
             let item_count = stat.num_children.try_into().unwrap_or_default();
-            shards.push(Shard { queue, item_count });
+            shards.push(Shard {
+                path,
+                queue,
+                item_count,
+            });
         }
         let is_full = shards
             .iter()
             .all(|shard| shard.item_count >= self.options.threshold);
         if is_full && self.latch.is_leading() {
             if shards.len() < self.options.max_queues {
-                self.create_shard().await?;
+                self.create_shard().await.map_err(failed)?;
             } else {
                 tracing::warn!(
                     path = %self.path,
@@ -398,7 +516,14 @@ impl<Q: Queue> SharderTask<Q> {
                 );
             }
         }
-        let error = None;
+        // `queue` waits for a shard or an error, so it must not be left with neither.
+        let error = shards
+            .is_empty()
+            .then(|| {
+                let reason = "no shard is readable; check the ACLs of the path's children";
+                Error::new(self.path.as_str(), ErrorKind::InvalidArgument(reason))
+            })
+            .filter(|_| has_unreadable);
         self.shards_tx.send_replace(Shards {
             list: shards,
             error,
@@ -434,82 +559,105 @@ fn dead_letter_path(path: &ZPathBuf) -> String {
     format!("{path}-aside")
 }
 
-/// A future that resolves when the shards change. Its output is `None` if the background task has
-/// stopped.
-type ShardsChanged<Q> = Pin<Box<dyn Future<Output = Option<watch::Receiver<Shards<Q>>>> + Send>>;
-
-fn wait_changed<Q: Queue>(mut shards: watch::Receiver<Shards<Q>>) -> ShardsChanged<Q> {
-    Box::pin(async move {
-        shards.changed().await.ok()?;
-        Some(shards)
-    })
-}
+/// A stream of the current shards, each time with the error from the last refresh.
+type ShardChanges<T> = Pin<Box<dyn Stream<Item = (Vec<Source<T>>, Option<Error>)> + Send>>;
 
 /// A consumer that receives items from all shards, returned by [`QueueSharder::consume`].
 ///
-/// It takes items from the non-empty shards in round-robin order. In all other respects, it behaves
-/// like a [`QueueConsumer`].
+/// It takes items from the non-empty shards in round-robin order, and claims in only one shard at a
+/// time. In all other respects, it behaves like a [`QueueConsumer`].
 #[must_use = "dropping a consumer stops it from taking items"]
-pub struct ShardedConsumer<Q> {
-    sharder: QueueSharder<Q>,
-    changes: Option<ShardsChanged<Q>>,
-    consumers: Vec<(ZPathBuf, QueueConsumer)>,
+pub struct ShardedConsumer<T = Bytes> {
+    client: Client,
+    path: ZPathBuf,
+    changes: Option<ShardChanges<T>>,
+    consumers: Vec<QueueConsumer<T>>,
     /// The index of the consumer to poll first.
     next_index: usize,
 }
 
-impl<Q> fmt::Debug for ShardedConsumer<Q> {
+impl<T> fmt::Debug for ShardedConsumer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ShardedConsumer")
-            .field("sharder", &self.sharder)
+            .field("path", &self.path)
+            .field("shards", &self.consumers.len())
             .finish_non_exhaustive()
     }
 }
 
-#[expect(
-    private_bounds,
-    reason = "only this crate's queue types can be sharded"
-)]
-impl<Q: Queue> ShardedConsumer<Q> {
+impl<T: Send + 'static> ShardedConsumer<T> {
     /// Waits for the next item from any shard.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future does not lose an item.
-    pub async fn next(&mut self) -> Option<Result<Delivery, Error>> {
-        std::future::poll_fn(|cx| self.poll(cx)).await
+    pub async fn next(&mut self) -> Option<Result<Delivery<T>, Error>> {
+        std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
-        while let Some(changes) = &mut self.changes {
-            let Poll::Ready(shards) = changes.as_mut().poll(cx) else {
-                break;
-            };
-            let Some(shards) = shards else {
+    /// Stops the consumer and releases its undelivered items, like [`QueueConsumer::close`].
+    ///
+    /// # Errors
+    ///
+    /// See [`QueueConsumer::close`].
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub fn close(&mut self) -> Operation<'_, Vec<Result<Delivery<T>, Error>>> {
+        let (changes, consumers) = (&mut self.changes, &self.consumers);
+        Operation::shutdown(&self.client, self.path.as_str(), async move {
+            *changes = None;
+            futures_util::future::join_all(consumers.iter().map(QueueConsumer::stop)).await;
+            Ok(consumers
+                .iter()
+                .flat_map(QueueConsumer::take_leftovers)
+                .collect())
+        })
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery<T>, Error>>> {
+        while let Some(changes) = &mut self.changes
+            && let Poll::Ready(change) = changes.as_mut().poll_next(cx)
+        {
+            let Some((sources, error)) = change else {
                 self.changes = None;
                 break;
             };
-            let current = shards.borrow().clone();
-            self.start_consumers(&current.list);
-            self.changes = Some(wait_changed(shards));
-            if let Some(error) = current.error.filter(|_| self.consumers.is_empty()) {
+            self.start_consumers(sources);
+            if let Some(error) = error.filter(|_| self.consumers.is_empty()) {
                 self.changes = None;
                 return Poll::Ready(Some(Err(error)));
             }
         }
-        let mut polled = 0;
+        let (mut first, mut polled, mut may_request) = (self.next_index, 0, true);
         while polled < self.consumers.len() {
-            let index = self.next_index % self.consumers.len();
-            self.next_index = index + 1;
-            match self.consumers[index].1.poll(cx) {
-                Poll::Ready(Some(item)) => return Poll::Ready(Some(item)),
+            let index = (first + polled) % self.consumers.len();
+            let could_request = may_request;
+            match self.consumers[index]
+                .buffer
+                .poll_shared(cx, &mut may_request)
+            {
+                Poll::Ready(Some(item)) => {
+                    for consumer in &self.consumers {
+                        consumer.buffer.state().waiter = None;
+                    }
+                    self.next_index = index + 1;
+                    return Poll::Ready(Some(item));
+                }
                 Poll::Ready(None) => {
                     drop(self.consumers.remove(index));
                     // The removal shifted the indices, so start over to make sure that every
                     // remaining consumer registers the waker.
-                    polled = 0;
+                    (first, polled, may_request) = (index, 0, true);
                 }
-                Poll::Pending => polled += 1,
+                Poll::Pending => {
+                    if could_request && !may_request {
+                        // Stay with this shard until its claim completes.
+                        self.next_index = index;
+                    }
+                    polled += 1;
+                }
             }
         }
         if self.consumers.is_empty() && self.changes.is_none() {
@@ -519,22 +667,28 @@ impl<Q: Queue> ShardedConsumer<Q> {
     }
 
     /// Starts a consumer for each shard that does not have one yet.
-    fn start_consumers(&mut self, shards: &[Shard<Q>]) {
-        for shard in shards {
-            let store = &shard.queue.shared().store;
-            if self.consumers.iter().all(|(path, _)| *path != store.path) {
-                let consumer = QueueConsumer::start(store, false);
-                self.consumers.push((store.path.clone(), consumer));
-            }
-        }
+    fn start_consumers(&mut self, mut sources: Vec<Source<T>>) {
+        let running = self
+            .consumers
+            .iter()
+            .map(|consumer| consumer.store.path.as_str());
+        let running: BTreeSet<_> = running.collect();
+        sources.retain(|source| !running.contains(source.store.path.as_str()));
+        let started = sources
+            .into_iter()
+            .map(|source| QueueConsumer::start(source, false));
+        self.consumers.extend(started);
     }
 }
 
-impl<Q: Queue + Unpin> futures_core::Stream for ShardedConsumer<Q> {
-    type Item = Result<Delivery, Error>;
+impl<T: Send + 'static> Stream for ShardedConsumer<T> {
+    type Item = Result<Delivery<T>, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        Poll::Ready(ready!(self.poll(cx)))
+        let budget = ready!(coop::poll_proceed(cx));
+        let next = ready!(self.poll(cx));
+        budget.made_progress();
+        Poll::Ready(next)
     }
 }
 
@@ -545,6 +699,7 @@ mod tests {
     #[test]
     fn choose_prefers_shards_below_threshold() {
         let shard = |item_count| Shard {
+            path: String::new(),
             queue: (),
             item_count,
         };

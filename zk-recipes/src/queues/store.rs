@@ -4,28 +4,52 @@
 //!
 //! * A batch of items is added atomically.
 //! * A lost reply never causes an item to be added twice.
-//! * A producer never adds items to a queue that it knows is full.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use zk_client::{Client, CreateMode, ErrorCode};
+use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::acks::BackgroundAcks;
-use super::envelope;
+use super::capacity::Capacity;
+use super::envelope::{self, Envelope};
 use super::failures::Failures;
 use super::names::{self, ItemKey, Kind};
+use super::redelivery::{History, RedeliveryPolicy};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::kit::cache::children::child_path;
-use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
 use crate::kit::commit_marker::CommitMarkers;
 use crate::kit::node::MAX_DATA_BYTES;
+use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::operation::WriteFlag;
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;
+
+/// How many names to parse before yielding to other tasks.
+const PARSE_BATCH_NAMES: usize = 1024;
+
+/// The settings from the queue's builder.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Options {
+    pub(super) max_items: Option<u32>,
+    pub(super) prefetch: usize,
+    pub(super) redelivery: RedeliveryPolicy,
+}
+
+/// The children of a queue's path.
+#[derive(Debug, Default)]
+pub(super) struct Listing {
+    pub(super) keys: BTreeSet<ItemKey>,
+    /// The error for the first item that belongs to another type of queue.
+    pub(super) wrong_kind: Option<Error>,
+    /// The first child that is not an item of any queue type.
+    pub(super) stray: Option<String>,
+}
 
 /// An item to be added to a queue.
 #[derive(Clone, Debug)]
@@ -41,14 +65,17 @@ pub(super) struct ItemStore {
     /// The client used to add and remove items. It retries requests indefinitely while
     /// disconnected.
     pub(super) client: Client,
-    /// The client for read-only queries. It retries requests only for a limited time.
-    pub(super) query_client: Client,
+    /// The client whose retry policy bounds one-shot operations.
+    pub(super) user_client: Client,
     pub(super) kind: Kind,
     pub(super) path: ZPathBuf,
     pub(super) lock_path: ZPathBuf,
     pub(super) dead_letter_path: ZPathBuf,
-    pub(super) max_items: Option<u32>,
+    pub(super) options: Options,
+    pub(super) capacity: Capacity,
     pub(super) commit_markers: CommitMarkers,
+    /// Whether the lock path's ACL has prevented this client from writing a commit marker.
+    pub(super) are_markers_denied: AtomicBool,
     pub(super) acks: BackgroundAcks,
     pub(super) failures: Failures,
 }
@@ -66,32 +93,72 @@ impl ItemStore {
         Error::from_client(&self.path, error)
     }
 
-    /// Encodes a single item as node data.
-    pub(super) fn encode(&self, item: &Bytes) -> Bytes {
+    /// Returns an error if `name` is an item of another type of queue.
+    pub(super) fn wrong_kind(&self, name: &str) -> Option<Error> {
+        let (found, node) = (self.kind.foreign_type(name)?, name.to_owned());
+        let kind = ErrorKind::Queue(QueueError::WrongKind { node, found });
+        Some(Error::new(self.path.as_str(), kind))
+    }
+
+    /// Encodes a single item as node data. A simple queue's nodes have no room for `history`.
+    pub(super) fn encode(&self, item: &Bytes, history: History) -> Bytes {
         if self.kind.has_envelope() {
-            envelope::encode([item])
+            envelope::encode([item], history)
         } else {
             item.clone()
         }
     }
 
     /// Decodes a node's data into queue items. Returns an error message if the data is invalid.
-    pub(super) fn decode(&self, data: Bytes) -> Result<Vec<Bytes>, &'static str> {
+    pub(super) fn decode(&self, data: Bytes) -> Result<Envelope, &'static str> {
         if self.kind.has_envelope() {
-            envelope::decode(data)
-        } else {
-            Ok(vec![data])
+            return envelope::decode(data);
+        }
+        let (items, history) = (vec![data], History::default());
+        Ok(Envelope { items, history })
+    }
+
+    /// Commits a transaction exactly once.
+    ///
+    /// Curator's producers need no permission on the lock path. If this client has none, the
+    /// transaction is sent without a commit marker, and a lost reply leaves its outcome unknown.
+    pub(super) async fn commit(
+        &self,
+        build: impl Fn(&mut Multi<'_>),
+    ) -> Result<(), zk_client::Error> {
+        if !self.are_markers_denied.load(Ordering::Relaxed) {
+            match self.commit_markers.commit(&build).await {
+                Err(error) if is_no_auth(&error) => {}
+                result => return result,
+            }
+        }
+        let mut connection = ConnectionMonitor::new(&self.client);
+        loop {
+            let is_closed = connection.wait_connected().await == ConnectionState::Closed;
+            let mut multi = self.client.multi();
+            build(&mut multi);
+            let Err(failed) = multi.commit().await else {
+                self.are_markers_denied.store(true, Ordering::Relaxed);
+                return Ok(());
+            };
+            let error = zk_client::Error::from(failed);
+            let is_transient =
+                error.is_transient() || error.code() == Some(ErrorCode::NOT_READ_ONLY);
+            if is_closed || !is_transient || error.outcome() != Outcome::NotDone {
+                return Err(error);
+            }
         }
     }
 
-    /// Creates the queue path and the lock path as persistent nodes.
-    ///
-    /// As in Curator, missing parents are created as container nodes.
-    pub(super) async fn create_paths(&self) -> Result<(), zk_client::Error> {
-        for path in [&self.path, &self.lock_path] {
-            create_path(&self.client, path).await?;
+    /// Creates the parent of the commit markers, if this client is allowed to.
+    pub(super) async fn create_marker_parent(&self) -> Result<(), zk_client::Error> {
+        match create_path(&self.client, &self.lock_path).await {
+            Err(error) if is_no_auth(&error) => {
+                self.are_markers_denied.store(true, Ordering::Relaxed);
+                Ok(())
+            }
+            result => result,
         }
-        Ok(())
     }
 
     /// Estimates the size, in bytes, of a request that adds `items` to the queue.
@@ -119,7 +186,7 @@ impl ItemStore {
                 ErrorKind::TooLarge { bytes, limit },
             ));
         }
-        let limit = self.max_items.unwrap_or(u32::MAX);
+        let limit = self.options.max_items.unwrap_or(u32::MAX);
         if u32::try_from(items.len()).is_ok_and(|items| items <= limit) {
             return Ok(());
         }
@@ -131,99 +198,106 @@ impl ItemStore {
     }
 
     /// Waits until the queue has enough room, then adds all items atomically.
-    pub(super) async fn put(&self, items: &[NewItem]) -> Result<(), Error> {
+    pub(super) async fn put(&self, items: &[NewItem], written: &WriteFlag) -> Result<(), Error> {
         self.check_limits(items)?;
-        self.wait_for_capacity(items.len()).await?;
-        self.put_ignoring_capacity(items).await
+        let admission = self.capacity.admit(self, items.len()).await?;
+        let _reservation = admission.reserve(items.len());
+        self.put_ignoring_capacity(items, written).await
     }
 
     /// Adds all items to the queue atomically, ignoring the `max_items` limit.
-    pub(super) async fn put_ignoring_capacity(&self, items: &[NewItem]) -> Result<(), Error> {
-        if items.is_empty() {
+    pub(super) async fn put_ignoring_capacity(
+        &self,
+        items: &[NewItem],
+        written: &WriteFlag,
+    ) -> Result<(), Error> {
+        let encode = |item: &NewItem| {
+            (
+                Arc::clone(&item.name),
+                self.encode(&item.data, History::default()),
+            )
+        };
+        let nodes: Vec<_> = items.iter().map(encode).collect();
+        self.create_nodes(&self.path, &nodes, written).await
+    }
+
+    /// Atomically creates sequential children of `parent` from pairs of name prefix and data.
+    pub(super) async fn create_nodes(
+        &self,
+        parent: &ZPathBuf,
+        nodes: &[(Arc<str>, Bytes)],
+        written: &WriteFlag,
+    ) -> Result<(), Error> {
+        if nodes.is_empty() {
             return Ok(());
         }
-        let nodes: Vec<_> = items
-            .iter()
-            .map(|item| (child_path(self.path(), &item.name), self.encode(&item.data)))
-            .collect();
         loop {
-            let put = self.commit_markers.commit(|multi| {
-                for (path, data) in &nodes {
-                    let mode = CreateMode::PersistentSequential;
-                    let _ = multi.create(path.as_str(), data).mode(mode);
+            written.set();
+            let put = self.commit(|multi| {
+                for (name, data) in nodes {
+                    let path = child_path(parent.as_path(), name);
+                    let _ = multi
+                        .create(path, data)
+                        .mode(CreateMode::PersistentSequential);
                 }
             });
             match put.await {
-                Ok(()) => return Ok(()),
-                Err(error) if error.is_no_node() => {
-                    let created = self.create_paths().await;
-                    created.map_err(|error| self.request_error(error))?;
-                }
-                Err(error) => return Err(self.request_error(error)),
+                Err(error) if error.is_no_node() => written.clear(),
+                result => return result.map_err(|error| Error::from_write(parent, error)),
             }
+            let not_put = |error| Error::from_client(parent, error).with_outcome(Outcome::NotDone);
+            create_path(&self.client, parent).await.map_err(not_put)?;
+            self.create_marker_parent().await.map_err(not_put)?;
         }
     }
 
-    /// Waits until the queue has room for the given number of items, then returns the remaining
-    /// capacity.
-    pub(super) async fn wait_for_capacity(&self, items: usize) -> Result<usize, Error> {
-        let Some(limit) = self.max_items else {
-            return Ok(usize::MAX);
-        };
-        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let mut changes = None;
-        loop {
-            let count = self.count(&self.client).await?;
-            let capacity = limit.saturating_sub(count as usize);
-            if items <= capacity {
-                return Ok(capacity);
-            }
-            let changes = changes.get_or_insert_with(|| {
-                let mut scope = WatchScope::recursive(self.path.clone());
-                scope.recursive = false;
-                ManagedWatch::new(self.client.clone(), scope)
-            });
-            let change = std::future::poll_fn(|cx| changes.poll_next(cx)).await;
-            if let Err(error) = change.transpose() {
-                return Err(Error::from_attempt(&self.path, error));
-            }
-        }
-    }
-
-    async fn count(&self, client: &Client) -> Result<u32, Error> {
-        let stat = client.exists(&self.path).send().await;
+    pub(super) async fn len(&self) -> Result<u32, Error> {
+        let stat = self.client.exists(&self.path).send().await;
         let stat = stat.map_err(|error| self.request_error(error))?;
         let count = stat.map_or(0, |stat| stat.num_children);
         Ok(count.try_into().unwrap_or_default())
     }
 
-    pub(super) async fn len(&self) -> Result<u32, Error> {
-        self.count(&self.query_client).await
+    /// Lists the queue's items, in queue order.
+    pub(super) async fn list(&self) -> Result<Listing, zk_client::Error> {
+        let names = list_children(&self.client, &self.path).await?;
+        Ok(self.parse_names(names).await)
     }
 
-    /// Lists the keys of all items, in queue order.
-    pub(super) async fn list_keys(&self, client: &Client) -> Result<BTreeSet<ItemKey>, Error> {
-        let names = match client.get_children(&self.path).send().await {
-            Ok(children) => children.names,
-            Err(error) if error.is_no_node() => Vec::new(),
-            Err(error) => return Err(self.request_error(error)),
-        };
-        Ok(names
-            .iter()
-            .filter_map(|name| self.kind.parse_key(name))
-            .collect())
+    /// Sorts child names into queue order, without blocking the executor if there are many.
+    pub(super) async fn parse_names(&self, names: Vec<String>) -> Listing {
+        let mut listing = Listing::default();
+        for (count, name) in (1..).zip(names) {
+            if let Some(key) = self.kind.parse_key(&name) {
+                listing.keys.insert(key);
+            } else if let Some(error) = self.wrong_kind(&name) {
+                listing.wrong_kind.get_or_insert(error);
+            } else {
+                listing.stray.get_or_insert(name);
+            }
+            if count % PARSE_BATCH_NAMES == 0 {
+                tokio::task::yield_now().await;
+            }
+        }
+        listing
     }
 
     /// Removes all unclaimed items with the given id, and returns how many were removed.
-    pub(super) async fn remove(&self, id: &str) -> Result<u32, Error> {
+    pub(super) async fn remove(&self, id: &str, written: &WriteFlag) -> Result<u32, Error> {
         let name = names::id_prefix(id);
         let mut removed = 0;
-        for key in self
-            .list_keys(&self.query_client)
-            .await?
+        // Once an item is gone, a later failure leaves the operation partly done.
+        let failed = |error, removed| match removed {
+            0 => self.request_error(error).with_outcome(Outcome::NotDone),
+            _ => self.request_error(error).with_outcome(Outcome::Unknown),
+        };
+        let listing = self.list().await.map_err(|error| failed(error, 0))?;
+        for key in listing
+            .keys
             .into_iter()
             .filter(|key| key.name_prefix() == name)
         {
+            written.set();
             let (item_path, claim_path) = (
                 self.item_path(&key),
                 child_path(self.lock_path.as_path(), &key.name),
@@ -242,14 +316,15 @@ impl ItemStore {
                 match commit.await {
                     Err(error) if error.is_no_node() => {
                         let stat = self.client.exists(&item_path).send().await;
-                        if stat.map_err(|error| self.request_error(error))?.is_none() {
+                        if stat.map_err(|error| failed(error, removed))?.is_none() {
                             break false;
                         }
-                        let created = self.create_paths().await;
-                        created.map_err(|error| self.request_error(error))?;
+                        let created = create_path(&self.client, &self.lock_path).await;
+                        created.map_err(|error| failed(error, removed))?;
                     }
                     Err(error) if error.is_node_exists() => break false,
-                    Err(error) => return Err(self.request_error(error)),
+                    Err(error) if removed == 0 => return Err(Error::from_write(&self.path, error)),
+                    Err(error) => return Err(failed(error, removed)),
                     Ok(()) => break true,
                 }
             };
@@ -258,31 +333,30 @@ impl ItemStore {
         Ok(removed)
     }
 
-    pub(super) async fn peek(&self) -> Result<Option<QueuedItem>, Error> {
-        Ok(self.peek_many(1).await?.pop())
-    }
-
     /// Returns up to `count` items from the head of the queue.
     pub(super) async fn peek_many(&self, count: usize) -> Result<Vec<QueuedItem>, Error> {
         let mut peeked = Vec::new();
         if count == 0 {
             return Ok(peeked);
         }
-        for key in self.list_keys(&self.query_client).await? {
-            let read = self
-                .query_client
-                .get_data(self.item_path(&key))
-                .send()
-                .await;
+        let listing = self
+            .list()
+            .await
+            .map_err(|error| self.request_error(error))?;
+        if let Some(error) = listing.wrong_kind.filter(|_| listing.keys.is_empty()) {
+            return Err(error);
+        }
+        for key in listing.keys {
+            let read = self.client.get_data(self.item_path(&key)).send().await;
             let node = match read {
                 Ok(node) => node,
-                Err(error) if error.is_no_node() => continue,
+                Err(error) if error.is_no_node() || is_unreadable(&error) => continue,
                 Err(error) => return Err(self.request_error(error)),
             };
             // Copy the data so that it does not keep the receive buffer alive.
             let data = Bytes::copy_from_slice(&node.data);
             // Skip invalid items. A consumer will move them to the dead-letter path.
-            let Ok(items) = self.decode(data) else {
+            let Ok(Envelope { items, .. }) = self.decode(data) else {
                 continue;
             };
             for data in items.into_iter().take(count - peeked.len()) {
@@ -301,16 +375,43 @@ impl ItemStore {
 pub(super) async fn create_path(client: &Client, path: &ZPathBuf) -> Result<(), zk_client::Error> {
     let create = client.create(path, client.default_data());
     match create.with_container_parents().idempotent().send().await {
-        Err(error) if error.code() != Some(ErrorCode::NODE_EXISTS) => Err(error),
+        // The server checks the parent's ACL before it checks whether the node exists.
+        Err(error) if is_no_auth(&error) => match client.exists(path).send().await? {
+            Some(_) => Ok(()),
+            None => Err(error),
+        },
+        Err(error) if !error.is_node_exists() => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Lists the children of `path`. Returns an empty list if the node does not exist.
+pub(super) async fn list_children(
+    client: &Client,
+    path: &ZPathBuf,
+) -> Result<Vec<String>, zk_client::Error> {
+    match client.get_children(path).send().await {
+        Ok(children) => Ok(children.names),
+        Err(error) if error.is_no_node() => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+pub(super) fn is_no_auth(error: &zk_client::Error) -> bool {
+    error.code() == Some(ErrorCode::NO_AUTH)
+}
+
+/// Returns `true` if a read failed because of the node itself, so that other nodes are unaffected.
+pub(super) fn is_unreadable(error: &zk_client::Error) -> bool {
+    use zk_client::ErrorKind::{BadGzip, ReplyTooLarge};
+    is_no_auth(error) || matches!(error.kind(), BadGzip(_) | ReplyTooLarge { .. })
 }
 
 /// An item that was read from a queue without being removed or claimed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueuedItem {
-    /// The item's payload.
+    /// The item's payload. It is not deserialized, even if the queue is typed.
     pub data: Bytes,
     /// The name of the item's node.
     pub node: String,

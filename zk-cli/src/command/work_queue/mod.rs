@@ -141,7 +141,9 @@ impl QueueSpec<'_> {
     fn open(&self, client: &Client) -> Result<AnyQueue, Error> {
         macro_rules! open {
             ($queue:ident) => {{
-                let builder = $queue::builder(client, self.path);
+                // An item that could not be printed is not at fault, so do not delay it.
+                let builder = $queue::builder(client, self.path)
+                    .redelivery_backoff(Duration::ZERO, Duration::ZERO);
                 match self.lock_path {
                     Some(path) => builder.lock_path(path),
                     None => builder,

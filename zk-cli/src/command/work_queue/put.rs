@@ -80,7 +80,7 @@ impl Put {
         self.check_options(spec.kind)?;
         let (client, path) = (session.client()?, spec.path);
         let queue = spec.open(client)?;
-        // Fail if no server is reachable; the recipe would wait forever.
+        // Fail before reading any input if no server is reachable.
         client.exists(path).await?;
         let items = if let Some(item) = &self.item {
             let item = item.clone().into_vec().into();
@@ -133,8 +133,10 @@ impl Put {
             let (batch, rest) = items.split_at(batch_size.min(items.len()));
             progress.in_doubt = batch.len();
             let result = self.put_batch(queue, batch).await;
-            let client_error = result.as_ref().err().and_then(Error::client_error);
-            if client_error.is_none_or(|error| error.outcome() != Outcome::Unknown) {
+            if !result
+                .as_ref()
+                .is_err_and(|error| error.outcome() == Outcome::Unknown)
+            {
                 progress.in_doubt = 0;
             }
             match result {

@@ -111,7 +111,7 @@ const IN_DOUBT_MESSAGE: &str =
 /// Closes the consumer and requeues any item that it removed but did not deliver.
 async fn requeue_in_flight(path: &str, mut consumer: QueueConsumer) -> Result<(), Failure> {
     let requeue = async {
-        for item in consumer.close().await {
+        for item in consumer.close().timeout(GRACE_PERIOD).await? {
             item?.requeue().await?;
         }
         Ok::<_, zk_recipes::Error>(())

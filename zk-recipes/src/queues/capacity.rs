@@ -1,0 +1,106 @@
+//! Enforcement of `max_items`.
+//!
+//! The puts of one queue instance check for room one at a time, in arrival order, and count each
+//! other's uncommitted items. One instance therefore never exceeds the limit, and only the first
+//! waiting put sends requests.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker};
+
+use tokio::sync::{Mutex, MutexGuard, watch};
+use zk_client::Outcome;
+
+use super::store::ItemStore;
+use crate::error::Error;
+use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
+use crate::kit::session::attempt_error::AttemptError;
+
+#[derive(Debug, Default)]
+pub(super) struct Capacity {
+    turn: Mutex<()>,
+    /// The number of items that were admitted and whose put has not completed.
+    reserved: watch::Sender<usize>,
+    /// Whether the most recent check found too little room.
+    is_full: AtomicBool,
+}
+
+/// The room that a put found in the queue. No other put is admitted while this value exists.
+pub(super) struct Admission<'c> {
+    pub(super) room: usize,
+    turn: Option<(&'c Capacity, MutexGuard<'c, ()>)>,
+}
+
+/// Room that is set aside for a put. Drop it when the put has completed.
+pub(super) struct Reservation<'c>(&'c Capacity, usize);
+
+impl Capacity {
+    pub(super) fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the queue has room for `items` items.
+    pub(super) async fn admit(
+        &self,
+        store: &ItemStore,
+        items: usize,
+    ) -> Result<Admission<'_>, Error> {
+        let Some(limit) = store.options.max_items else {
+            let (room, turn) = (usize::MAX, None);
+            return Ok(Admission { room, turn });
+        };
+        let turn = self.turn.lock().await;
+        let mut reserved = self.reserved.subscribe();
+        let mut changes = None;
+        loop {
+            // Read this first, so that a put that commits in between is counted twice rather than
+            // not at all.
+            let uncommitted = *reserved.borrow_and_update();
+            let count = store.len().await;
+            let count = count.map_err(|error| error.with_outcome(Outcome::NotDone))?;
+            let room = (limit.saturating_sub(count) as usize).saturating_sub(uncommitted);
+            self.is_full.store(items > room, Ordering::Relaxed);
+            if items <= room {
+                let turn = Some((self, turn));
+                return Ok(Admission { room, turn });
+            }
+            let changes = changes.get_or_insert_with(|| {
+                let mut scope = WatchScope::recursive(store.path.clone());
+                scope.recursive = false;
+                ManagedWatch::new(store.client.clone(), scope)
+            });
+            let changed = tokio::select! {
+                biased;
+                _ = reserved.changed() => Ok(()),
+                changed = next_changes(changes) => changed,
+            };
+            changed.map_err(|error| {
+                Error::from_attempt(&store.path, error).with_outcome(Outcome::NotDone)
+            })?;
+        }
+    }
+}
+
+/// Waits for an event, and discards the events that are buffered after it.
+async fn next_changes(watch: &mut ManagedWatch) -> Result<(), AttemptError> {
+    let first = std::future::poll_fn(|cx| watch.poll_next(cx)).await;
+    first.ok_or(AttemptError::Closed)??;
+    while let Poll::Ready(Some(event)) = watch.poll_next(&mut Context::from_waker(Waker::noop())) {
+        event?;
+    }
+    Ok(())
+}
+
+impl<'c> Admission<'c> {
+    /// Sets aside room for `items` items, and lets the next put check for room.
+    pub(super) fn reserve(self, items: usize) -> Option<Reservation<'c>> {
+        let (capacity, _turn) = self.turn?;
+        capacity.reserved.send_modify(|reserved| *reserved += items);
+        Some(Reservation(capacity, items))
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.0.reserved.send_modify(|reserved| *reserved -= self.1);
+    }
+}
