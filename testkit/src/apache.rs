@@ -7,8 +7,9 @@ use std::process::Command;
 use crate::java;
 use crate::process::Program;
 
-/// The environment variable that holds the class path of a ZooKeeper 3.9 distribution.
-pub const CLASSPATH_39_VAR: &str = "ZK_39_CLASSPATH";
+/// The environment variable that names a directory with the jars of other releases, in
+/// subdirectories such as `3.6` and `3.9`.
+pub const JARS_VAR: &str = "ZK_TEST_JARS";
 
 /// An installed version of Apache ZooKeeper.
 #[derive(Debug, Clone)]
@@ -36,26 +37,32 @@ impl Distribution {
 
     /// Locates the ZooKeeper distribution selected by `ZK_TEST_SERVER`.
     ///
-    /// The value `apache-3.9` selects ZooKeeper 3.9. Otherwise, Debian's package is used.
+    /// A value such as `apache-3.9` selects that [release](Self::release). Otherwise, Debian's
+    /// package is used.
     ///
     /// # Errors
     /// If Java or the selected distribution is missing.
     pub fn from_env() -> Result<Self, String> {
-        match std::env::var("ZK_TEST_SERVER").as_deref() {
-            Ok("apache-3.9") => Self::from_env_39(),
-            _ => Self::debian(),
-        }
+        let server = std::env::var("ZK_TEST_SERVER").unwrap_or_default();
+        server
+            .strip_prefix("apache-")
+            .map_or_else(Self::debian, Self::release)
     }
 
-    /// Locates ZooKeeper 3.9 through the class path in `ZK_39_CLASSPATH`.
+    /// Locates the jars of a release, such as `3.9`, under the directory in [`JARS_VAR`].
     ///
     /// # Errors
-    /// If Java is missing or the variable is not set.
-    pub fn from_env_39() -> Result<Self, String> {
+    /// If Java or the release is missing.
+    pub fn release(version: &str) -> Result<Self, String> {
         let java = java::runtime()?;
-        let class_path = std::env::var(CLASSPATH_39_VAR).map_err(|_| {
-            format!("{CLASSPATH_39_VAR} must be set to the class path of ZooKeeper 3.9")
+        let jars = std::env::var_os(JARS_VAR).map(|root| PathBuf::from(root).join(version));
+        let jars = jars.filter(|jars| jars.is_dir()).ok_or_else(|| {
+            format!(
+                "ZooKeeper {version} not found; set {JARS_VAR} to the absolute path of a directory \
+                 that has its jars in `{version}/`"
+            )
         })?;
+        let class_path = java::class_path(&[jars.join("*")]);
         Ok(Self { class_path, java })
     }
 
@@ -66,7 +73,7 @@ impl Distribution {
     pub fn program(&self) -> Program {
         let options = java::FAST_STARTUP_FLAGS.into_iter().chain([
             "-Dorg.slf4j.simpleLogger.defaultLogLevel=info",
-            // Sets the log level for ZooKeeper 3.9, whose jars include Log4j.
+            // Sets the log level for releases whose jars include Log4j.
             "-Dorg.apache.logging.log4j.level=info",
             "-cp",
             &self.class_path,

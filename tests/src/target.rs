@@ -7,7 +7,7 @@
 //! | `ensemble` | Three in-process `zk-server-lite` members |
 //! | `leader-churn` | Like `ensemble`, but the leader is killed repeatedly |
 //! | `apache` | Apache ZooKeeper 3.8.0, from Debian's package |
-//! | `apache-3.9` | Apache ZooKeeper from the jars in `ZK_39_CLASSPATH` |
+//! | `apache-3.6`, `apache-3.9` | That release of Apache ZooKeeper, from `ZK_TEST_JARS` |
 //!
 //! On an ensemble, clients are assigned to members in round-robin order, so one client may not see
 //! another's write immediately. Tests must wait for the write or call `sync`.
@@ -44,7 +44,9 @@ pub enum Kind {
     LeaderChurn,
     /// Apache ZooKeeper 3.8.0, from Debian's package.
     Apache,
-    /// Apache ZooKeeper 3.9, from the jars in `ZK_39_CLASSPATH`.
+    /// Apache ZooKeeper 3.6, from the jars under `ZK_TEST_JARS`.
+    Apache36,
+    /// Apache ZooKeeper 3.9, from the jars under `ZK_TEST_JARS`.
     Apache39,
 }
 
@@ -52,7 +54,7 @@ impl Kind {
     /// Returns whether the server is `zk-server-lite` rather than Apache ZooKeeper.
     #[must_use]
     pub fn is_ours(self) -> bool {
-        !matches!(self, Self::Apache | Self::Apache39)
+        !matches!(self, Self::Apache | Self::Apache36 | Self::Apache39)
     }
 
     /// Returns the kind selected by [`SERVER_VAR`].
@@ -66,10 +68,11 @@ impl Kind {
             Ok("ensemble") => Self::Ensemble,
             Ok("leader-churn") => Self::LeaderChurn,
             Ok("apache") => Self::Apache,
+            Ok("apache-3.6") => Self::Apache36,
             Ok("apache-3.9") => Self::Apache39,
             Ok(other) => panic!(
-                "invalid {SERVER_VAR}={other}: expected embedded, ensemble, leader-churn, apache \
-                 or apache-3.9"
+                "invalid {SERVER_VAR}={other}: expected embedded, ensemble, leader-churn, apache, \
+                 apache-3.6 or apache-3.9"
             ),
         }
     }
@@ -154,7 +157,8 @@ impl Target {
                 return Ok(Self::new(kind, Server::Ensemble(members)));
             }
             Kind::Apache => Distribution::debian(),
-            Kind::Apache39 => Distribution::from_env_39(),
+            Kind::Apache36 => Distribution::release("3.6"),
+            Kind::Apache39 => Distribution::release("3.9"),
         };
         let program = distribution?.program();
         let server = process::Server::start(&program, &options, directory)?;

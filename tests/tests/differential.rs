@@ -8,7 +8,7 @@
 //! * `ZK_DIFF_OPS`: the number of operations (default 4000).
 //! * `ZK_DIFF_SHRINK_SECS`: how long to spend shrinking a failing history (default 120).
 //! * `ZK_TEST_SERVER=apache-3.9`: use 3.9 as the reference instead of Debian's 3.8.0.
-//!   `ZK_39_CLASSPATH` must list the 3.9 jars.
+//!   `ZK_TEST_JARS` must contain its jars.
 //! * `ZK_DIFF_SUBJECT`: test `apache` or `apache-3.9` instead of our server. A failure then
 //!   indicates either a bug in the test or an unlisted difference between Apache versions.
 //!
@@ -74,7 +74,7 @@ fn random_operations_give_same_results_as_apache_zookeeper() {
         Kind::Apache39 => (
             Kind::Apache39,
             ApacheVersion::V39,
-            Distribution::from_env_39(),
+            Distribution::release("3.9"),
         ),
         _ => (Kind::Apache, ApacheVersion::V38, Distribution::debian()),
     };

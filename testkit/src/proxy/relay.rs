@@ -28,7 +28,13 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// The maximum number of chunks buffered in each direction before the sender sees backpressure.
 const MAX_CHUNKS_IN_FLIGHT: usize = 256;
 
-const ADDED_IN_3_6: [OpCode; 3] = [OpCode::ADD_WATCH, OpCode::SET_WATCHES2, OpCode::MULTI_READ];
+const ADDED_IN_3_6: [OpCode; 5] = [
+    OpCode::ADD_WATCH,
+    OpCode::SET_WATCHES2,
+    OpCode::MULTI_READ,
+    OpCode::GET_EPHEMERALS,
+    OpCode::GET_ALL_CHILDREN_NUMBER,
+];
 const UNKNOWN_OP: OpCode = OpCode(12_345);
 
 /// The opcodes that a read-only server rejects, as in ZooKeeper's `ReadOnlyRequestProcessor`.

@@ -48,9 +48,9 @@ impl Fixture {
         }
     }
 
-    /// Returns `true` if the server is Apache ZooKeeper 3.8.
-    fn is_38(&self) -> bool {
-        self.target.kind() == Kind::Apache
+    /// Returns `true` if the server is an Apache ZooKeeper older than 3.9.
+    fn is_before_39(&self) -> bool {
+        matches!(self.target.kind(), Kind::Apache | Kind::Apache36)
     }
 
     fn is_ours(&self) -> bool {
@@ -138,8 +138,10 @@ fn create2_in_multi_returns_stat_since_3_9() {
     let reply = fixture.multi(vec![MultiOp::Create2(create("/a", Acl::open_unsafe(), 0))]);
     let response = MultiResponse::decode(&mut Reader::new(&reply.body, "MultiResponse")).unwrap();
     match &response.results[..] {
-        [MultiResult::Create(path)] if fixture.is_38() => assert_eq!(path.as_str(), Some("/a")),
-        [MultiResult::Create2(path, stat)] if !fixture.is_38() => {
+        [MultiResult::Create(path)] if fixture.is_before_39() => {
+            assert_eq!(path.as_str(), Some("/a"))
+        }
+        [MultiResult::Create2(path, stat)] if !fixture.is_before_39() => {
             assert_eq!((path.as_str(), stat.czxid), (Some("/a"), reply.header.zxid));
         }
         other => panic!("{other:?}"),
@@ -166,7 +168,7 @@ fn bad_create_flags_in_multi_cause_marshalling_error_only_on_apache_3_9() {
 fn exists_requires_read_permission_since_3_9() {
     let mut fixture = Fixture::start();
     fixture.create("/a", unreadable());
-    let expected = if fixture.is_38() {
+    let expected = if fixture.is_before_39() {
         ErrorCode::OK
     } else {
         ErrorCode::NO_AUTH
@@ -183,8 +185,10 @@ fn recursive_watch_skips_events_for_unreadable_nodes() {
         mode: AddWatchMode::PERSISTENT_RECURSIVE,
     };
     assert_eq!(fixture.err(OpCode::ADD_WATCH, &body), ErrorCode::OK);
-    // Upstream 3.8.0 sends the event, but Debian's 3.8.0 backports the ACL filter from 3.8.4.
-    assert_eq!(fixture.set("/a").events.len(), 0);
+    // Upstream 3.6.3 and 3.8.0 send the event, but Debian's 3.8.0 backports the ACL filter from
+    // 3.8.4.
+    let expected = usize::from(fixture.target.kind() == Kind::Apache36);
+    assert_eq!(fixture.set("/a").events.len(), expected);
 }
 
 #[test]
@@ -196,7 +200,7 @@ fn notification_carries_zxid_since_3_9() {
         ErrorCode::OK
     );
     let reply = fixture.set("/a");
-    let expected = if fixture.is_38() {
+    let expected = if fixture.is_before_39() {
         -1
     } else {
         reply.header.zxid.0
@@ -220,7 +224,7 @@ fn persistent_watch_survives_oneshot_on_same_path_since_3_9() {
     assert_eq!(fixture.set("/a").events.len(), 1);
     assert_eq!(
         fixture.set("/a").events.len(),
-        usize::from(!fixture.is_38())
+        usize::from(!fixture.is_before_39())
     );
 }
 
@@ -240,7 +244,7 @@ fn persistent_watcher_types_are_supported_since_3_9() {
             path: "/a".into(),
             watcher_type: WatcherType(code),
         };
-        let expected = if fixture.is_38() {
+        let expected = if fixture.is_before_39() {
             ErrorCode::MARSHALLING_ERROR
         } else {
             ErrorCode::OK
@@ -262,7 +266,7 @@ fn removing_data_watch_keeps_persistent_watch_since_3_9() {
         path: "/a".into(),
         watcher_type: WatcherType(2),
     };
-    let expected = if fixture.is_38() {
+    let expected = if fixture.is_before_39() {
         ErrorCode::OK
     } else {
         ErrorCode::NO_WATCHER
@@ -281,7 +285,7 @@ fn check_watches_ignores_other_connections_since_3_9() {
         path: "/a".into(),
         watcher_type: WatcherType::ANY,
     };
-    let expected = if fixture.is_38() {
+    let expected = if fixture.is_before_39() {
         ErrorCode::OK
     } else {
         ErrorCode::NO_WATCHER
@@ -305,8 +309,8 @@ fn create_container_with_zero_flags_returns_stat_in_multi_since_3_9() {
     ]);
     let response = MultiResponse::decode(&mut Reader::new(&reply.body, "MultiResponse")).unwrap();
     match &response.results[..] {
-        [MultiResult::Create2(..), MultiResult::Create(_)] if fixture.is_38() => {}
-        [MultiResult::Create2(..), MultiResult::Create2(..)] if !fixture.is_38() => {}
+        [MultiResult::Create2(..), MultiResult::Create(_)] if fixture.is_before_39() => {}
+        [MultiResult::Create2(..), MultiResult::Create2(..)] if !fixture.is_before_39() => {}
         other => panic!("{other:?}"),
     }
 }
@@ -319,7 +323,7 @@ fn check_request_outside_multi_fails_with_unimplemented_since_3_9() {
         version: -1,
     };
     fixture.connection.send(OpCode::CHECK, &body).unwrap();
-    if fixture.is_38() {
+    if fixture.is_before_39() {
         assert_eq!(
             fixture.connection.receive(SILENCE_TIMEOUT),
             Received::TimedOut
@@ -344,7 +348,7 @@ fn add_watch_with_null_path_is_rejected_only_by_zk_server() {
     let err = fixture.err(OpCode::ADD_WATCH, &body);
     match fixture.target.kind() {
         // Upstream 3.8.0 rejects the request. Debian's 3.8.0 stores the null path, as 3.9 does.
-        Kind::Apache | Kind::Apache39 => assert_eq!(err, ErrorCode::OK),
+        Kind::Apache | Kind::Apache36 | Kind::Apache39 => assert_eq!(err, ErrorCode::OK),
         Kind::Embedded | Kind::Ensemble | Kind::LeaderChurn => {
             assert!(
                 [ErrorCode::MARSHALLING_ERROR, ErrorCode::BAD_ARGUMENTS].contains(&err),
@@ -355,7 +359,7 @@ fn add_watch_with_null_path_is_rejected_only_by_zk_server() {
 }
 
 #[test]
-fn malformed_write_consumes_zxid_only_on_3_8() {
+fn malformed_write_consumes_zxid_only_before_3_9() {
     let mut fixture = Fixture::start();
     let before = fixture
         .call(
@@ -370,7 +374,7 @@ fn malformed_write_consumes_zxid_only_on_3_8() {
     );
     assert_eq!(reply.header.err, ErrorCode::MARSHALLING_ERROR);
     let zxids_used = reply.header.zxid.0 - before.0;
-    assert_eq!(zxids_used, i64::from(fixture.is_38()));
+    assert_eq!(zxids_used, i64::from(fixture.is_before_39()));
 }
 
 // The remaining tests send requests that can damage an Apache ZooKeeper server. Each test skips the
