@@ -123,6 +123,7 @@ pub struct ClientBuilder {
     seed: Option<u64>,
     connector: Connector,
     retries: RetryMode,
+    without_containers: bool,
     dedicated_thread: bool,
     follow_ensemble: bool,
 }
@@ -204,6 +205,7 @@ impl ClientBuilder {
             seed: None,
             connector: Connector::Tcp,
             retries: RetryMode::default(),
+            without_containers: false,
             dedicated_thread: false,
             follow_ensemble: false,
         })
@@ -262,6 +264,14 @@ impl ClientBuilder {
     /// Disables retries, so that each operation returns the first error it encounters.
     pub fn without_retries(mut self) -> Self {
         self.retries = RetryMode::Off;
+        self
+    }
+
+    /// Creates persistent nodes in place of container nodes, including in every recipe. See
+    /// [`Client::without_containers`].
+    #[doc(alias("dontUseContainerParents", "useContainerParentsIfAvailable"))]
+    pub fn without_containers(mut self) -> Self {
+        self.without_containers = true;
         self
     }
 
@@ -660,7 +670,7 @@ impl ClientBuilder {
             error_context,
             monitor: Arc::clone(&monitor),
             #[cfg(feature = "gzip")]
-            max_reply_bytes: self.max_reply_bytes,
+            max_reply_bytes: config.max_reply_bytes,
             servers: ServerList::new(Arc::clone(&hosts)),
             connection_timeout: self.connection_timeout,
             listeners: ErrorListeners::default(),
@@ -730,8 +740,11 @@ impl ClientBuilder {
                 thread.run(session).map_err(invalid_config)?;
             }
         }
-        let view =
-            View::from_chroot(self.connect_string.chroot.as_path()).with_retries(self.retries);
+        let view = View {
+            retries: self.retries,
+            without_containers: self.without_containers,
+            ..View::from_chroot(self.connect_string.chroot.as_path())
+        };
         Ok(Client::new(shared, view))
     }
 }

@@ -51,6 +51,9 @@ impl fmt::Display for Outcome {
 #[non_exhaustive]
 pub enum ErrorKind {
     /// The server replied with this error code.
+    ///
+    /// Once a server has replied `UNIMPLEMENTED` because it is too old for an operation, the client
+    /// returns that code without sending the request.
     Server(ErrorCode),
     /// The connection was lost before the reply arrived. The session may still be alive.
     #[doc(alias("ConnectionLossException", "ConnectionLoss", "ConnectionDropped"))]
@@ -86,6 +89,16 @@ pub enum ErrorKind {
         bytes: usize,
         /// The maximum request size in bytes.
         limit: usize,
+    },
+    /// The connection was closed every time that this exact request was sent, even with no other
+    /// request in flight. It was not sent again.
+    ///
+    /// The usual cause is a server whose `jute.maxbuffer` is lower than
+    /// [`max_request_bytes`](crate::ClientBuilder::max_request_bytes). The client rejects identical
+    /// requests for 30 seconds, and for longer if the next attempt closes the connection too.
+    PoisonRequest {
+        /// The request size in bytes.
+        bytes: usize,
     },
     /// The reply exceeds [`max_reply_bytes`](crate::ClientBuilder::max_reply_bytes).
     ///

@@ -103,6 +103,7 @@ mod safety;
 mod schema;
 #[cfg(feature = "serde")]
 mod serde_with;
+mod server_version;
 mod session;
 mod sync;
 mod view;

@@ -89,6 +89,32 @@ impl Client {
         self.with_view(self.view().clone().with_retries(RetryMode::Off))
     }
 
+    /// Returns a view that creates persistent nodes in place of container nodes.
+    ///
+    /// This applies to [parents](crate::Create::with_container_parents), namespaces and
+    /// [`CreateMode::Container`], and therefore to every recipe. Use it if the server lacks
+    /// containers, or if parents must keep their ACLs and data while they are empty. The server
+    /// never removes these nodes, so a path per key or per job leaves a node behind.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// let client = client.without_containers();
+    /// client.create("/jobs/a", "").with_container_parents().await?;
+    /// client.delete("/jobs/a").await?; // `/jobs` stays
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    #[doc(alias = "dontUseContainerParents")]
+    pub fn without_containers(&self) -> Self {
+        self.with_view(View {
+            without_containers: true,
+            ..self.view().clone()
+        })
+    }
+
     /// Returns a view that uses `data` as its [`default_data`](Self::default_data).
     #[must_use]
     #[doc(alias = "defaultData")]

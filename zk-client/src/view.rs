@@ -43,6 +43,8 @@ pub(crate) struct View {
     pub(crate) chroot_len: usize,
     pub(crate) retries: RetryMode,
     pub(crate) default_data: Option<Bytes>,
+    /// Whether persistent nodes are created in place of container nodes.
+    pub(crate) without_containers: bool,
     pub(crate) acl: Option<AclRule>,
     pub(crate) schemas: Option<Arc<SchemaSet>>,
     /// The maximum decompressed size in bytes, if compression is enabled.

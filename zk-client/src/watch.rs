@@ -71,7 +71,8 @@ pub enum EventKind {
     Gap,
     /// The watch has ended because the session expired or the client was closed.
     ///
-    /// Use [`Client::state`](crate::Client::state) to tell the two cases apart.
+    /// Use [`Client::state`](crate::Client::state) to tell the two cases apart. A persistent watch
+    /// also ends if the client reconnects and finds only servers older than ZooKeeper 3.6.
     Closed,
 }
 
@@ -185,8 +186,9 @@ impl Future for OneshotWatch {
 
 /// A [`Stream`] of watch events that lasts until the session ends.
 ///
-/// Created by [`Client::watch`](crate::Client::watch). Dropping it removes the watch. By default,
-/// the buffer for unread events is unbounded; set a limit with [`buffer`](crate::Watch::buffer).
+/// Created by [`Client::watch`](crate::Client::watch). Dropping it removes the watch. A reader that
+/// falls behind by more than the [`buffer`](crate::Watch::buffer) size receives a
+/// [`Gap`](EventKind::Gap) in place of the excess events.
 ///
 /// # Cancellation
 ///
@@ -200,6 +202,9 @@ pub struct PersistentWatch {
 }
 
 impl PersistentWatch {
+    /// The default limit on unread events. A full buffer uses a few megabytes of memory.
+    pub const DEFAULT_BUFFER_EVENTS: usize = 10_000;
+
     pub(crate) fn new(registration: Registration, view: Arc<View>, path: ZPathBuf) -> Self {
         Self {
             inner: Inner {

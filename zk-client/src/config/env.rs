@@ -69,6 +69,7 @@ impl ClientConfig {
             "ZK_FOLLOW_ENSEMBLE" => self.follow_ensemble = flag()?,
             "ZK_QUORUM_HEARTBEAT" => self.quorum_heartbeat = flag()?,
             "ZK_DEDICATED_THREAD" => self.dedicated_thread = flag()?,
+            "ZK_WITHOUT_CONTAINERS" => self.without_containers = flag()?,
             "ZK_MAX_REQUEST_BYTES" => self.max_request_bytes = number()?,
             "ZK_MAX_REPLY_BYTES" => self.max_reply_bytes = number()?,
             "ZK_MAX_IN_FLIGHT" => self.max_in_flight = number()?,

@@ -115,6 +115,9 @@ pub struct ClientConfig {
     /// See [`ClientBuilder::dedicated_thread`].
     #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
     pub dedicated_thread: Option<bool>,
+    /// See [`ClientBuilder::without_containers`].
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub without_containers: Option<bool>,
     /// See [`ClientBuilder::max_request_bytes`].
     #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
     pub max_request_bytes: Option<usize>,
@@ -157,6 +160,7 @@ impl ClientConfig {
             follow_ensemble,
             quorum_heartbeat,
             dedicated_thread,
+            without_containers,
             max_request_bytes,
             max_reply_bytes,
             max_in_flight,
@@ -183,6 +187,9 @@ impl ClientConfig {
         apply!(max_request_bytes, max_reply_bytes, max_in_flight);
         if *dedicated_thread == Some(true) {
             builder = builder.dedicated_thread();
+        }
+        if *without_containers == Some(true) {
+            builder = builder.without_containers();
         }
         for Credentials { scheme, secret } in auth {
             builder = builder.auth(scheme, secret.clone());

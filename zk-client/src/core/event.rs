@@ -84,6 +84,15 @@ pub(crate) struct Submission<'a> {
     pub(crate) pinned_session: Option<SessionId>,
 }
 
+impl Submission<'_> {
+    pub(crate) fn into_owned(self) -> Submission<'static> {
+        Submission {
+            body: self.body.into_owned().into(),
+            ..self
+        }
+    }
+}
+
 /// Returns whether `op` may change server state. Other operations are always safe to retry.
 pub(crate) fn is_write(op: OpCode) -> bool {
     !matches!(

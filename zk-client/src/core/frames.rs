@@ -14,6 +14,7 @@ use super::inflight::{Purpose, SentRequest};
 use super::quorum::proves_commit;
 use super::{EndReason, Phase, SessionCore, frame_limits};
 use crate::error::{Error, ErrorKind, Outcome};
+use crate::server_version::ServerVersion;
 use crate::session::SessionState;
 
 /// A description of a protocol violation that forces the client to drop the connection.
@@ -75,7 +76,7 @@ impl<S: ReplyTo> SessionCore<S> {
                     reason,
                     "unexpected response from the server; dropping the connection"
                 );
-                self.drop_connection(now, reason.into());
+                self.on_connection_broken(now, reason.into());
             }
         }
         self.mid_frame = !bytes.is_empty() || self.bytes_to_skip > 0;
@@ -95,12 +96,17 @@ impl<S: ReplyTo> SessionCore<S> {
                     return Err("the server returned session id 0");
                 }
                 let requested = self.session.as_ref().filter(|_| self.seen_writable);
-                if requested.is_some_and(|requested| requested.id != session.id) {
-                    return Err(
-                        "the server returned a different session id than the one requested",
-                    );
+                if requested.is_none_or(|requested| requested.id == session.id) {
+                    self.on_attached(now, session, timeout_ms, read_only);
+                } else if read_only {
+                    return Err("the server is read-only and does not recognize the session");
+                } else {
+                    // Some servers start a new session instead of reporting the expiry. That
+                    // session is empty, so it is left to time out.
+                    let reason =
+                        "the server returned a different session id than the one requested";
+                    self.on_session_lost(now, reason.into());
                 }
-                self.on_attached(now, session, timeout_ms, read_only);
             }
             HandshakeResult::Expired { read_only: true } if self.seen_writable => {
                 return Err("the server is read-only and does not recognize the session");
@@ -265,6 +271,19 @@ impl<S: ReplyTo> SessionCore<S> {
         // Any reply implies that the credentials were accepted, since a rejection would have
         // arrived first.
         self.publish_pending_state();
+        if let Some(fingerprint) = sent.fingerprint {
+            self.poison.on_reply(fingerprint);
+        }
+        if header.err != ErrorCode::UNIMPLEMENTED {
+            self.capabilities.on_supported(sent.op);
+        } else if let Some(required) = ServerVersion::required_for(sent.op) {
+            self.on_unsupported(now, sent.op, required);
+            if let Purpose::User(slot) = sent.purpose {
+                let error = Error::server(sent.op, sent.path, header.err);
+                self.outputs.push_back(Output::Reply(slot, Err(error)));
+            }
+            return Ok(());
+        }
         // Application requests never have these opcodes.
         let is_set_watches = matches!(sent.op, OpCode::SET_WATCHES | OpCode::SET_WATCHES2);
         if is_set_watches && header.err == ErrorCode::OK {

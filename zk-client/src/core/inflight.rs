@@ -12,6 +12,7 @@ use zk_proto::jute::Encode;
 use zk_proto::{OpCode, Xid};
 
 use super::event::{Submission, Time, WatchKind};
+use super::poison::Fingerprint;
 use super::quorum::Stamp;
 
 /// The reason a request was sent. This determines how the reply is handled.
@@ -46,6 +47,7 @@ pub(crate) struct SentRequest<S> {
     /// this time (fs K3).
     pub(crate) sent_at: Time,
     pub(crate) stamp: Stamp,
+    pub(crate) fingerprint: Option<Fingerprint>,
 }
 
 #[derive(Debug)]
@@ -56,6 +58,8 @@ pub(crate) struct InFlight<S> {
     max_in_flight: usize,
     /// Whether queued requests are held back until the next connection.
     paused: bool,
+    /// Whether queued requests are held back until no request is in flight.
+    draining: bool,
 }
 
 impl<S> InFlight<S> {
@@ -66,6 +70,7 @@ impl<S> InFlight<S> {
             next_xid: 1,
             max_in_flight: max_in_flight.max(1),
             paused: false,
+            draining: false,
         }
     }
 
@@ -76,6 +81,11 @@ impl<S> InFlight<S> {
 
     pub(crate) fn is_paused(&self) -> bool {
         self.paused
+    }
+
+    /// Holds back queued requests until every in-flight request has completed.
+    pub(crate) fn drain(&mut self) {
+        self.draining = !self.sent.is_empty();
     }
 
     /// Attaches `stamp` to the most recently sent request, so that the safety deadline can advance
@@ -96,15 +106,16 @@ impl<S> InFlight<S> {
     }
 
     pub(crate) fn can_send(&self) -> bool {
-        self.sent.len() < self.max_in_flight && !self.paused
+        self.sent.len() < self.max_in_flight && !self.paused && !self.draining
     }
 
     pub(crate) fn enqueue(&mut self, submission: Submission<'_>, slot: S) {
-        let submission = Submission {
-            body: submission.body.into_owned().into(),
-            ..submission
-        };
-        self.unsent.push_back((submission, slot));
+        self.unsent.push_back((submission.into_owned(), slot));
+    }
+
+    /// Puts a request at the front of the queue.
+    pub(crate) fn requeue(&mut self, submission: Submission<'_>, slot: S) {
+        self.unsent.push_front((submission.into_owned(), slot));
     }
 
     pub(crate) fn next_unsent(&mut self) -> Option<(Submission<'static>, S)> {
@@ -130,6 +141,7 @@ impl<S> InFlight<S> {
         sent_at: Time,
         submission: Submission<'_>,
         replacement: Option<(OpCode, BytesMut)>,
+        fingerprint: Option<Fingerprint>,
         slot: S,
         out: &mut BytesMut,
     ) {
@@ -147,6 +159,7 @@ impl<S> InFlight<S> {
             bytes,
             sent_at,
             stamp: Stamp::default(),
+            fingerprint,
         });
     }
 
@@ -175,18 +188,18 @@ impl<S> InFlight<S> {
             bytes,
             sent_at,
             stamp: Stamp::default(),
+            fingerprint: None,
         });
     }
 
     /// Removes and returns the oldest in-flight request if it has this xid.
     pub(crate) fn take_in_order(&mut self, xid: Xid) -> Option<SentRequest<S>> {
-        match self.sent.front() {
-            Some(sent) if sent.xid == xid => self.sent.pop_front(),
-            _ => None,
-        }
+        self.sent.front().filter(|sent| sent.xid == xid)?;
+        self.draining &= self.sent.len() > 1;
+        self.sent.pop_front()
     }
 
-    /// Removes the request with this xid from any position in the queue.
+    /// Removes the request with this xid, which is not the oldest one.
     pub(crate) fn take_out_of_order(&mut self, xid: Xid) -> Option<SentRequest<S>> {
         let position = self.sent.iter().position(|sent| sent.xid == xid)?;
         self.sent.remove(position)
@@ -198,8 +211,17 @@ impl<S> InFlight<S> {
         Some((sent.op, sent.bytes))
     }
 
+    /// Returns the fingerprint of each application request in flight.
+    pub(crate) fn fingerprints(&self) -> Vec<Option<Fingerprint>> {
+        let sent = self.sent.iter();
+        sent.filter(|sent| matches!(sent.purpose, Purpose::User(_)))
+            .map(|sent| sent.fingerprint)
+            .collect()
+    }
+
     /// Removes and returns all in-flight requests. Called when the connection is lost.
     pub(crate) fn take_sent(&mut self) -> VecDeque<SentRequest<S>> {
+        self.draining = false;
         std::mem::take(&mut self.sent)
     }
 

@@ -22,6 +22,8 @@
 //! | `auth` | credentials to replay on each connection |
 //! | `frames` | handling incoming frames |
 //! | `sending` | sending or queuing requests |
+//! | `capabilities` | operations that the server is too old for |
+//! | `poison` | requests that close the connection every time |
 //! | `frame_limits` | request and reply size limits |
 //! | `disconnect_hint` | likely causes when a server closes the connection silently |
 //! | `teardown` | ending a connection, a session or the client |
@@ -41,6 +43,7 @@
 
 mod attempts;
 mod auth;
+mod capabilities;
 mod connection_timeout;
 mod disconnect_hint;
 mod event;
@@ -50,6 +53,7 @@ mod handshake;
 mod inflight;
 mod invariants;
 mod keepalive;
+mod poison;
 mod quorum;
 mod rebalance;
 mod reconnect;
@@ -66,12 +70,13 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use zk_proto::frame::FrameDecoder;
 use zk_proto::session::{Password, Secret};
-use zk_proto::{OpCode, SessionId, Xid, Zxid};
+use zk_proto::{SessionId, Zxid};
 
 use crate::session::SessionState;
 
 use attempts::{ConnectAttempts, FailureReason};
 use auth::Credentials;
+use capabilities::Capabilities;
 pub(crate) use event::{
     Input, Output, ReplyTo, ServerReply, SessionEvent, Submission, Time, WatchKind, Watcher,
     WatcherId,
@@ -80,6 +85,7 @@ pub(crate) use frame_limits::check_credentials;
 use handshake::Session;
 use inflight::InFlight;
 use keepalive::Keepalive;
+use poison::PoisonDetector;
 use quorum::Evidence;
 use rebalance::PendingMove;
 use reconnect::HostRotation;
@@ -183,6 +189,8 @@ pub(crate) struct SessionCore<S> {
     /// after the stall.
     stall_ms: Option<u64>,
     requests: InFlight<S>,
+    capabilities: Capabilities,
+    poison: PoisonDetector,
     watches: WatchRegistry,
     credentials: Credentials<S>,
     decoder: FrameDecoder,
@@ -227,6 +235,8 @@ impl<S: ReplyTo> SessionCore<S> {
             last_input_at: now,
             stall_ms: None,
             requests: InFlight::new(config.max_in_flight),
+            capabilities: Capabilities::new(),
+            poison: PoisonDetector::default(),
             watches: WatchRegistry::default(),
             credentials,
             decoder: FrameDecoder::new(config.max_reply_bytes),
@@ -442,8 +452,7 @@ impl<S: ReplyTo> SessionCore<S> {
                         return self
                             .drop_connection(now, "the server stopped replying to pings".into());
                     }
-                    inflight::write_frame(&mut self.out, Xid::PING, OpCode::PING, &[]);
-                    self.keepalive.on_ping_sent(now);
+                    self.send_ping(now);
                 }
             }
             _ => {}
@@ -577,8 +586,26 @@ impl<S: ReplyTo> SessionCore<S> {
             self.phase,
             Phase::Connecting { .. } | Phase::Handshaking { .. } | Phase::Connected { .. }
         ) {
-            self.drop_connection(now, reason);
+            self.on_connection_broken(now, reason);
         }
+    }
+
+    /// Drops a connection that the peer closed or that violated the protocol. Unlike a timeout or a
+    /// deliberate disconnect, this may have been caused by a request.
+    fn on_connection_broken(&mut self, now: Time, reason: FailureReason) {
+        if matches!(self.phase, Phase::Connected { .. })
+            && self.poison.on_closed(now, &self.requests.fingerprints())
+            && let Some((op, bytes)) = self.requests.largest()
+        {
+            tracing::warn!(
+                session_id = %self.session_id(),
+                %op,
+                bytes,
+                %reason,
+                "a request closes the connection every time it is sent; rejecting its retries"
+            );
+        }
+        self.drop_connection(now, reason);
     }
 
     /// Returns the id and password of the current session, if any.

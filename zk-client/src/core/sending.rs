@@ -6,11 +6,12 @@
 use bytes::BytesMut;
 use zk_proto::jute::Encode as _;
 use zk_proto::session::{Secret, SetWatches, SetWatches2, WatcherType, WatcherTypeRequest};
-use zk_proto::{OpCode, Zxid};
+use zk_proto::{ErrorCode, OpCode, Xid, Zxid};
 
 use super::event::{ReplyTo, Submission, Time};
 use super::frame_limits::check_credentials;
-use super::inflight::{InFlight, Purpose};
+use super::inflight::{HEADER_BYTES, InFlight, Purpose, write_frame};
+use super::poison::{Fingerprint, Verdict};
 use super::watches::{WatchStrategy, set_watches_bytes};
 use super::{Phase, SessionCore};
 use crate::error::{ErrorKind, Outcome};
@@ -44,7 +45,7 @@ impl<S: ReplyTo> SessionCore<S> {
                 self.fail_submission(submission, slot, ErrorKind::Closed);
             }
             Phase::Connected { .. } if !self.requests.has_unsent() && self.requests.can_send() => {
-                self.send(now, submission, slot);
+                self.admit(now, submission, slot);
             }
             _ => {
                 // Start the connection timeout only if the client is disconnected. It does not
@@ -57,7 +58,60 @@ impl<S: ReplyTo> SessionCore<S> {
         }
     }
 
-    pub(super) fn send(&mut self, now: Time, submission: Submission<'_>, slot: S) {
+    /// Sends, rejects or requeues the next request. Returns `false` if it was requeued.
+    ///
+    /// A request that may close the connection is sent alone, so that it cannot fail others.
+    fn admit(&mut self, now: Time, submission: Submission<'_>, slot: S) -> bool {
+        let fingerprint = self.poison.fingerprint(now, &submission);
+        let verdict = self.poison.verdict(now, fingerprint);
+        if self.capabilities.lacks(submission.op) {
+            let kind = ErrorKind::Server(ErrorCode::UNIMPLEMENTED);
+            self.fail_submission(submission, slot, kind);
+            return true;
+        }
+        if verdict == Verdict::Quarantined {
+            let bytes = HEADER_BYTES + submission.body.len();
+            self.fail_submission(submission, slot, ErrorKind::PoisonRequest { bytes });
+            return true;
+        }
+        let is_risky =
+            verdict != Verdict::Innocent || self.capabilities.is_unconfirmed(submission.op);
+        // A closing client has no time to wait.
+        if !is_risky || self.close_deadline.is_some() {
+            self.send(now, submission, fingerprint, slot);
+            return true;
+        }
+        let awaits_ping = verdict != Verdict::Innocent && self.keepalive.pings_in_flight() > 0;
+        let is_idle = self.requests.in_flight() == 0 && !awaits_ping;
+        let is_ready = is_idle && verdict != Verdict::NeedsPing;
+        if is_ready {
+            if verdict == Verdict::Suspect {
+                self.poison.on_isolated(fingerprint);
+            }
+            self.send(now, submission, fingerprint, slot);
+        } else {
+            if is_idle {
+                self.poison.on_ping_sent();
+                self.send_ping(now);
+            }
+            self.requests.requeue(submission, slot);
+        }
+        self.requests.drain();
+        is_ready
+    }
+
+    pub(super) fn send_ping(&mut self, now: Time) {
+        write_frame(&mut self.out, Xid::PING, OpCode::PING, &[]);
+        self.keepalive.on_ping_sent(now);
+    }
+
+    fn send(
+        &mut self,
+        now: Time,
+        submission: Submission<'_>,
+        fingerprint: Option<Fingerprint>,
+        slot: S,
+    ) {
         let strategy = match (submission.watch, &submission.path) {
             (Some(kind), Some(path)) => self.watches.on_request_sent(path, kind),
             _ => WatchStrategy::Direct,
@@ -98,7 +152,7 @@ impl<S: ReplyTo> SessionCore<S> {
             }
         };
         let (requests, out) = (&mut self.requests, &mut self.out);
-        requests.send(now, submission, replacement, slot, out);
+        requests.send(now, submission, replacement, fingerprint, slot, out);
         requests.stamp_last(self.evidence.stamp(now));
         self.keepalive.on_send(now);
     }
@@ -109,8 +163,8 @@ impl<S: ReplyTo> SessionCore<S> {
         while (self.requests.can_send() || self.close_deadline.is_some())
             && let Some((submission, slot)) = self.requests.next_unsent()
         {
-            if !slot.is_abandoned() {
-                self.send(now, submission, slot);
+            if !slot.is_abandoned() && !self.admit(now, submission, slot) {
+                break;
             }
         }
     }
@@ -137,6 +191,10 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     pub(super) fn restore_watches(&mut self, now: Time) {
+        if self.capabilities.lacks(OpCode::SET_WATCHES2) {
+            let closed = self.watches.end_persistent();
+            self.deliver(closed);
+        }
         let batches = self.watches.restore_batches(self.config.max_request_bytes);
         Self::send_set_watches(now, batches, &mut self.requests, &mut self.out);
     }
@@ -178,7 +236,10 @@ impl<S: ReplyTo> SessionCore<S> {
         if !matches!(self.phase, Phase::Connected { .. }) || self.close_deadline.is_some() {
             return;
         }
-        let removal = self.watches.take_removal(path);
+        let mut removal = self.watches.take_removal(path);
+        if self.capabilities.lacks(OpCode::REMOVE_WATCHES) {
+            removal.types.clear();
+        }
         let (requests, out) = (&mut self.requests, &mut self.out);
         for watcher_type in removal.types {
             let request = WatcherTypeRequest {

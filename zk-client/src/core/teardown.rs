@@ -118,6 +118,8 @@ impl<S: ReplyTo> SessionCore<S> {
         self.evidence.on_connection_lost();
         self.credentials.on_connection_lost();
         self.watches.on_connection_lost();
+        self.capabilities.on_connection_lost();
+        self.poison.on_connection_lost();
         let sent = self.requests.take_sent();
         let writes_lost = has_writes(&sent);
         self.outputs.push_back(Output::Disconnect { writes_lost });
@@ -215,6 +217,8 @@ impl<S: ReplyTo> SessionCore<S> {
         self.pending_state = None;
         self.keepalive.on_connection_lost();
         self.credentials.on_connection_lost();
+        self.capabilities.on_connection_lost();
+        self.poison.on_connection_lost();
         let deliveries = self.watches.end_session(end.keeper_state());
         self.deliver(deliveries);
         self.fail_sent(sent, || end.error_kind());

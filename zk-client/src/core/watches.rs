@@ -539,6 +539,17 @@ impl WatchRegistry {
             .collect()
     }
 
+    /// Removes every persistent watcher and returns its final event.
+    pub(crate) fn end_persistent(&mut self) -> Vec<Delivery> {
+        let mut deliveries = Vec::new();
+        for (path, node) in &mut self.nodes {
+            for (id, _) in node.watchers.extract_if(.., |(_, kind)| !kind.is_oneshot()) {
+                deliveries.push((id, state_event(KeeperState::CLOSED, path), true));
+            }
+        }
+        deliveries
+    }
+
     /// Clears the registry and returns a final event for every watcher.
     pub(crate) fn end_session(&mut self, state: KeeperState) -> Vec<Delivery> {
         let mut deliveries = Vec::new();

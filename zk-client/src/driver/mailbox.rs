@@ -17,6 +17,7 @@ use zk_proto::{ErrorCode, SessionId, Xid, Zxid};
 use crate::core::{SessionEvent, WatchKind, Watcher, WatcherId};
 use crate::hosts::Host;
 use crate::sync::Mutex;
+use crate::watch::PersistentWatch;
 
 /// A message to the session task that bypasses the request queue.
 #[derive(Debug)]
@@ -54,8 +55,7 @@ pub(crate) struct RawReply {
 pub(crate) enum EventSink {
     Once(oneshot::Sender<SessionEvent>),
     /// A stream of events for a persistent watch. The channel is unbounded so that a slow reader
-    /// never blocks the session (fs C12). If the application sets a buffer limit, the `Backlog`
-    /// enforces it.
+    /// never blocks the session (fs C12). The `Backlog` enforces the buffer limit.
     Stream(mpsc::UnboundedSender<SessionEvent>, Arc<Backlog>),
 }
 
@@ -75,7 +75,7 @@ impl Backlog {
     fn new() -> Self {
         Self {
             queued: AtomicUsize::new(0),
-            capacity: AtomicUsize::new(usize::MAX),
+            capacity: AtomicUsize::new(PersistentWatch::DEFAULT_BUFFER_EVENTS),
             overflowed: AtomicBool::new(false),
         }
     }

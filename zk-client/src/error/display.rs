@@ -6,6 +6,7 @@ use std::fmt;
 use zk_proto::{ErrorCode, OpCode};
 
 use super::{Error, ErrorInner, ErrorKind, Outcome};
+use crate::server_version::ServerVersion;
 
 /// Formats an opcode as the name of the corresponding `Client` method. Falls back to the opcode's
 /// name if there is no such method.
@@ -60,6 +61,21 @@ fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) 
             f,
             "the chroot {chroot} does not exist (NoNode); create it using a client that connects \
              without a chroot"
+        );
+    }
+    if let (ErrorCode::UNIMPLEMENTED, Some(version)) = (code, ServerVersion::required_for(*op)) {
+        let (subject, alternative) = match *op {
+            OpCode::ADD_WATCH => ("persistent watches require", ""),
+            OpCode::CREATE_CONTAINER => (
+                "container nodes require",
+                " or use ClientBuilder::without_containers",
+            ),
+            _ => ("this operation requires", ""),
+        };
+        return write!(
+            f,
+            "{subject} ZooKeeper {version} or later (Unimplemented); upgrade the \
+             servers{alternative}"
         );
     }
     f.write_str(match (code, *op) {
@@ -118,10 +134,6 @@ fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) 
         (ErrorCode::UNIMPLEMENTED, OpCode::CREATE_TTL) => {
             "TTL nodes are disabled (Unimplemented); set extendedTypesEnabled=true in zoo.cfg on \
              the servers, or use ZkServerBuilder::ttl_nodes(true) for an embedded test server"
-        }
-        (ErrorCode::UNIMPLEMENTED, OpCode::ADD_WATCH) => {
-            "persistent watches require ZooKeeper 3.6 or later (Unimplemented); on older servers, \
-             use one-shot watches such as exists(..).watch()"
         }
         (ErrorCode::UNIMPLEMENTED, OpCode::RECONFIG) => {
             "a standalone server cannot be reconfigured (Unimplemented)"
@@ -263,6 +275,12 @@ impl fmt::Display for Error {
                  {limit} bytes (jute.maxbuffer); if your servers allow more, raise \
                  ClientBuilder::max_request_bytes"
             ),
+            ErrorKind::PoisonRequest { bytes } => write!(
+                f,
+                ": the connection closes every time this request of {bytes} bytes is sent, so it \
+                 was not sent again; check the server's log and its jute.maxbuffer, which must not \
+                 be lower than ClientBuilder::max_request_bytes"
+            ),
             ErrorKind::ReplyTooLarge { bytes, limit } => write!(
                 f,
                 ": the reply is {bytes} bytes, which exceeds the client's limit of {limit} bytes; \
@@ -394,14 +412,13 @@ mod tests {
                 OpCode::ADD_WATCH,
                 E::UNIMPLEMENTED,
                 "watch \"/a/b\": persistent watches require ZooKeeper 3.6 or later \
-                 (Unimplemented); on older servers, use one-shot watches such as \
-                 exists(..).watch()",
+                 (Unimplemented); upgrade the servers",
             ),
             (
                 OpCode::GET_EPHEMERALS,
                 E::UNIMPLEMENTED,
-                "get_ephemerals \"/a/b\": the server does not support this operation \
-                 (Unimplemented); it may require a newer version of ZooKeeper",
+                "get_ephemerals \"/a/b\": this operation requires ZooKeeper 3.6 or later \
+                 (Unimplemented); upgrade the servers",
             ),
             (
                 OpCode::SET_DATA,

@@ -144,6 +144,7 @@ impl<'a> Create<'a> {
     ///
     /// The server removes a container some time after its last child is deleted. If that happens
     /// before the node itself is created, the ancestors are recreated and the create is retried.
+    /// A client [without containers](Client::without_containers) creates persistent ancestors.
     #[doc(alias("creatingParentContainersIfNeeded", "createContainers"))]
     pub fn with_container_parents(mut self) -> Self {
         self.parents = Some(CreateMode::Container);
@@ -366,7 +367,7 @@ enum Step {
 /// The state of a create operation, shared by all of its attempts.
 struct CreateOperation<'b> {
     builder: &'b Create<'b>,
-    options: CheckedOptions<'b>,
+    options: CheckedOptions,
     /// The data as stored on the server, after any compression.
     data: Bytes,
     /// The UUID in the node's name, if the create is protected.
@@ -396,10 +397,9 @@ impl<'b> CreateOperation<'b> {
             OpCode::CREATE2,
             SchemaAction::Create(mode, &builder.data),
         )?;
-        let acl = builder.client.view().acl(&builder.path);
         let options = builder
             .options
-            .check(acl.as_deref())
+            .resolve(builder.client.view(), &builder.path)
             .map_err(|error| Error::invalid_request(OpCode::CREATE2, &builder.path, error))?;
         if builder.idempotent && builder.options.mode().is_sequential() {
             return Err(Error::invalid_request(

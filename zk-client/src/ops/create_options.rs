@@ -11,6 +11,8 @@ use zk_proto::jute::Ustring;
 use zk_proto::session::{CreateRequest, CreateTtlRequest, MultiOp};
 use zk_proto::{Acl, CreateMode, OpCode};
 
+use crate::view::View;
+
 /// The mode, TTL and ACL of a node to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CreateOptions {
@@ -77,11 +79,21 @@ impl CreateOptions {
         self.acl = Some(acl);
     }
 
-    /// Validates the options, using `view_acl` if no ACL was set explicitly.
-    pub(crate) fn check(
+    /// Applies the view's settings for a node at `path`, and validates the result.
+    pub(crate) fn resolve(
         &self,
-        view_acl: Option<&[Acl]>,
-    ) -> Result<CheckedOptions<'_>, CreateOptionsError> {
+        view: &View,
+        path: &str,
+    ) -> Result<CheckedOptions, CreateOptionsError> {
+        let mut checked = self.check(view.acl(path).as_deref())?;
+        if view.without_containers && checked.mode == CreateMode::Container {
+            checked.mode = CreateMode::Persistent;
+        }
+        Ok(checked)
+    }
+
+    /// Validates the options, using `view_acl` if no ACL was set explicitly.
+    fn check(&self, view_acl: Option<&[Acl]>) -> Result<CheckedOptions, CreateOptionsError> {
         let acl = match self.acl.as_deref().or(view_acl) {
             Some(acl) => acl.to_vec(),
             None => vec![Acl::open_unsafe()],
@@ -96,7 +108,7 @@ impl CreateOptions {
             (true, Some(ttl)) => Some(ttl_ms(ttl).ok_or(CreateOptionsError::TtlOutOfRange)?),
         };
         Ok(CheckedOptions {
-            options: self,
+            mode: self.mode,
             acl,
             ttl_ms,
         })
@@ -105,13 +117,13 @@ impl CreateOptions {
 
 /// Validated options. A create request can only be built from this type.
 #[derive(Clone, Debug)]
-pub(crate) struct CheckedOptions<'a> {
-    options: &'a CreateOptions,
+pub(crate) struct CheckedOptions {
+    mode: CreateMode,
     acl: Vec<Acl>,
     ttl_ms: Option<i64>,
 }
 
-impl CheckedOptions<'_> {
+impl CheckedOptions {
     /// Returns the opcode for the create mode. Modes other than container and TTL use `create2`,
     /// whose reply includes the `Stat`.
     pub(crate) fn opcode(&self) -> OpCode {
@@ -121,12 +133,8 @@ impl CheckedOptions<'_> {
     /// Builds the request body for [`opcode`](Self::opcode). The body can be sent alone or as part
     /// of a multi.
     pub(crate) fn request<'p>(&self, path: Ustring<'p>, data: Bytes) -> MultiOp<'p> {
-        let (data, acl, flags) = (
-            Some(data),
-            Some(self.acl.clone()),
-            self.options.mode.flags(),
-        );
-        match (self.ttl_ms, self.options.mode) {
+        let (data, acl, flags) = (Some(data), Some(self.acl.clone()), self.mode.flags());
+        match (self.ttl_ms, self.mode) {
             (Some(ttl), _) => MultiOp::CreateTtl(CreateTtlRequest {
                 path,
                 data,

@@ -112,8 +112,7 @@ impl PendingOp {
         let server_path = path.server_path().into();
         Ok(match self.kind {
             OpKind::Create => {
-                let acl = client.view().acl(path.client_path());
-                let checked = self.options.check(acl.as_deref());
+                let checked = self.options.resolve(client.view(), path.client_path());
                 checked
                     .map_err(|error| Error::invalid_request(self.op(), path.client_path(), error))?
                     .request(server_path, data)

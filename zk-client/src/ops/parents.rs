@@ -45,9 +45,8 @@ pub(crate) async fn make_path(
     let mut retries_left = missing[0].matches('/').count() + MAX_EXTRA_NO_NODE_RETRIES;
     while let Some(path) = missing.last() {
         let target = ViewPath::new(client, OpCode::CREATE2, path.as_str().into())?;
-        let acl = client.view().acl(path);
         let checked = options
-            .check(acl.as_deref())
+            .resolve(client.view(), path)
             .map_err(|error| Error::invalid_request(OpCode::CREATE2, path, error))?;
         // Creating an empty ancestor is idempotent.
         let result = Call::new(client, checked.opcode(), Some(&target))

@@ -203,9 +203,10 @@ impl Watch<'_> {
 
     /// Limits the number of unread events that are buffered.
     ///
-    /// The buffer is unbounded by default, and 0 is treated as 1. On overflow, further events are
-    /// dropped and the reader receives a [`Gap`](crate::EventKind::Gap) after the buffered ones. A
-    /// slow reader never blocks the client.
+    /// The default is [10,000](PersistentWatch::DEFAULT_BUFFER_EVENTS), and 0 is treated as 1. On
+    /// overflow, further events are dropped and the reader receives a
+    /// [`Gap`](crate::EventKind::Gap) after the buffered ones. A slow reader never blocks the
+    /// client.
     pub fn buffer(mut self, events: usize) -> Self {
         self.buffer = Some(events);
         self
@@ -253,8 +254,8 @@ impl Client {
     /// Sets a persistent watch on a path, whether or not the node exists.
     ///
     /// The watch covers the node and its child list, or the whole subtree if it is
-    /// [recursive](Watch::recursive). No events are delivered for nodes that this client is not
-    /// permitted to read.
+    /// [recursive](Watch::recursive). Since ZooKeeper 3.8.4 and 3.9.2, no events are delivered for
+    /// nodes that this client is not permitted to read.
     ///
     /// Changes made while the client is disconnected are *not* reported. See the
     /// [`watch`](crate::watch) module for the guarantees. The watch ends with the session; use

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 use zk_proto::{ErrorCode, SessionId};
 
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::ops::ANY_VERSION;
 use crate::ops::delete::NodeIdentity;
 use crate::view::View;
@@ -146,5 +146,13 @@ impl Drop for CleanupGuard {
 /// `NOT_READ_ONLY` is retryable because the condition is temporary. Either the client will move to
 /// a read-write server, or the current server will rejoin the quorum.
 pub(crate) fn is_retryable(error: &Error) -> bool {
-    error.is_transient() || error.code() == Some(ErrorCode::NOT_READ_ONLY)
+    error.is_transient() || error.code() == Some(ErrorCode::NOT_READ_ONLY) || is_quarantined(error)
+}
+
+/// Returns whether the client is refusing to send the request for now.
+///
+/// The worker keeps such a job, because an abandoned lock node would block other clients for the
+/// rest of the session.
+pub(super) fn is_quarantined(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::PoisonRequest { .. })
 }

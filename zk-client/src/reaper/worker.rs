@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use zk_proto::ZPath;
 
-use super::queue::{Job, PendingJob, is_retryable};
+use super::queue::{Job, PendingJob, is_quarantined, is_retryable};
 use crate::client::{Client, WeakClient};
 use crate::error::{Error, ErrorKind};
 use crate::ops::delete::NodeIdentity;
@@ -102,6 +102,7 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: W
 async fn run_job(pending: PendingJob, client: WeakClient) {
     let backoff = BoundedExponentialBackoff::new(BASE_BACKOFF, MAX_BACKOFF, u32::MAX);
     let mut failures = 0u32;
+    let mut is_reported = false;
     while let Some(job) = &pending.0 {
         let mut states = match client.upgrade() {
             Some(client) => client.state_changes(),
@@ -136,6 +137,10 @@ async fn run_job(pending: PendingJob, client: WeakClient) {
             Some(Err(error)) if !is_retryable(&error) => {
                 strong.report_background_error("background delete failed permanently", error);
                 return pending.complete();
+            }
+            Some(Err(error)) if is_quarantined(&error) && !is_reported => {
+                is_reported = true;
+                strong.report_background_error("background delete failed; retrying later", error);
             }
             Some(Err(error)) => {
                 tracing::debug!(?job, %error, "background delete failed; retrying");

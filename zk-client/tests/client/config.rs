@@ -7,7 +7,7 @@ use std::time::Duration;
 use testkit::fake::FakeServer;
 use zk_client::{ClientConfig, ConfigError, Credentials, ErrorKind, OpCode, TlsConfig};
 
-const ALL_VARS: [(&str, &str); 16] = [
+const ALL_VARS: [(&str, &str); 17] = [
     ("ZK_SERVERS", "zk1,zk2/app"),
     ("ZK_SESSION_TIMEOUT", "1m30s"),
     ("ZK_CONNECTION_TIMEOUT", "2s"),
@@ -21,6 +21,7 @@ const ALL_VARS: [(&str, &str); 16] = [
     ("ZK_FOLLOW_ENSEMBLE", "TRUE"),
     ("ZK_QUORUM_HEARTBEAT", "false"),
     ("ZK_DEDICATED_THREAD", "false"),
+    ("ZK_WITHOUT_CONTAINERS", "true"),
     ("ZK_MAX_REQUEST_BYTES", "1000"),
     ("ZK_MAX_REPLY_BYTES", "2000"),
     ("ZK_MAX_IN_FLIGHT", "3"),
@@ -46,6 +47,7 @@ fn every_variable_sets_its_field() {
     (expected.allow_read_only, expected.follow_ensemble) = (Some(true), Some(true));
     (expected.quorum_heartbeat, expected.dedicated_thread) = (Some(false), Some(false));
     (expected.max_request_bytes, expected.max_reply_bytes) = (Some(1000), Some(2000));
+    expected.without_containers = Some(true);
     expected.max_in_flight = Some(3);
     assert_eq!(from_vars(&ALL_VARS).unwrap(), expected);
     assert!(!format!("{expected:#?}").contains("hunter"));

@@ -426,3 +426,32 @@ fn session_loss_is_attributed_to_stalled_task() {
         Some("the server no longer recognizes the session")
     );
 }
+
+#[test]
+fn different_session_id_on_reconnect_loses_session() {
+    let mut script = Script::connected(config(1));
+    script.watch(OpCode::GET_DATA, "/a", WatchKind::Data, ErrorCode::OK);
+    script.disconnect();
+    let pinned = script.submit_pinned(SESSION, OpCode::DELETE, "/a");
+    script.start_handshake();
+    script.log.clear();
+    script.receive(&connect_response(SessionId(99), T, false));
+    assert_eq!(script.states(), [SessionState::Lost { session: SESSION }]);
+    assert_eq!(script.events()[0].1, KeeperState::EXPIRED);
+    assert!(matches!(
+        script.failure(pinned),
+        (ErrorKind::SessionExpired, Outcome::NotDone)
+    ));
+    assert_eq!(script.attach(SessionId(100)).session_id, SessionId(0));
+}
+
+#[test]
+fn different_session_id_from_read_only_server_does_not_lose_session() {
+    let mut script = Script::connected(config(1));
+    script.disconnect();
+    script.start_handshake();
+    script.log.clear();
+    script.receive(&connect_response(SessionId(99), T, true));
+    assert_eq!(script.states(), []);
+    assert_eq!(script.attach(SESSION).session_id, SESSION);
+}

@@ -48,13 +48,6 @@ fn fs_c14_invalid_connect_response_does_not_establish_session() {
         assert_eq!(script.states(), []);
         script.attach(SESSION);
     }
-    // The server returns a different session than the one requested.
-    let mut script = Script::connected(config(1));
-    script.disconnect();
-    script.log.clear();
-    script.start_handshake();
-    script.receive(&connect_response(SessionId(99), T, false));
-    assert_eq!(script.states(), []);
 }
 
 proptest::proptest! {

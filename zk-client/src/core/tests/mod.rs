@@ -3,6 +3,7 @@
 //! Tests feed in timestamped inputs and inspect the outputs. A prefix such as `fs_c5` names the
 //! fault scenario that a test covers.
 
+mod capabilities;
 mod closing;
 mod connection;
 mod connection_timeout;
@@ -10,6 +11,7 @@ mod credentials;
 mod expiry;
 mod frame_limits;
 mod malformed_input;
+mod poison;
 mod quorum;
 mod rebalance;
 mod requests;
@@ -134,6 +136,8 @@ impl Script {
             callers: 0,
             log: Vec::new(),
         };
+        // Let tests pipeline any request. The `capabilities` tests undo this.
+        script.core.capabilities.on_supported(OpCode::WHO_AM_I);
         script.tick();
         script
     }

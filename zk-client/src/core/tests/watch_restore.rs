@@ -153,6 +153,7 @@ impl Model {
                     }
                 }
             }
+            OpCode::PING => {}
             other => panic!("{other:?}"),
         }
         let reply = reply(request.xid, self.zxid, ErrorCode::OK);

@@ -1,0 +1,153 @@
+//! Detection of poison requests, which make the server close the connection every time.
+//!
+//! The usual cause is a request that exceeds the server's `jute.maxbuffer`. Retrying it forever
+//! would never succeed, and would keep failing the session's other requests. A closed connection
+//! does not show which request was at fault, if any, so the client narrows it down:
+//!
+//! 1. After a connection is closed with requests in flight, requests are fingerprinted for a while.
+//!    A healthy client does not pay for hashing.
+//! 2. A fingerprinted request that is lost becomes a *suspect*, and is sent alone from then on. Any
+//!    reply clears the suspicion, so requests that were merely in flight beside it recover.
+//! 3. A suspect gets a *strike* each time the connection is closed while it is alone in flight.
+//!    After its first strike, it is sent only once the connection has survived a few pings. A
+//!    connection that is closed with no request in flight shows that the network is at fault, and
+//!    resets the strikes.
+//! 4. After [`MAX_STRIKES`], the request is *quarantined*: it fails without being sent. When the
+//!    quarantine ends, it gets one more attempt, since the server may have been reconfigured.
+//!
+//! Timeouts are never strikes, because they indicate an outage. An attempt that was sent always
+//! fails with an ordinary connection loss, so callers resolve its outcome as usual.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use super::event::{Submission, Time};
+
+/// How long requests are fingerprinted after a connection was closed or a quarantine ended.
+const SUSPICION_MS: u64 = 120_000;
+/// The number of strikes that quarantine a request. Together with the two losses that make it a
+/// suspect, this stays below the ten retries of the default policy.
+const MAX_STRIKES: u32 = 5;
+/// The number of sequential pings per strike that precede a suspect. The total varies between
+/// attempts, so that a connection with a fixed lifetime cannot always end at the suspect.
+const PINGS_PER_STRIKE: u32 = 2;
+/// The first quarantine's duration, which doubles with each further strike.
+const MIN_QUARANTINE_MS: u64 = 30_000;
+const MAX_QUARANTINE_MS: u64 = 600_000;
+/// The number of suspects above which those without strikes are forgotten. A request that is never
+/// retried would otherwise remain a suspect for as long as connections keep closing.
+const MAX_SUSPECTS: usize = 16_384;
+
+/// A hash of a request's opcode and body, which identifies its retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Fingerprint(u64);
+
+/// How a request must be treated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Innocent,
+    /// The request must be sent alone.
+    Suspect,
+    /// The request must be sent alone, and the connection must first survive another ping.
+    NeedsPing,
+    Quarantined,
+}
+
+#[derive(Debug, Default)]
+struct Suspect {
+    strikes: u32,
+    quarantined_until: Time,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PoisonDetector {
+    suspects: BTreeMap<Fingerprint, Suspect>,
+    /// The time at which fingerprinting stops and all suspects are forgotten.
+    active_until: Time,
+    /// The suspect that is alone in flight.
+    isolated: Option<Fingerprint>,
+    /// The number of control pings sent since the last suspect.
+    pings: u32,
+}
+
+impl PoisonDetector {
+    /// Returns the request's fingerprint, or `None` if no connection was closed recently.
+    pub(super) fn fingerprint(
+        &mut self,
+        now: Time,
+        request: &Submission<'_>,
+    ) -> Option<Fingerprint> {
+        if now >= self.active_until {
+            if !self.suspects.is_empty() {
+                self.suspects.clear();
+            }
+            return None;
+        }
+        let mut hasher = DefaultHasher::new();
+        (request.op.0, &*request.body).hash(&mut hasher);
+        Some(Fingerprint(hasher.finish()))
+    }
+
+    pub(super) fn verdict(&self, now: Time, request: Option<Fingerprint>) -> Verdict {
+        match request.and_then(|request| self.suspects.get(&request)) {
+            None => Verdict::Innocent,
+            Some(suspect) if now < suspect.quarantined_until => Verdict::Quarantined,
+            Some(suspect) if self.pings < suspect.strikes.min(MAX_STRIKES) * PINGS_PER_STRIKE => {
+                Verdict::NeedsPing
+            }
+            Some(_) => Verdict::Suspect,
+        }
+    }
+
+    pub(super) fn on_ping_sent(&mut self) {
+        self.pings += 1;
+    }
+
+    /// Records that a suspect was sent with no other request in flight.
+    pub(super) fn on_isolated(&mut self, request: Option<Fingerprint>) {
+        (self.isolated, self.pings) = (request, 0);
+    }
+
+    pub(super) fn on_reply(&mut self, request: Fingerprint) {
+        self.suspects.remove(&request);
+        self.isolated = None;
+    }
+
+    /// Records that the connection was closed while the application's `in_flight` requests were
+    /// awaiting replies. Returns `true` if this quarantines a request.
+    pub(super) fn on_closed(&mut self, now: Time, in_flight: &[Option<Fingerprint>]) -> bool {
+        if in_flight.is_empty() {
+            let suspects = self.suspects.values_mut();
+            for suspect in suspects.filter(|suspect| suspect.strikes < MAX_STRIKES) {
+                suspect.strikes = 0;
+            }
+            return false;
+        }
+        self.active_until = self.active_until.max(now.plus(SUSPICION_MS));
+        if self.suspects.len() > MAX_SUSPECTS {
+            self.suspects.retain(|_, suspect| suspect.strikes > 0);
+        }
+        for request in in_flight.iter().flatten() {
+            self.suspects.entry(*request).or_default();
+        }
+        let isolated = self.isolated.filter(|_| in_flight.len() == 1);
+        let Some(suspect) = isolated.and_then(|request| self.suspects.get_mut(&request)) else {
+            return false;
+        };
+        suspect.strikes = suspect.strikes.saturating_add(1);
+        let Some(doublings) = suspect.strikes.checked_sub(MAX_STRIKES) else {
+            return false;
+        };
+        let quarantine_ms = (MIN_QUARANTINE_MS << doublings.min(16)).min(MAX_QUARANTINE_MS);
+        suspect.quarantined_until = now.plus(quarantine_ms);
+        self.active_until = self
+            .active_until
+            .max(now.plus(quarantine_ms + SUSPICION_MS));
+        true
+    }
+
+    /// Resets the per-connection state. Called however the connection ends.
+    pub(super) fn on_connection_lost(&mut self) {
+        (self.isolated, self.pings) = (None, 0);
+    }
+}
