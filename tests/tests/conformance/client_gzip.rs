@@ -87,7 +87,7 @@ async fn recipes_inherit_compression_setting_from_client() {
     assert!(cache.get(path("bad")).is_none());
     let message = with_timeout(errors.next()).await.unwrap().to_string();
     assert!(
-        message.contains("omitting the node from the cache") && message.contains("bad"),
+        message.contains("omitting it from the cache") && message.contains("bad"),
         "{message}"
     );
     plain.set_data(path("bad"), "good").await.unwrap();
@@ -100,7 +100,9 @@ async fn recipes_inherit_compression_setting_from_client() {
 async fn decompressed_size_is_limited_by_max_reply_bytes() {
     let fixture = RecipeFixture::new("gzip-bomb").await;
     let client = fixture.server.builder(LONG_SESSION);
-    let limited = client.max_reply_bytes(10_000).connect().await.unwrap();
+    // The effective reply limit is at least the request limit plus 1 KiB.
+    let client = client.max_request_bytes(10_000 - 1024);
+    let limited = client.max_reply_bytes(0).connect().await.unwrap();
     let writer = fixture.client().await.with_gzip();
     writer.create(&fixture.path, vec![0; 10_001]).await.unwrap();
     limited.sync(&fixture.path).await.unwrap();

@@ -17,6 +17,7 @@ mod client_rules;
 mod client_session;
 mod client_watch_kinds;
 mod client_watches;
+mod compatibility;
 mod deviations;
 mod kazoo;
 mod one_at_a_time;

@@ -1,25 +1,13 @@
-//! Tests for `CuratorCache` contents and change events, with and without persistent watches.
+//! Tests for `CuratorCache` contents and change events.
 
-use testkit::proxy::Proxy;
 use testkit::wait::with_timeout;
-use tests::backend::Connect as _;
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
-use zk_client::{Acl, Client, ErrorCode, Id, OpCode, Perms};
+use zk_client::{Acl, ErrorCode, Id, OpCode, Perms};
 use zk_recipes::{CacheState, CuratorCache, ErrorKind, Group};
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("cache-{test}")).await
-}
-
-/// Returns two clients, each with its own proxy. The first proxy forwards traffic unchanged, and
-/// the second emulates a pre-3.6 server.
-async fn new_and_legacy_clients(fixture: &RecipeFixture) -> [(Client, Proxy); 2] {
-    let new = fixture.proxied(LONG_SESSION).await;
-    let proxy = fixture.server.proxy().await;
-    proxy.emulate_pre_3_6(true);
-    let legacy = proxy.client(LONG_SESSION).await;
-    [new, (legacy, proxy)]
 }
 
 /// Regression test for CURATOR-388. The cache must keep working if its root node does not exist
@@ -29,56 +17,55 @@ async fn curator_388_cache_tracks_server_and_reports_each_change() {
     let fixture = fixture("life").await;
     let writer = fixture.client().await;
     let root = &fixture.path;
-    for (client, _proxy) in new_and_legacy_clients(&fixture).await {
-        // Start the cache before the root exists.
-        let cache = CuratorCache::start(&client, root).unwrap();
-        with_timeout(cache.wait_live()).await.unwrap();
-        assert!(cache.snapshot().is_empty() && cache.get(root).is_none());
-        let mut reader = ChangeReplayer::new(cache.changes());
-        assert_eq!(reader.wait_live().await, ["live"]);
-        for _ in 0..2 {
-            let (a, b) = (&format!("{root}/a"), &format!("{root}/a/b"));
-            writer.create(b, "1").with_parents().await.unwrap();
-            let events = reader
-                .wait_for_nodes(&server_nodes(&writer, root).await)
-                .await;
-            assert_eq!(events, [root, a, b].map(|path| format!("+ {path}")));
-            with_timeout(cache.sync()).await.unwrap();
-            let snapshot = cache.snapshot();
-            assert_eq!(
-                (snapshot.len(), snapshot.get(b).unwrap().data()),
-                (3, &b"1"[..])
-            );
-            assert_eq!(cache.children(a), [snapshot.get(b).unwrap()]);
-            assert_eq!(
-                (
-                    cache.children(a)[0].name(),
-                    &*cache.children(a)[0].path().to_string()
-                ),
-                ("b", &**b)
-            );
+    let client = fixture.client().await;
+    // Start the cache before the root exists.
+    let cache = CuratorCache::start(&client, root).unwrap();
+    with_timeout(cache.wait_live()).await.unwrap();
+    assert!(cache.snapshot().is_empty() && cache.get(root).is_none());
+    let mut reader = ChangeReplayer::new(cache.changes());
+    assert_eq!(reader.wait_live().await, ["live"]);
+    for _ in 0..2 {
+        let (a, b) = (&format!("{root}/a"), &format!("{root}/a/b"));
+        writer.create(b, "1").with_parents().await.unwrap();
+        let events = reader
+            .wait_for_nodes(&server_nodes(&writer, root).await)
+            .await;
+        assert_eq!(events, [root, a, b].map(|path| format!("+ {path}")));
+        with_timeout(cache.sync()).await.unwrap();
+        let snapshot = cache.snapshot();
+        assert_eq!(
+            (snapshot.len(), snapshot.get(b).unwrap().data()),
+            (3, &b"1"[..])
+        );
+        assert_eq!(cache.children(a), [snapshot.get(b).unwrap()]);
+        assert_eq!(
+            (
+                cache.children(a)[0].name(),
+                &*cache.children(a)[0].path().to_string()
+            ),
+            ("b", &**b)
+        );
 
-            writer.set_data(b, "2").await.unwrap();
-            let events = reader
-                .wait_for_nodes(&server_nodes(&writer, root).await)
-                .await;
-            assert_eq!(events, [format!("= {b}")]);
-            assert_eq!(cache.get(b).unwrap().data(), b"2");
-            assert_eq!(cache.get(b).unwrap().stat().version, 1);
+        writer.set_data(b, "2").await.unwrap();
+        let events = reader
+            .wait_for_nodes(&server_nodes(&writer, root).await)
+            .await;
+        assert_eq!(events, [format!("= {b}")]);
+        assert_eq!(cache.get(b).unwrap().data(), b"2");
+        assert_eq!(cache.get(b).unwrap().stat().version, 1);
 
-            writer.delete(root).with_children().await.unwrap();
-            let events = reader
-                .wait_for_nodes(&server_nodes(&writer, root).await)
-                .await;
-            assert_eq!(events, [b, a, root].map(|path| format!("- {path}")));
-            assert!(cache.snapshot().is_empty() && cache.children(a).is_empty());
-            assert_eq!(snapshot.get(b).unwrap().data(), b"1");
-        }
-        assert!(cache.state().is_live());
-        drop(cache);
-        fixture.wait_clean(&writer).await;
-        assert_eq!(client.exists(root).await.unwrap(), None);
+        writer.delete(root).with_children().await.unwrap();
+        let events = reader
+            .wait_for_nodes(&server_nodes(&writer, root).await)
+            .await;
+        assert_eq!(events, [b, a, root].map(|path| format!("- {path}")));
+        assert!(cache.snapshot().is_empty() && cache.children(a).is_empty());
+        assert_eq!(snapshot.get(b).unwrap().data(), b"1");
     }
+    assert!(cache.state().is_live());
+    drop((cache, reader));
+    fixture.wait_clean(&writer).await;
+    assert_eq!(client.exists(root).await.unwrap(), None);
 }
 
 /// Tests the configurations that correspond to Curator's `NodeCache` and `PathChildrenCache`, using
@@ -93,38 +80,37 @@ async fn cache_honors_max_depth_and_without_data_options() {
         .with_parents()
         .await
         .unwrap();
-    for (client, _proxy) in new_and_legacy_clients(&fixture).await {
-        let client = client.with_namespace(&fixture.path).unwrap();
-        let start = |depth| {
-            let cache = CuratorCache::builder(&client, "/top");
-            cache.max_depth(depth).start().unwrap()
-        };
-        let caches = [start(0), start(1), start(2), start(usize::MAX)];
-        let without_data = CuratorCache::builder(&client, "/top")
-            .without_data()
-            .start()
-            .unwrap();
-        let names = ["/top", "/top/a", "/top/a/b", "/top/a/b/c"];
-        for round in 0..2 {
-            for (cache, len) in caches.iter().zip(1..) {
-                with_timeout(cache.sync()).await.unwrap();
-                let found = cache.snapshot();
-                let found: Vec<_> = found.iter().map(|node| node.path().to_string()).collect();
-                assert_eq!(found, names[..len], "round {round}");
-            }
-            with_timeout(without_data.sync()).await.unwrap();
-            let node = without_data.get("/top/a/b/c").unwrap();
-            assert_eq!((node.data(), node.stat().data_length), (&[][..], 4));
-            // Changes below a cache's maximum depth must not affect it.
-            writer.delete(path("/a/b")).with_children().await.unwrap();
-            writer
-                .create(path("/a/b/c"), "data")
-                .with_parents()
-                .await
-                .unwrap();
+    let client = fixture.client().await;
+    let client = client.with_namespace(&fixture.path).unwrap();
+    let start = |depth| {
+        let cache = CuratorCache::builder(&client, "/top");
+        cache.max_depth(depth).start().unwrap()
+    };
+    let caches = [start(0), start(1), start(2), start(usize::MAX)];
+    let without_data = CuratorCache::builder(&client, "/top")
+        .without_data()
+        .start()
+        .unwrap();
+    let names = ["/top", "/top/a", "/top/a/b", "/top/a/b/c"];
+    for round in 0..2 {
+        for (cache, len) in caches.iter().zip(1..) {
+            with_timeout(cache.sync()).await.unwrap();
+            let found = cache.snapshot();
+            let found: Vec<_> = found.iter().map(|node| node.path().to_string()).collect();
+            assert_eq!(found, names[..len], "round {round}");
         }
-        assert!(caches.iter().all(|cache| cache.path().as_str() == "/top"));
+        with_timeout(without_data.sync()).await.unwrap();
+        let node = without_data.get("/top/a/b/c").unwrap();
+        assert_eq!((node.data(), node.stat().data_length), (&[][..], 4));
+        // Changes below a cache's maximum depth must not affect it.
+        writer.delete(path("/a/b")).with_children().await.unwrap();
+        writer
+            .create(path("/a/b/c"), "data")
+            .with_parents()
+            .await
+            .unwrap();
     }
+    assert!(caches.iter().all(|cache| cache.path().as_str() == "/top"));
 }
 
 #[tokio::test]
@@ -142,41 +128,34 @@ async fn unreadable_nodes_are_omitted() {
     writer.create(root, "").await.unwrap();
     writer.create(&secret, "").acl(unreadable()).await.unwrap();
     writer.create(format!("{secret}/below"), "").await.unwrap();
-    for (client, _proxy) in new_and_legacy_clients(&fixture).await {
-        let cache = CuratorCache::start(&client, root).unwrap();
-        with_timeout(cache.wait_live()).await.unwrap();
-        writer
-            .set_data(format!("{secret}/below"), "")
-            .await
-            .unwrap();
-        writer.create(format!("{root}/open"), "").await.unwrap();
-        with_timeout(cache.sync()).await.unwrap();
-        let found = cache.snapshot();
-        let found: Vec<_> = found.iter().map(|node| node.path().to_string()).collect();
-        assert_eq!(found, [root.clone(), format!("{root}/open")]);
+    let client = fixture.client().await;
+    let cache = CuratorCache::start(&client, root).unwrap();
+    with_timeout(cache.wait_live()).await.unwrap();
+    writer
+        .set_data(format!("{secret}/below"), "")
+        .await
+        .unwrap();
+    writer.create(format!("{root}/open"), "").await.unwrap();
+    with_timeout(cache.sync()).await.unwrap();
+    let found = cache.snapshot();
+    let found: Vec<_> = found.iter().map(|node| node.path().to_string()).collect();
+    assert_eq!(found, [root.clone(), format!("{root}/open")]);
 
-        // A cache with an unreadable root reports the error and keeps retrying.
-        let denied = CuratorCache::start(&client, &secret).unwrap();
-        let error = with_timeout(denied.wait_live()).await.unwrap_err();
-        assert_eq!(error.code(), Some(ErrorCode::NO_AUTH), "{error}");
-        assert!(matches!(denied.state(), CacheState::Refused(_)));
-        assert!(with_timeout(denied.sync()).await.is_err());
-        writer
-            .set_acl(&secret, vec![Acl::open_unsafe()])
-            .await
-            .unwrap();
-        let mut reader = ChangeReplayer::new(denied.changes());
-        reader
-            .wait_for_nodes(&server_nodes(&writer, &secret).await)
-            .await;
-        assert!(denied.state().is_live());
-        writer.set_acl(&secret, unreadable()).await.unwrap();
-        writer.delete(format!("{root}/open")).await.unwrap();
-    }
+    // A cache with an unreadable root reports the error and keeps retrying.
+    let denied = CuratorCache::start(&client, &secret).unwrap();
+    let error = with_timeout(denied.wait_live()).await.unwrap_err();
+    assert_eq!(error.code(), Some(ErrorCode::NO_AUTH), "{error}");
+    assert!(matches!(denied.state(), CacheState::Refused(_)));
+    assert!(with_timeout(denied.sync()).await.is_err());
     writer
         .set_acl(&secret, vec![Acl::open_unsafe()])
         .await
         .unwrap();
+    let mut reader = ChangeReplayer::new(denied.changes());
+    reader
+        .wait_for_nodes(&server_nodes(&writer, &secret).await)
+        .await;
+    assert!(denied.state().is_live());
     writer.delete(root).with_children().await.unwrap();
 }
 
@@ -274,14 +253,14 @@ async fn slow_reader_receives_coalesced_changes() {
     let events = [format!("- {b}"), format!("= {a}"), format!("+ {b}")];
     assert_eq!(slow.wait_for_nodes(&expected).await, events);
     assert_eq!(snapshot_nodes(&cache.snapshot()), expected);
-    drop(cache);
+    drop((cache, fast, slow));
     writer.delete(root).with_children().await.unwrap();
     fixture.wait_clean(&writer).await;
 }
 
 /// Regression test for CURATOR-476. Also checks that a stopped cache leaves no watches behind.
 #[tokio::test]
-async fn curator_476_cache_stops_when_last_handle_is_dropped_or_client_closes() {
+async fn curator_476_cache_stops_when_it_or_its_client_is_closed() {
     let fixture = fixture("end").await;
     let (client, writer) = (fixture.client().await, fixture.client().await);
     writer.create(&fixture.path, "on").await.unwrap();
@@ -294,7 +273,11 @@ async fn curator_476_cache_stops_when_last_handle_is_dropped_or_client_closes() 
     let (mut changes, snapshot) = (cache.changes(), cache.snapshot());
     drop(cache);
     assert!(clone.state().is_live());
-    drop(clone);
+    with_timeout(clone.close()).await.unwrap();
+    assert!(matches!(clone.state(), CacheState::Closed));
+    assert!(clone.wait_live().await.unwrap_err().is_closed());
+    assert!(clone.sync().await.unwrap_err().is_closed());
+    clone.close().await.unwrap();
     // The stream delivers pending changes before it ends.
     assert!(with_timeout(changes.next()).await.unwrap().is_ok());
     while with_timeout(changes.next()).await.is_some() {}
@@ -319,34 +302,48 @@ async fn curator_476_cache_stops_when_last_handle_is_dropped_or_client_closes() 
     fixture.wait_clean(&writer).await;
 }
 
-/// Every cache must detect that addWatch is unsupported, even while a write is in flight.
-///
-/// When Apache ZooKeeper receives an unknown opcode, it sends the error ahead of the replies to
-/// earlier pipelined requests, and then closes the connection.
 #[tokio::test]
-async fn all_caches_on_busy_client_fall_back_to_oneshot_watches() {
-    let fixture = fixture("fallback").await;
-    let proxy = fixture.server.proxy().await;
-    let client = proxy.client(LONG_SESSION).await;
+async fn change_stream_keeps_cache_running_until_it_is_dropped() {
+    let fixture = fixture("stream-only").await;
+    let client = fixture.client().await;
+    let changes = CuratorCache::start(&client, &fixture.path)
+        .unwrap()
+        .changes();
+    let mut reader = ChangeReplayer::new(changes);
+    reader.wait_live().await;
     client.create(&fixture.path, "").await.unwrap();
-    proxy.emulate_pre_3_6(true);
-    // Without latency, the write loop would keep virtual time from advancing.
-    proxy.latency(std::time::Duration::from_millis(1));
-    let caches = async {
-        for _ in 0..3 {
-            let cache = CuratorCache::start(&client, &fixture.path).unwrap();
-            with_timeout(cache.wait_live()).await.unwrap();
-        }
-    };
-    let writes = async {
-        loop {
-            let write = client.set_data(&fixture.path, "").await;
-            write.map_or_else(|error| assert!(error.is_transient(), "{error}"), drop);
-        }
-    };
-    tokio::select! {
-        biased;
-        () = writes => {}
-        () = caches => {}
+    let nodes = server_nodes(&client, &fixture.path).await;
+    assert_eq!(
+        reader.wait_for_nodes(&nodes).await,
+        [format!("+ {}", fixture.path)]
+    );
+    drop(reader);
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn oversized_nodes_are_omitted() {
+    let fixture = fixture("oversized").await;
+    let writer = fixture.client().await;
+    let path = |name: &str| format!("{}/{name}", fixture.path);
+    writer
+        .create(path("small"), "")
+        .with_parents()
+        .await
+        .unwrap();
+    writer.create(path("large"), vec![7; 10_000]).await.unwrap();
+    for number in 0..10 {
+        let child = path(&format!("wide/{number:01000}"));
+        writer.create(child, "").with_parents().await.unwrap();
     }
+    let limited = fixture.server.builder(LONG_SESSION).max_request_bytes(2000);
+    let limited = limited.max_reply_bytes(0).connect().await.unwrap();
+    limited.sync(&fixture.path).await.unwrap();
+    let cache = CuratorCache::start(&limited, &fixture.path).unwrap();
+    with_timeout(cache.wait_live()).await.unwrap();
+    let children = cache.children(&fixture.path);
+    assert_eq!(
+        Vec::from_iter(children.iter().map(|node| node.name())),
+        ["small"]
+    );
 }

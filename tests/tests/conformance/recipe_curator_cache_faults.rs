@@ -2,22 +2,14 @@
 //! the server's state and reports what changed.
 
 use testkit::cancel::{drop_at, drop_points};
-use testkit::proxy::Proxy;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::backend::Connect as _;
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
-use zk_client::Client;
-use zk_recipes::{CacheState, CuratorCache};
+use zk_client::Outcome;
+use zk_recipes::{CacheState, CuratorCache, PersistentWatcher};
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("cache-{test}")).await
-}
-
-async fn proxied_client(fixture: &RecipeFixture, is_pre_3_6: bool) -> (Client, Proxy) {
-    let proxy = fixture.server.proxy().await;
-    proxy.emulate_pre_3_6(is_pre_3_6);
-    (proxy.client(LONG_SESSION).await, proxy)
 }
 
 /// Regression test for CURATOR-391. The cache must detect that a node was deleted and recreated,
@@ -32,67 +24,62 @@ async fn fs_r16_cache_reports_exactly_the_missed_changes_after_reconnect() {
         let child = format!("{}/child", path(name));
         writer.create(child, "").with_parents().await.unwrap();
     };
-    for is_pre_3_6 in [false, true] {
-        let (client, proxy) = proxied_client(&fixture, is_pre_3_6).await;
-        for name in ["gone", "made-again", "same", "written"] {
-            create_with_child(name).await;
-        }
-        // In an ensemble, the cache's server may lag behind the writer's.
-        client.sync(root).await.unwrap();
-        let cache = CuratorCache::start(&client, root).unwrap();
-        let mut replayer = ChangeReplayer::new(cache.changes());
-        replayer.wait_live().await;
-        for is_new_session in [false, true] {
-            proxy.refuse(true);
-            proxy.disconnect_all();
-            wait_state(&client, |state| !state.is_connected()).await;
-            assert!(matches!(cache.state(), CacheState::Stale));
-            writer.delete(path("gone")).with_children().await.unwrap();
-            writer
-                .delete(path("made-again"))
-                .with_children()
-                .await
-                .unwrap();
-            create_with_child("made-again").await;
-            writer.set_data(path("written"), "now").await.unwrap();
-            create_with_child("new").await;
-            if is_new_session {
-                fixture.kill_session(&client).await;
-            }
-            proxy.refuse(false);
-            let server_state = server_nodes(&writer, root).await;
-            let mut events = replayer.wait_for_nodes(&server_state).await;
-            assert_eq!(events.first().unwrap(), "stale");
-            events.retain(|event| !["stale", "live"].contains(&&**event));
-            events.sort();
-            let mut expected = [
-                ["+", "made-again"],
-                ["+", "made-again/child"],
-                ["+", "new"],
-                ["+", "new/child"],
-                ["-", "gone"],
-                ["-", "gone/child"],
-                ["-", "made-again"],
-                ["-", "made-again/child"],
-                ["=", "written"],
-            ]
-            .map(|[op, name]| format!("{op} {}", path(name)));
-            expected.sort();
-            assert_eq!(
-                events, expected,
-                "pre-3.6 server: {is_pre_3_6}, new session: {is_new_session}"
-            );
-            assert!(cache.state().is_live());
-            writer.delete(path("new")).with_children().await.unwrap();
-            create_with_child("gone").await;
-            replayer
-                .wait_for_nodes(&server_nodes(&writer, root).await)
-                .await;
-        }
-        drop(cache);
-        writer.delete(root).with_children().await.unwrap();
-        fixture.wait_clean(&writer).await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    for name in ["gone", "made-again", "same", "written"] {
+        create_with_child(name).await;
     }
+    // In an ensemble, the cache's server may lag behind the writer's.
+    client.sync(root).await.unwrap();
+    let cache = CuratorCache::start(&client, root).unwrap();
+    let mut replayer = ChangeReplayer::new(cache.changes());
+    replayer.wait_live().await;
+    for is_new_session in [false, true] {
+        proxy.refuse(true);
+        proxy.disconnect_all();
+        wait_state(&client, |state| !state.is_connected()).await;
+        assert!(matches!(cache.state(), CacheState::Stale));
+        writer.delete(path("gone")).with_children().await.unwrap();
+        writer
+            .delete(path("made-again"))
+            .with_children()
+            .await
+            .unwrap();
+        create_with_child("made-again").await;
+        writer.set_data(path("written"), "now").await.unwrap();
+        create_with_child("new").await;
+        if is_new_session {
+            fixture.kill_session(&client).await;
+        }
+        proxy.refuse(false);
+        let server_state = server_nodes(&writer, root).await;
+        let mut events = replayer.wait_for_nodes(&server_state).await;
+        assert_eq!(events.first().unwrap(), "stale");
+        events.retain(|event| !["stale", "live"].contains(&&**event));
+        events.sort();
+        let mut expected = [
+            ["+", "made-again"],
+            ["+", "made-again/child"],
+            ["+", "new"],
+            ["+", "new/child"],
+            ["-", "gone"],
+            ["-", "gone/child"],
+            ["-", "made-again"],
+            ["-", "made-again/child"],
+            ["=", "written"],
+        ]
+        .map(|[op, name]| format!("{op} {}", path(name)));
+        expected.sort();
+        assert_eq!(events, expected, "new session: {is_new_session}");
+        assert!(cache.state().is_live());
+        writer.delete(path("new")).with_children().await.unwrap();
+        create_with_child("gone").await;
+        replayer
+            .wait_for_nodes(&server_nodes(&writer, root).await)
+            .await;
+    }
+    drop((cache, replayer));
+    writer.delete(root).with_children().await.unwrap();
+    fixture.wait_clean(&writer).await;
 }
 
 #[tokio::test]
@@ -127,44 +114,42 @@ async fn fs_r16_cache_converges_after_random_faults() {
     for parent in 0..7 {
         paths.extend(["a", "b"].map(|name| format!("{}/{name}", paths[parent])));
     }
-    for is_pre_3_6 in [false, true] {
-        let (client, proxy) = proxied_client(&fixture, is_pre_3_6).await;
-        let cache = CuratorCache::start(&client, root).unwrap();
-        let mut replayer = ChangeReplayer::new(cache.changes());
-        for round in 0..30 {
-            for _ in 0..rng.u8(..20) {
-                let path = &*paths[rng.usize(..paths.len())];
-                // `NoNode`, `NodeExists` and `NotEmpty` errors are expected.
-                let _ = match rng.u8(..5) {
-                    0 => writer.delete(path).await,
-                    1 | 2 => writer.create(path, "").await.map(drop),
-                    _ => writer
-                        .set_data(path, rng.u8(..).to_string())
-                        .await
-                        .map(drop),
-                };
-                if rng.u8(..15) == 0 {
-                    proxy.disconnect_all();
-                }
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let cache = CuratorCache::start(&client, root).unwrap();
+    let mut replayer = ChangeReplayer::new(cache.changes());
+    for round in 0..30 {
+        for _ in 0..rng.u8(..20) {
+            let path = &*paths[rng.usize(..paths.len())];
+            // `NoNode`, `NodeExists` and `NotEmpty` errors are expected.
+            let _ = match rng.u8(..5) {
+                0 => writer.delete(path).await,
+                1 | 2 => writer.create(path, "").await.map(drop),
+                _ => writer
+                    .set_data(path, rng.u8(..).to_string())
+                    .await
+                    .map(drop),
+            };
+            if rng.u8(..15) == 0 {
+                proxy.disconnect_all();
             }
-            if round % 10 == 9 {
-                fixture.kill_session(&client).await;
-            }
-            let server_state = server_nodes(&writer, root).await;
-            // A match does not mean that the cache has caught up. It may reflect an earlier,
-            // identical state while events are still in flight.
-            eventually("the cache matches the server", WAIT_TIMEOUT, async || {
-                (snapshot_nodes(&cache.snapshot()) == server_state).then_some(())
-            })
-            .await;
-            replayer.wait_for_nodes(&server_state).await;
         }
-        drop(cache);
-        if writer.exists(root).await.unwrap().is_some() {
-            writer.delete(root).with_children().await.unwrap();
+        if round % 10 == 9 {
+            fixture.kill_session(&client).await;
         }
-        fixture.wait_clean(&writer).await;
+        let server_state = server_nodes(&writer, root).await;
+        // A match does not mean that the cache has caught up. It may reflect an earlier,
+        // identical state while events are still in flight.
+        eventually("the cache matches the server", WAIT_TIMEOUT, async || {
+            (snapshot_nodes(&cache.snapshot()) == server_state).then_some(())
+        })
+        .await;
+        replayer.wait_for_nodes(&server_state).await;
     }
+    drop((cache, replayer));
+    if writer.exists(root).await.unwrap().is_some() {
+        writer.delete(root).with_children().await.unwrap();
+    }
+    fixture.wait_clean(&writer).await;
 }
 
 /// Caches that share a client also share server-side watches, so dropping one cache must not affect
@@ -174,35 +159,33 @@ async fn caches_sharing_session_are_independent() {
     let fixture = fixture("several").await;
     let writer = fixture.client().await;
     let root = &fixture.path;
-    for is_pre_3_6 in [false, true] {
-        let (client, _proxy) = proxied_client(&fixture, is_pre_3_6).await;
-        let first = CuratorCache::start(&client, root).unwrap();
-        let second = CuratorCache::start(&client, root).unwrap();
-        let single_node = CuratorCache::builder(&client, root)
-            .single_node()
-            .start()
-            .unwrap();
-        for cache in [&first, &second, &single_node] {
-            with_timeout(cache.wait_live()).await.unwrap();
-        }
-        drop(first);
-        writer
-            .create(format!("{root}/a"), "")
-            .with_parents()
-            .await
-            .unwrap();
-        for (cache, len) in [(&second, 2), (&single_node, 1)] {
-            with_timeout(cache.sync()).await.unwrap();
-            assert_eq!(cache.snapshot().len(), len);
-        }
-        drop(second);
-        writer.set_data(root, "last").await.unwrap();
-        with_timeout(single_node.sync()).await.unwrap();
-        assert_eq!(single_node.get(root).unwrap().data(), b"last");
-        drop(single_node);
-        writer.delete(root).with_children().await.unwrap();
-        fixture.wait_clean(&writer).await;
+    let client = fixture.client().await;
+    let first = CuratorCache::start(&client, root).unwrap();
+    let second = CuratorCache::start(&client, root).unwrap();
+    let single_node = CuratorCache::builder(&client, root)
+        .single_node()
+        .start()
+        .unwrap();
+    for cache in [&first, &second, &single_node] {
+        with_timeout(cache.wait_live()).await.unwrap();
     }
+    drop(first);
+    writer
+        .create(format!("{root}/a"), "")
+        .with_parents()
+        .await
+        .unwrap();
+    for (cache, len) in [(&second, 2), (&single_node, 1)] {
+        with_timeout(cache.sync()).await.unwrap();
+        assert_eq!(cache.snapshot().len(), len);
+    }
+    drop(second);
+    writer.set_data(root, "last").await.unwrap();
+    with_timeout(single_node.sync()).await.unwrap();
+    assert_eq!(single_node.get(root).unwrap().data(), b"last");
+    drop(single_node);
+    writer.delete(root).with_children().await.unwrap();
+    fixture.wait_clean(&writer).await;
 }
 
 #[tokio::test]
@@ -236,7 +219,28 @@ async fn no_change_is_lost_when_cache_calls_are_cancelled() {
         let cache = CuratorCache::start(&client, root).unwrap();
         drop(drop_at(cache.wait_live(), point).await);
     }
-    drop(cache);
+    drop((cache, changes));
     writer.delete(root).await.unwrap();
     fixture.wait_clean(&writer).await;
+}
+
+#[tokio::test]
+async fn sync_and_watcher_start_time_out_during_outage_but_close_succeeds() {
+    let fixture = fixture("outage").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let cache = CuratorCache::start(&client, &fixture.path).unwrap();
+    with_timeout(cache.wait_live()).await.unwrap();
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    wait_state(&client, |state| !state.is_connected()).await;
+    let timeout = std::time::Duration::from_millis(50);
+    let watcher = PersistentWatcher::start(&client, &fixture.path);
+    for error in [
+        cache.sync().timeout(timeout).await.unwrap_err(),
+        watcher.timeout(timeout).await.unwrap_err(),
+    ] {
+        assert!(error.is_unreachable(), "{error}");
+        assert_eq!(error.outcome(), Outcome::NotDone);
+    }
+    cache.close().await.unwrap();
 }

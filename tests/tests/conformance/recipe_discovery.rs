@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::backend::Connect as _;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat, wait_state};
 use tower::balance::p2c::Balance;
 use tower::load::Constant;
@@ -164,13 +163,9 @@ async fn curator_94_instance_lifetime_depends_on_service_type() {
 async fn later_registration_takes_over_duplicate_id() {
     let fixture = fixture("one-id").await;
     let (early, late) = (fixture.client().await, fixture.client().await);
-    for is_pre_3_6 in [false, true] {
-        let proxy = fixture.server.proxy().await;
-        proxy.emulate_pre_3_6(is_pre_3_6);
-        let observer = proxy.client(LONG_SESSION).await;
-        let web = discovery(&fixture, &observer).cache("web").unwrap();
-        check_takeover(&fixture, &early, &late, web.changes()).await;
-    }
+    let observer = fixture.client().await;
+    let web = discovery(&fixture, &observer).cache("web").unwrap();
+    check_takeover(&fixture, &early, &late, web.changes()).await;
 }
 
 async fn check_takeover(

@@ -8,6 +8,7 @@ use testkit::cancel::{drop_at, drop_points};
 use testkit::fake::FakeServer;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, wait_state};
+use tests::target::Kind;
 use zk_client::{Acl, Client, ErrorCode, EventKind, Id, OpCode, Perms, WatchedEvent};
 use zk_recipes::{ErrorKind, PersistentWatcher};
 
@@ -306,6 +307,14 @@ async fn unreadable_nodes_produce_no_events() {
     create.await.unwrap();
     writer.delete(&secret).await.unwrap();
     writer.set_data(&fixture.path, "").await.unwrap();
+    if Kind::from_env() == Kind::Apache36 {
+        // This release does not filter events by ACL (CVE-2024-23944).
+        let leaked = [
+            (EventKind::Created, &*secret),
+            (EventKind::Deleted, &*secret),
+        ];
+        assert_events(&mut watcher, &leaked).await;
+    }
     assert_events(&mut watcher, &[(EventKind::DataChanged, &fixture.path)]).await;
 }
 
@@ -327,6 +336,9 @@ async fn watcher_fails_when_server_lacks_persistent_watches() {
     // If the server rejects the watch in a later session, the stream yields the error and then
     // ends.
     fake.set_rejected(None);
+    client.sync("/").await.unwrap();
+    fake.disconnect_all();
+    client.sync("/").await.unwrap();
     let mut watcher = with_timeout(PersistentWatcher::start(&client, "/a"))
         .await
         .unwrap();

@@ -27,3 +27,4 @@ mod request_counts;
 mod safety_deadline;
 mod semaphore;
 mod transactions;
+mod watch_overflow;

@@ -1,8 +1,9 @@
 //! The [`CuratorCache`] recipe, which keeps an in-memory copy of a subtree.
 
 use std::collections::VecDeque;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
+use tokio::task::coop;
 use zk_client::{Client, IntoPath, ZPath};
 
 use super::persistent_node::validate_path;
@@ -12,6 +13,7 @@ use crate::kit::cache::tree_cache::node::CachedNode;
 use crate::kit::cache::tree_cache::tree::{Entry, Tree};
 use crate::kit::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::Operation;
 
 /// An in-memory copy of a subtree that is kept in sync with the server.
 ///
@@ -44,9 +46,9 @@ use crate::kit::stream::{Unfold, stream};
 /// # Ok(()) }
 /// ```
 ///
-/// The root node does not have to exist. Nodes that the client has no permission to read are
-/// omitted, along with their descendants. Data compressed by Java programs is decompressed if the
-/// client has compression enabled (`Client::with_gzip`).
+/// The root node does not have to exist. Nodes that the client cannot read, because of their ACL or
+/// size or because they are corrupt, are omitted along with their descendants. Data compressed by
+/// Java programs is decompressed if the client has compression enabled (`Client::with_gzip`).
 ///
 /// The atomic counter, typed node and configuration recipes create an ephemeral child named
 /// `receipt-<uuid>` for each client that has modified the value. The client uses this node to find
@@ -72,17 +74,19 @@ use crate::kit::stream::{Unfold, stream};
 /// # Synchronization
 ///
 /// The cache sets one persistent recursive watch and rereads each node for which it receives an
-/// event. Servers older than ZooKeeper 3.6 lack persistent watches, so the cache falls back to
-/// one-shot watches on each node. After a connection loss, the cache rereads every node and reports
+/// event. This requires ZooKeeper 3.6 or later. After a connection loss, or if the cache falls more
+/// than 10,000 events behind, the cache rereads every node and reports
 /// the differences as ordinary changes. A node that was deleted and recreated in the meantime is
 /// reported as a deletion and a creation.
 ///
-/// Clones share the same cache, and dropping the last clone removes its watches. The cache holds a
-/// client handle, which keeps the client open.
+/// Clones share the same cache. It runs until it is [closed](Self::close), or until every clone and
+/// [change stream](Self::changes) is dropped. The cache holds a client handle, which keeps the
+/// client open.
 #[derive(Clone, Debug)]
 #[must_use = "the cache stops updating when it is dropped"]
 #[doc(alias("NodeCache", "PathChildrenCache", "TreeCache", "CuratorCacheBridge"))]
 pub struct CuratorCache {
+    client: Client,
     cache: TreeCache,
 }
 
@@ -138,8 +142,9 @@ impl CuratorCache {
     /// # Errors
     ///
     /// * [`Request`](crate::ErrorKind::Request) if the server rejects the request for the root
-    ///   node. The cache keeps retrying, so this method can be called again.
-    /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+    ///   node or is older than ZooKeeper 3.6. The cache keeps retrying, so this method can be
+    ///   called again.
+    /// * [`Closed`](crate::ErrorKind::Closed) if the cache or the client is closed.
     ///
     /// # Cancellation
     ///
@@ -168,13 +173,33 @@ impl CuratorCache {
     ///
     /// # Errors
     ///
-    /// See [`wait_live`](Self::wait_live).
+    /// See [`wait_live`](Self::wait_live). Also fails as [unreachable](Error::is_unreachable) if
+    /// the retry policy gives up or the [timeout](Operation::timeout) elapses.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn sync(&self) -> Result<(), Error> {
-        self.cache.sync().await
+    pub fn sync(&self) -> Operation<'_, ()> {
+        Operation::read(&self.client, self.path().as_str(), self.cache.sync())
+    }
+
+    /// Stops the cache, including its clones, and removes its watch in the background.
+    ///
+    /// The cached nodes remain readable. Change streams end after their pending changes.
+    ///
+    /// # Errors
+    ///
+    /// Needs no server, so it fails only if the cache's runtime is stalled for the whole
+    /// [timeout](Operation#shutdown).
+    ///
+    /// # Cancellation
+    ///
+    /// Once polled, the cache stops even if the operation is dropped.
+    pub fn close(&self) -> Operation<'_, ()> {
+        Operation::shutdown(&self.client, self.path().as_str(), async {
+            self.cache.close().await;
+            Ok(())
+        })
     }
 
     /// Returns the node at `path`, or `None` if it is not in the cache.
@@ -212,13 +237,14 @@ impl CuratorCache {
     ///
     /// If the consumer falls behind, changes are coalesced so that only the latest change to each
     /// node is reported. Unread changes do not accumulate, because the stream stores only a
-    /// snapshot of the last reported state.
+    /// snapshot of the last reported state. The stream keeps the cache running.
     #[doc(alias("listenable", "CuratorCacheListener", "getListenable"))]
     pub fn changes(&self) -> CacheChanges {
         let watcher = self.cache.watcher().clone();
         let subscriber = Subscriber {
             seen: Tree::new(watcher.path().as_path()),
             watcher,
+            _cache: self.cache.clone(),
             is_live: false,
             stale_count: 0,
             is_first: true,
@@ -277,6 +303,7 @@ impl CuratorCacheBuilder {
         };
         Ok(CuratorCache {
             cache: TreeCache::start(&self.client, scope),
+            client: self.client,
         })
     }
 }
@@ -371,8 +398,8 @@ pub enum CacheChange {
 
 /// A stream of changes to a [`CuratorCache`].
 ///
-/// Created by [`CuratorCache::changes`]. The stream does not keep the cache alive, and ends when
-/// the cache stops. If the cache stopped because the client was closed, the last item is an error.
+/// Created by [`CuratorCache::changes`]. The stream keeps the cache running, and ends when
+/// the cache is [closed](CuratorCache::close). If the client is closed, the last item is an error.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct CacheChanges {
@@ -394,16 +421,20 @@ struct ChangeBuffer {
 
 impl ChangeBuffer {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<CacheChange, Error>>> {
-        loop {
+        // A large batch of changes must not starve the runtime.
+        let budget = ready!(coop::poll_proceed(cx));
+        let item = loop {
             if let Some(change) = self.ready.pop_front() {
-                return Poll::Ready(Some(Ok(change)));
+                break Some(Ok(change));
             }
-            match std::task::ready!(self.next.poll_next(cx)) {
+            match ready!(self.next.poll_next(cx)) {
                 Some(Ok(changes)) => self.ready = changes,
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                None => return Poll::Ready(None),
+                Some(Err(error)) => break Some(Err(error)),
+                None => break None,
             }
-        }
+        };
+        budget.made_progress();
+        Poll::Ready(item)
     }
 }
 
@@ -412,6 +443,8 @@ impl ChangeBuffer {
 #[derive(Debug)]
 struct Subscriber {
     watcher: TreeCacheWatcher,
+    /// Keeps the cache running.
+    _cache: TreeCache,
     seen: Tree,
     is_live: bool,
     stale_count: u64,

@@ -1,15 +1,17 @@
 //! The [`PersistentWatcher`] recipe, a watch that survives connection loss and session expiry.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
-use zk_client::{Client, IntoPath, WatchedEvent, ZPath};
+use tokio::task::coop;
+use zk_client::{Client, IntoPath, PersistentWatch, WatchedEvent, ZPath};
 
 use super::persistent_node::validate_path;
 use crate::error::Error;
-use crate::kit::cache::persistent_watch::{DEFAULT_BUFFER_EVENTS, ManagedWatch, WatchScope};
+use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
 use crate::kit::session::client_views::with_unlimited_retry;
+use crate::operation::Operation;
 
 /// A stream of watch events for a node or subtree.
 ///
@@ -43,10 +45,10 @@ use crate::kit::session::client_views::with_unlimited_retry;
 /// # Ok(()) }
 /// ```
 ///
-/// The watched node does not have to exist, and may be deleted and recreated. No events are
-/// reported for nodes that the client has no permission to read. If the client is closed or the
-/// server rejects the watch, the stream yields an error and ends. It never yields a
-/// [`Closed`](zk_client::EventKind::Closed) event.
+/// The watched node does not have to exist, and may be deleted and recreated. Since ZooKeeper 3.8.4
+/// and 3.9.2, no events are reported for nodes that the client has no permission to read. If the
+/// client is closed or the server rejects the watch, the stream yields an error and ends. It never
+/// yields a [`Closed`](zk_client::EventKind::Closed) event.
 ///
 /// A client can have several watchers on the same path. Dropping one removes its watch without
 /// affecting the others. A watcher that is not polled buffers a bounded number of events and does
@@ -79,8 +81,8 @@ impl PersistentWatcher {
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
-    pub async fn start<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
-        Self::builder(client, path).start().await
+    pub fn start<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Self> {
+        Self::builder(client, path).start()
     }
 
     /// Returns a builder for a watcher on `path`.
@@ -89,7 +91,7 @@ impl PersistentWatcher {
             client: client.clone(),
             path: path.into_path().into_owned(),
             recursive: false,
-            buffer: DEFAULT_BUFFER_EVENTS,
+            buffer: PersistentWatch::DEFAULT_BUFFER_EVENTS,
         }
     }
 
@@ -114,9 +116,11 @@ impl Stream for PersistentWatcher {
     type Item = Result<WatchedEvent, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.watch.poll_next(cx).map(|event| {
-            event.map(|event| event.map_err(|error| Error::from_attempt(self.watch.path(), error)))
-        })
+        let budget = ready!(coop::poll_proceed(cx));
+        let event = ready!(self.watch.poll_next(cx));
+        budget.made_progress();
+        let path = self.watch.path();
+        Poll::Ready(event.map(|event| event.map_err(|error| Error::from_attempt(path, error))))
     }
 }
 
@@ -142,29 +146,32 @@ impl PersistentWatcherBuilder {
 
     /// Registers the watch and waits for the server to confirm it.
     ///
-    /// Every change after that point is reported. If the client is disconnected, this waits
-    /// indefinitely for a connection.
+    /// Every change after that point is reported.
     ///
     /// # Errors
     ///
     /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     /// * [`Request`](crate::ErrorKind::Request) if the server rejects the watch. Servers older than
     ///   ZooKeeper 3.6 reject it with the [error code](Error::code) `UNIMPLEMENTED`.
+    /// * An [unreachable](Error::is_unreachable) error if the retry policy gives up or the
+    ///   [timeout](Operation::timeout) elapses.
     /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
-    pub async fn start(self) -> Result<PersistentWatcher, Error> {
-        let scope = WatchScope {
-            path: validate_path(&self.path)?,
-            recursive: self.recursive,
-            buffer: self.buffer,
-        };
-        let watch = ManagedWatch::start(with_unlimited_retry(&self.client), scope).await;
-        match watch {
-            Ok(watch) => Ok(PersistentWatcher { watch }),
-            Err(error) => Err(Error::from_attempt(&self.path, error)),
-        }
+    pub fn start(self) -> Operation<'static, PersistentWatcher> {
+        let (client, path) = (self.client.clone(), self.path.clone());
+        Operation::read(&client, path, async move {
+            let scope = WatchScope {
+                path: validate_path(&self.path)?,
+                recursive: self.recursive,
+                buffer: self.buffer,
+            };
+            match ManagedWatch::start(with_unlimited_retry(&self.client), scope).await {
+                Ok(watch) => Ok(PersistentWatcher { watch }),
+                Err(error) => Err(Error::from_attempt(&self.path, error)),
+            }
+        })
     }
 }

@@ -16,9 +16,6 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use crate::kit::session::attempt_error::AttemptError;
 
-/// The default capacity of the event buffer. A full buffer uses a few megabytes of memory.
-pub(crate) const DEFAULT_BUFFER_EVENTS: usize = 10_000;
-
 type RegisterFuture = Pin<Box<dyn Future<Output = Result<PersistentWatch, AttemptError>> + Send>>;
 
 /// The path and options of a watch.
@@ -35,7 +32,7 @@ impl WatchScope {
         Self {
             path,
             recursive: true,
-            buffer: DEFAULT_BUFFER_EVENTS,
+            buffer: PersistentWatch::DEFAULT_BUFFER_EVENTS,
         }
     }
 }

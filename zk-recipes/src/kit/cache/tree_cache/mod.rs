@@ -16,6 +16,7 @@
 //! unchanged data with the current tree, and computes a [`diff`] at its own pace. No per-subscriber
 //! queue is needed, and a subscriber never misses the latest state of a node.
 
+use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
@@ -32,7 +33,6 @@ pub(crate) mod diff;
 #[cfg(test)]
 mod model;
 pub(crate) mod node;
-mod oneshot_watches;
 mod planner;
 pub(crate) mod record;
 mod task;
@@ -65,8 +65,8 @@ pub enum CacheState {
     ///
     /// The cache keeps its contents in the meantime, and reloads as soon as the client reconnects.
     Stale,
-    /// The server rejected a request to read or watch the cache's root node, or a reply exceeded
-    /// the client's size limit.
+    /// The server rejected a request to read or watch the cache's root node, or the reply exceeded
+    /// the client's size limit. Servers older than ZooKeeper 3.6 always reject the watch.
     ///
     /// The cache retries with exponential backoff and keeps its current contents in the meantime.
     Refused(Error),
@@ -80,6 +80,25 @@ impl CacheState {
     pub fn is_live(&self) -> bool {
         matches!(self, Self::Live)
     }
+}
+
+impl fmt::Display for CacheState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Loading => f.write_str("loading"),
+            Self::Live => f.write_str("live"),
+            Self::Stale => f.write_str("stale"),
+            Self::Refused(error) => write!(f, "refused: {error}"),
+            Self::Closed => f.write_str("closed"),
+        }
+    }
+}
+
+/// A message to the cache task.
+#[derive(Debug)]
+enum Command {
+    Sync(SyncWaiter),
+    Close,
 }
 
 /// A channel used to notify a caller of `TreeCache::sync` that the cache has caught up.
@@ -112,7 +131,7 @@ impl CacheStatus {
 #[derive(Clone, Debug)]
 pub(crate) struct TreeCache {
     watcher: TreeCacheWatcher,
-    sync_requests: mpsc::UnboundedSender<SyncWaiter>,
+    commands: mpsc::UnboundedSender<Command>,
 }
 
 /// A read-only handle to a cache. Unlike [`TreeCache`], it does not keep the cache running.
@@ -142,7 +161,7 @@ impl TreeCache {
             tree: RwLock::new(Tree::new(scope.path.as_path())),
         });
         let (status_tx, status) = watch::channel(CacheStatus::default());
-        let (sync_requests, sync_rx) = mpsc::unbounded_channel();
+        let (commands, command_rx) = mpsc::unbounded_channel();
         let watcher = TreeCacheWatcher {
             path: scope.path.clone(),
             shared: Arc::clone(&shared),
@@ -150,15 +169,24 @@ impl TreeCache {
             connection: ConnectionMonitor::new(client),
         };
         let task = CacheTask::new(with_unlimited_retry(client), scope, shared, status_tx);
-        tokio::spawn(task.run(sync_rx));
-        Self {
-            watcher,
-            sync_requests,
-        }
+        tokio::spawn(task.run(command_rx));
+        Self { watcher, commands }
     }
 
     pub(crate) fn watcher(&self) -> &TreeCacheWatcher {
         &self.watcher
+    }
+
+    /// Stops the cache task, even if other handles exist, and waits for it to exit.
+    ///
+    /// # Cancellation
+    ///
+    /// Once polled, the task stops even if the future is dropped.
+    pub(crate) async fn close(&self) {
+        // Sending fails only if the task has already exited.
+        let _ = self.commands.send(Command::Close);
+        let mut status = self.watcher.status.clone();
+        while status.changed().await.is_ok() {}
     }
 
     /// Waits until the cache reflects every change committed before this call.
@@ -169,7 +197,7 @@ impl TreeCache {
     pub(crate) async fn sync(&self) -> Result<(), Error> {
         let (waiter, reached) = oneshot::channel();
         // If the task has exited, the waiter is dropped and `reached` fails below.
-        let _ = self.sync_requests.send(waiter);
+        let _ = self.commands.send(Command::Sync(waiter));
         tokio::select! {
             biased;
             reached = reached => reached.map_err(|_| self.watcher.closed_error()),
@@ -237,6 +265,8 @@ impl TreeCacheWatcher {
         let mut status = self.status.clone();
         let status = status.wait_for(|status| predicate(status) || status.error.is_some());
         match status.await {
+            // The last status of a stopped cache is no longer true.
+            _ if self.status.has_changed().is_err() => Err(self.closed_error()),
             Ok(status) if predicate(&status) => Ok(()),
             Ok(status) => Err(status.error.clone().unwrap_or_else(|| self.closed_error())),
             Err(_) => Err(self.closed_error()),

@@ -11,7 +11,7 @@ use zk_client::{EventKind, SessionId, Stat, WatchedEvent, ZPath, ZPathBuf, Zxid}
 
 use super::diff::TreeDiff;
 use super::node::CachedNode;
-use super::planner::{ReadPlanner, ReadReply, ReadRequest, WatchMode};
+use super::planner::{ReadPlanner, ReadReply, ReadRequest};
 use super::tree::Tree;
 
 type Nodes = BTreeMap<String, Stat>;
@@ -79,21 +79,13 @@ fn is_unreadable(path: &str) -> bool {
     path.ends_with(UNREADABLE_NAME)
 }
 
-/// A one-shot watch, stored as `(path, is_child_watch, reply_index)`.
-///
-/// The watch becomes active on the client when the reply with index `reply_index` arrives.
-type Watch = (String, bool, usize);
-
 struct Server {
-    mode: WatchMode,
     /// Whether watch events carry the zxid of the change.
     events_have_zxid: bool,
     zxid: i64,
     nodes: Nodes,
-    watches: Vec<Watch>,
-    /// The watch events sent so far. Each event is paired with the index of the reply that set its
-    /// watch, and cannot be delivered before that reply.
-    events: Vec<(WatchedEvent, usize)>,
+    /// The watch events sent so far.
+    events: Vec<WatchedEvent>,
 }
 
 impl Server {
@@ -132,46 +124,15 @@ impl Server {
             parent_stat.pzxid = zxid;
             parent_stat.num_children += if event == EventKind::Created { 1 } else { -1 };
         }
-        if !notify {
-            return;
+        if notify && !is_unreadable(path) {
+            let mut watched = WatchedEvent::gap(ZPathBuf::new(path).unwrap());
+            watched.kind = event;
+            watched.zxid = self.events_have_zxid.then_some(zxid);
+            self.events.push(watched);
         }
-        let make_event = |path: &str, kind| {
-            let mut event = WatchedEvent::gap(ZPathBuf::new(path).unwrap());
-            event.kind = kind;
-            event.zxid = self.events_have_zxid.then_some(zxid);
-            event
-        };
-        if self.mode == WatchMode::Persistent {
-            if !is_unreadable(path) {
-                self.events.push((make_event(path, event), 0));
-            }
-            return;
-        }
-        let events = &mut self.events;
-        self.watches
-            .retain(|(watched, is_child_watch, reply_index)| {
-                let kind = match is_child_watch {
-                    false if watched == path => event,
-                    true if watched == path && event == EventKind::Deleted => event,
-                    true if watched == parent(path) && event != EventKind::DataChanged => {
-                        EventKind::ChildrenChanged
-                    }
-                    _ => return true,
-                };
-                events.push((make_event(watched, kind), *reply_index));
-                false
-            });
     }
 
-    /// Handles a read request and returns the reply. Any watches that the request sets are tagged
-    /// with `reply_index`.
-    fn read(&mut self, request: &ReadRequest, reply_index: usize) -> ReadReply {
-        let mut watch = |path: &str, is_child_watch| {
-            if self.mode == WatchMode::Oneshot {
-                self.watches
-                    .push((path.to_owned(), is_child_watch, reply_index));
-            }
-        };
+    fn read(&self, request: &ReadRequest) -> ReadReply {
         let readable = |path: &String| {
             self.nodes
                 .get(path)
@@ -185,16 +146,11 @@ impl Server {
                     .iter()
                     .map(|path| {
                         let stat = readable(path);
-                        // A missing root still gets a watch, so that its creation is reported.
-                        if stat.is_some() || path == "/top" {
-                            watch(path, false);
-                        }
                         stat.map(|stat| (stat, Bytes::from(stat.mzxid.0.to_string())))
                     })
                     .collect(),
             ),
             ReadRequest::Children(path) => ReadReply::Children(readable(path).map(|_| {
-                watch(path, true);
                 let children = self.nodes.keys().filter(|other| parent(other) == path);
                 // Reverse the names, because real servers do not sort them.
                 let names = children
@@ -226,10 +182,7 @@ struct Model {
     /// The replies that have not been delivered yet. Each reply is paired with the number of events
     /// that the server sent before it.
     replies: VecDeque<(ReadReply, usize)>,
-    /// The number of requests that the server has processed.
-    served: usize,
-    delivered_replies: usize,
-    delivered_events: BTreeSet<usize>,
+    delivered_events: usize,
     /// The pending sync requests, as `(mark, nodes, zxid)`. `mark` is the value returned by the
     /// planner. `nodes` and `zxid` record what was visible on the server when the sync was
     /// requested.
@@ -239,24 +192,16 @@ struct Model {
 }
 
 impl Model {
-    fn new(
-        mode: WatchMode,
-        events_have_zxid: bool,
-        depth: usize,
-        keep_replaced: bool,
-        batch_size: usize,
-    ) -> Self {
+    fn new(events_have_zxid: bool, depth: usize, keep_replaced: bool, batch_size: usize) -> Self {
         let server = Server {
-            mode,
             events_have_zxid,
             zxid: 0,
             nodes: Nodes::new(),
-            watches: Vec::new(),
             events: Vec::new(),
         };
         let tree = Tree::new(ZPath::new("/top").unwrap());
         let mut planner = ReadPlanner::new(depth, keep_replaced, batch_size);
-        planner.rescan(&tree, mode);
+        planner.rescan(&tree);
         Self {
             server,
             paths: paths(),
@@ -265,9 +210,7 @@ impl Model {
             tree,
             requests: VecDeque::new(),
             replies: VecDeque::new(),
-            served: 0,
-            delivered_replies: 0,
-            delivered_events: BTreeSet::new(),
+            delivered_events: 0,
             marks: Vec::new(),
             snapshot: None,
         }
@@ -275,18 +218,13 @@ impl Model {
 
     /// Delivers the next watch event. Returns `false` if no event can be delivered.
     ///
-    /// Only the server's first `before` events are considered. An event is held back until the
-    /// client has received the reply that registers its watch.
+    /// Only the server's first `before` events are considered.
     fn deliver_event(&mut self, before: usize) -> bool {
-        let events = self.server.events[..before].iter().enumerate();
-        let mut events = events.filter(|(index, (_, reply_index))| {
-            !self.delivered_events.contains(index) && *reply_index <= self.delivered_replies
-        });
-        let Some((index, (event, _))) = events.next() else {
+        let Some(event) = self.server.events[..before].get(self.delivered_events) else {
             return false;
         };
         self.planner.on_event(&mut self.tree, event);
-        self.delivered_events.insert(index);
+        self.delivered_events += 1;
         true
     }
 
@@ -296,7 +234,6 @@ impl Model {
         };
         while self.deliver_event(before) {}
         self.planner.on_reply(&mut self.tree, reply);
-        self.delivered_replies += 1;
         true
     }
 
@@ -304,8 +241,7 @@ impl Model {
         let Some(request) = self.requests.pop_front() else {
             return false;
         };
-        self.served += 1;
-        let reply = self.server.read(&request, self.served);
+        let reply = self.server.read(&request);
         self.replies.push_back((reply, self.server.events.len()));
         true
     }
@@ -343,22 +279,15 @@ impl Model {
     fn disconnect(&mut self, writes: Vec<(usize, u8)>) {
         self.planner.on_disconnect();
         assert!(!self.planner.is_live());
-        let notify = self.server.mode == WatchMode::Oneshot;
         for (path, kind) in writes {
             self.server
-                .write(&self.paths[path * self.paths.len() / 10_000], kind, notify);
-        }
-        if notify {
-            // The client retries its unanswered requests and restores its watches. Watches on nodes
-            // that changed fire before any reply arrives.
-            self.planner.on_reconnect();
-            return;
+                .write(&self.paths[path * self.paths.len() / 10_000], kind, false);
         }
         self.requests.clear();
         self.replies.clear();
         self.server.events.clear();
-        self.delivered_events.clear();
-        self.planner.rescan(&self.tree, self.server.mode);
+        self.delivered_events = 0;
+        self.planner.rescan(&self.tree);
     }
 
     /// Verifies the cache for each sync request that has completed.
@@ -476,14 +405,12 @@ proptest! {
     #[test]
     fn cache_converges_to_server_state_after_random_operations(
         steps in proptest::collection::vec(step(), 0..150),
-        is_oneshot: bool,
         events_have_zxid: bool,
         depth in prop_oneof![Just(usize::MAX - 1), 0..3_usize],
         keep_replaced: bool,
         batch_size in 1..4_usize,
     ) {
-        let mode = if is_oneshot { WatchMode::Oneshot } else { WatchMode::Persistent };
-        let mut model = Model::new(mode, events_have_zxid, depth, keep_replaced, batch_size);
+        let mut model = Model::new(events_have_zxid, depth, keep_replaced, batch_size);
         for step in steps {
             model.step(step);
         }

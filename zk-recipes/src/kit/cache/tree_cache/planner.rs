@@ -46,15 +46,6 @@ const LARGE_REPLY_BYTES: usize = 1 << 20;
 
 const SCAN_ROUND: u64 = 0;
 
-/// The kind of watch used to detect changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WatchMode {
-    /// A single persistent watch covers every node.
-    Persistent,
-    /// Each read sets a one-shot watch.
-    Oneshot,
-}
-
 /// A request for the caller to send to the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReadRequest {
@@ -77,7 +68,6 @@ pub(crate) enum ReadReply {
 
 #[derive(Debug)]
 pub(crate) struct ReadPlanner {
-    mode: WatchMode,
     /// The maximum depth below the root node.
     max_depth: usize,
     /// Whether a deleted node at `max_depth` stays cached until it has been read again.
@@ -153,7 +143,6 @@ impl ReadPlanner {
     /// Creates a planner that stays idle until the first [`rescan`](Self::rescan).
     pub(crate) fn new(max_depth: usize, keep_replaced: bool, batch_size: usize) -> Self {
         Self {
-            mode: WatchMode::Persistent,
             max_depth,
             keep_replaced,
             batch_size,
@@ -171,9 +160,8 @@ impl ReadPlanner {
 
     /// Discards all queued and in-flight reads and starts a new scan.
     ///
-    /// Call this after a `Gap` event or after replacing the watches.
-    pub(crate) fn rescan(&mut self, tree: &Tree, mode: WatchMode) {
-        self.mode = mode;
+    /// Call this after a `Gap` event.
+    pub(crate) fn rescan(&mut self, tree: &Tree) {
         self.event_queue.clear();
         self.queued.clear();
         self.scan_queue.clear();
@@ -188,14 +176,6 @@ impl ReadPlanner {
     /// cannot arrive.
     pub(crate) fn on_disconnect(&mut self) {
         self.live_after = None;
-    }
-
-    /// Records a reconnect while one-shot watches are in use.
-    ///
-    /// The restored watches report any missed changes before the server replies to a request. A
-    /// sync is therefore enough to catch up, and no rescan is needed.
-    pub(crate) fn on_reconnect(&mut self) {
-        self.live_after = Some(self.mark());
     }
 
     /// Returns `true` if the tree matches the server, apart from changes still in flight.
@@ -333,11 +313,6 @@ impl ReadPlanner {
                 for node_read in in_flight_reads(&mut self.in_flight, path) {
                     (node_read.is_deleted, node_read.written) = (true, None);
                 }
-                if depth == 0 && self.mode == WatchMode::Oneshot {
-                    // The root's parent is not watched, so read the root again to set a creation
-                    // watch.
-                    self.enqueue(Read::Node(path.to_owned()), self.round);
-                }
                 return tree.remove(path);
             }
             EventKind::Created | EventKind::DataChanged | EventKind::Deleted => {
@@ -371,11 +346,7 @@ impl ReadPlanner {
                     }
                 }
             }
-            EventKind::ChildrenChanged if depth < self.max_depth && tree.get(path).is_some() => {
-                self.enqueue(Read::Children(path.to_owned()), self.round);
-            }
-            // Nothing to do: if the node is not cached yet, its children are listed when it is
-            // first read.
+            // A recursive watch reports each child itself, and no other cache holds children.
             EventKind::ChildrenChanged => {}
             // These are not node changes. The caller handles them separately.
             EventKind::Gap | EventKind::Closed => {}
@@ -445,7 +416,7 @@ impl ReadPlanner {
         let is_new = cached.is_none_or(|cached| cached.czxid != stat.czxid);
         let depth = tree.components(&path).map_or(0, Iterator::count);
         if depth < self.max_depth && (is_new || round == SCAN_ROUND) {
-            if stat.num_children > 0 || has_child || self.mode == WatchMode::Oneshot {
+            if stat.num_children > 0 || has_child {
                 self.enqueue(Read::Children(path), round);
             } else {
                 has_changed |= remove_unlisted(tree, &path, &[]);
@@ -519,7 +490,7 @@ mod tests {
     fn curator_153_load_completes_if_child_is_deleted_before_it_is_read() {
         let mut tree = Tree::new(ZPath::new("/top").unwrap());
         let mut planner = ReadPlanner::new(usize::MAX, false, 10);
-        planner.rescan(&tree, WatchMode::Persistent);
+        planner.rescan(&tree);
         let node = |num_children| {
             let stat = Stat {
                 num_children,

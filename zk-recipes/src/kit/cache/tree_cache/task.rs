@@ -2,10 +2,6 @@
 //!
 //! The task sends the requests that a [`ReadPlanner`] schedules, and passes watch events and
 //! replies back to the planner. It also notifies subscribers of changes.
-//!
-//! Servers older than ZooKeeper 3.6 reject persistent watches. In that case the task sets a
-//! one-shot watch with every read for the rest of the session. It tries a persistent watch again in
-//! the next session, since the servers may have been upgraded.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -14,13 +10,13 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
-use zk_client::{Client, ErrorCode, ErrorKind, EventKind, NodeData, OneshotWatch, Stat};
+use tokio::task::coop;
+use zk_client::{Client, ErrorCode, ErrorKind, EventKind, NodeData, Stat};
 
-use super::oneshot_watches::OneshotWatches;
-use super::planner::{ReadPlanner, ReadReply, ReadRequest, WatchMode};
-use super::{CacheScope, CacheStatus, Shared, SyncWaiter};
+use super::planner::{ReadPlanner, ReadReply, ReadRequest};
+use super::{CacheScope, CacheStatus, Command, Shared, SyncWaiter};
 use crate::error::Error;
-use crate::kit::cache::persistent_watch::{self, ManagedWatch};
+use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::backoff::Backoff;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
@@ -40,7 +36,7 @@ pub(super) struct CacheTask {
     scope: CacheScope,
     shared: Arc<Shared>,
     status: watch::Sender<CacheStatus>,
-    watches: Watches,
+    watch: ManagedWatch,
     planner: ReadPlanner,
     /// The current limit on nodes per request.
     batch_size: usize,
@@ -54,12 +50,7 @@ pub(super) struct CacheTask {
     backoff: Backoff,
 }
 
-enum Watches {
-    Persistent(ManagedWatch),
-    Oneshot(OneshotWatches),
-}
-
-type ReadResult = Result<(ReadReply, Vec<OneshotWatch>), zk_client::Error>;
+type ReadResult = Result<ReadReply, zk_client::Error>;
 
 enum PendingRead {
     InFlight(Pin<Box<dyn Future<Output = ReadResult> + Send>>),
@@ -75,7 +66,7 @@ impl CacheTask {
     ) -> Self {
         Self {
             connection: ConnectionMonitor::new(&client),
-            watches: persistent_watches(&client, &scope),
+            watch: new_watch(&client, &scope),
             planner: ReadPlanner::new(scope.max_depth, scope.keep_replaced, MAX_BATCH_NODES),
             batch_size: MAX_BATCH_NODES,
             client,
@@ -89,68 +80,53 @@ impl CacheTask {
         }
     }
 
-    /// Runs until every `TreeCache` handle is dropped or the client is closed.
-    pub(super) async fn run(mut self, mut sync_requests: mpsc::UnboundedReceiver<SyncWaiter>) {
+    /// Runs until the cache or the client is closed, or every `TreeCache` handle is dropped.
+    pub(super) async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Command>) {
         let mut connection = self.connection.clone();
         loop {
             let failure = tokio::select! {
                 biased;
-                request = sync_requests.recv() => match request {
-                    Some(waiter) => {
+                command = commands.recv() => match command {
+                    Some(Command::Sync(waiter)) => {
                         self.add_sync_waiter(waiter);
                         continue;
                     }
-                    None => return,
+                    Some(Command::Close) | None => return,
                 },
-                state = connection.changed() => match state {
-                    ConnectionState::Closed => return,
-                    state => {
-                        self.on_connection_change(state);
-                        continue;
+                state = connection.changed() => {
+                    match state {
+                        ConnectionState::Closed => return,
+                        // The watch yields a `Gap` event on reconnect, which triggers a rescan.
+                        ConnectionState::Connected(_) => {}
+                        _ => self.planner.on_disconnect(),
                     }
-                },
+                    continue;
+                }
                 failure = std::future::poll_fn(|cx| self.poll(cx)) => failure,
             };
             match failure {
                 AttemptError::Closed => return,
                 AttemptError::SessionEnded => {}
                 AttemptError::Request(error)
-                    if is_unimplemented(&error) && self.is_persistent() =>
-                {
-                    tracing::info!(
-                        path = %self.scope.path,
-                        "server does not support persistent watches; cache is falling back to \
-                         one-shot watches"
-                    );
-                    self.watches = Watches::Oneshot(OneshotWatches::default());
-                    self.rescan(WatchMode::Oneshot);
-                    continue;
-                }
-                AttemptError::Request(error)
-                    if is_reply_too_large(&error)
-                        && self.is_persistent()
-                        && self.batch_size > 1 =>
+                    if is_reply_too_large(&error) && self.batch_size > 1 =>
                 {
                     self.batch_size = 1;
                     self.planner = self.new_planner();
-                    self.rescan(WatchMode::Persistent);
+                    self.rescan();
                     continue;
                 }
                 failure => {
-                    let error = Error::from_attempt(&self.scope.path, failure);
-                    let context = "failed to read or watch the cached subtree; retrying";
-                    self.client.report_background_error(context, error.clone());
-                    self.on_error(error);
+                    self.on_error(Error::from_attempt(&self.scope.path, failure));
                     tokio::select! {
                         biased;
-                        () = wait_handles_dropped(&mut sync_requests, &mut self.sync_waiters) => return,
+                        () = wait_stopped(&mut commands, &mut self.sync_waiters) => return,
                         () = tokio::time::sleep(self.backoff.next_delay()) => {}
                     }
                 }
             }
             self.in_flight.clear();
             self.planner = self.new_planner();
-            self.watches = persistent_watches(&self.client, &self.scope);
+            self.watch = new_watch(&self.client, &self.scope);
         }
     }
 
@@ -162,27 +138,12 @@ impl CacheTask {
         )
     }
 
-    fn is_persistent(&self) -> bool {
-        matches!(self.watches, Watches::Persistent(_))
-    }
-
-    fn on_connection_change(&mut self, state: ConnectionState) {
-        match state {
-            ConnectionState::Connected(_) if !self.is_persistent() => {
-                self.planner.on_reconnect();
-            }
-            // The persistent watch yields a `Gap` event on reconnect, which triggers a rescan.
-            ConnectionState::Connected(_) => {}
-            _ => self.planner.on_disconnect(),
-        }
-    }
-
     /// Abandons in-flight reads and reloads the whole tree. Pending `sync` calls are restarted.
-    fn rescan(&mut self, mode: WatchMode) {
+    fn rescan(&mut self) {
         self.in_flight.clear();
         let shared = Arc::clone(&self.shared);
         let tree = shared.tree.read();
-        self.planner.rescan(&tree, mode);
+        self.planner.rescan(&tree);
         drop(tree);
         self.status.send_modify(CacheStatus::mark_stale);
         for (_, waiter) in std::mem::take(&mut self.sync_waiters) {
@@ -192,8 +153,10 @@ impl CacheTask {
 
     /// Registers `waiter` to be notified once the cache reflects every change made so far.
     fn add_sync_waiter(&mut self, waiter: SyncWaiter) {
-        let mark = self.planner.mark();
-        self.sync_waiters.push((mark, waiter));
+        if !waiter.is_closed() {
+            let mark = self.planner.mark();
+            self.sync_waiters.push((mark, waiter));
+        }
     }
 
     /// Processes events and replies. Returns `Ready` only on failure.
@@ -216,9 +179,13 @@ impl CacheTask {
             if let Err(failure) = self.drain_events(cx) {
                 return Poll::Ready(failure);
             }
+            // Without cooperative budget, the watch appears empty even if events remain.
+            if !coop::has_budget_remaining() {
+                break;
+            }
             if let Some(PendingRead::Done(result)) = self.in_flight.pop_front() {
                 match result {
-                    Ok((reply, watches)) => self.on_reply(reply, watches),
+                    Ok(reply) => self.on_reply(reply),
                     Err(error) => return Poll::Ready(error.into()),
                 }
             }
@@ -231,17 +198,12 @@ impl CacheTask {
     /// Applies all watch events received so far.
     fn drain_events(&mut self, cx: &mut Context<'_>) -> Result<(), AttemptError> {
         loop {
-            let event = match &mut self.watches {
-                Watches::Persistent(watch) => watch.poll_next(cx),
-                Watches::Oneshot(watches) => watches.poll_next(cx).map(|event| Some(Ok(event))),
-            };
-            let Poll::Ready(event) = event else {
+            let Poll::Ready(event) = self.watch.poll_next(cx) else {
                 return Ok(());
             };
             let event = event.ok_or(AttemptError::Closed)??;
             match event.kind {
-                EventKind::Gap => self.rescan(WatchMode::Persistent),
-                EventKind::Closed => return Err(AttemptError::SessionEnded),
+                EventKind::Gap => self.rescan(),
                 _ => {
                     let shared = Arc::clone(&self.shared);
                     let mut tree = shared.tree.write();
@@ -254,23 +216,11 @@ impl CacheTask {
     /// Sends all requests that the planner has scheduled, up to its in-flight limit.
     fn send_reads(&mut self, cx: &mut Context<'_>) {
         while let Some(request) = self.planner.next_request() {
-            let mut read = PendingRead::InFlight(match (request, self.is_persistent()) {
-                (ReadRequest::Nodes(paths), true) => {
-                    Box::pin(read_nodes(self.client.clone(), self.scope.clone(), paths))
-                }
-                (ReadRequest::Nodes(paths), false) => Box::pin(read_and_watch_nodes(
-                    self.client.clone(),
-                    self.scope.clone(),
-                    paths,
-                )),
-                (ReadRequest::Children(path), is_persistent) => {
-                    Box::pin(list_children(self.client.clone(), path, !is_persistent))
-                }
-                (ReadRequest::Sync, _) => Box::pin(sync(
-                    self.client.clone(),
-                    self.connection.clone(),
-                    self.scope.clone(),
-                )),
+            let (client, scope) = (self.client.clone(), self.scope.clone());
+            let mut read = PendingRead::InFlight(match request {
+                ReadRequest::Nodes(paths) => Box::pin(read_nodes(client, scope, paths)),
+                ReadRequest::Children(path) => Box::pin(list_children(client, scope, path)),
+                ReadRequest::Sync => Box::pin(sync(client, self.connection.clone(), scope)),
             });
             // The first poll sends the request, so poll now to preserve the order.
             read.poll(cx);
@@ -278,10 +228,7 @@ impl CacheTask {
         }
     }
 
-    fn on_reply(&mut self, reply: ReadReply, watches: Vec<OneshotWatch>) {
-        if let Watches::Oneshot(active) = &mut self.watches {
-            watches.into_iter().for_each(|watch| active.push(watch));
-        }
+    fn on_reply(&mut self, reply: ReadReply) {
         let shared = Arc::clone(&self.shared);
         let mut tree = shared.tree.write();
         self.has_changed |= self.planner.on_reply(&mut tree, reply);
@@ -302,7 +249,9 @@ impl CacheTask {
         if is_live {
             self.backoff.reset();
         }
-        let reached = |(mark, _): &mut (u64, SyncWaiter)| self.planner.has_reached(*mark);
+        let reached = |(mark, waiter): &mut (u64, SyncWaiter)| {
+            self.planner.has_reached(*mark) || waiter.is_closed()
+        };
         for (_, waiter) in self.sync_waiters.extract_if(.., reached) {
             // The caller may have stopped waiting.
             let _ = waiter.send(());
@@ -310,6 +259,14 @@ impl CacheTask {
     }
 
     fn on_error(&mut self, error: Error) {
+        // An outdated server is reported once. Further attempts fail locally until it is upgraded.
+        let is_outdated = |error: &Error| error.code() == Some(ErrorCode::UNIMPLEMENTED);
+        let was_outdated = self.status.borrow().error.as_ref().is_some_and(is_outdated);
+        if !(was_outdated && is_outdated(&error)) {
+            let context = "failed to read or watch the cached subtree; retrying";
+            self.client.report_background_error(context, error.clone());
+        }
+        self.sync_waiters.retain(|(_, waiter)| !waiter.is_closed());
         self.status.send_modify(|status| {
             status.mark_stale();
             status.error = Some(error);
@@ -330,37 +287,31 @@ impl PendingRead {
     }
 }
 
-/// Waits until every `TreeCache` handle is dropped. Any `sync` calls that arrive in the meantime
-/// are queued until the next rescan.
-async fn wait_handles_dropped(
-    sync_requests: &mut mpsc::UnboundedReceiver<SyncWaiter>,
+/// Waits until the cache is closed or every `TreeCache` handle is dropped. Any `sync` calls that
+/// arrive in the meantime are queued until the next rescan.
+async fn wait_stopped(
+    commands: &mut mpsc::UnboundedReceiver<Command>,
     sync_waiters: &mut Vec<(u64, SyncWaiter)>,
 ) {
-    while let Some(waiter) = sync_requests.recv().await {
+    while let Some(Command::Sync(waiter)) = commands.recv().await {
         sync_waiters.push((0, waiter));
     }
 }
 
-fn persistent_watches(client: &Client, scope: &CacheScope) -> Watches {
-    let watch_scope = persistent_watch::WatchScope {
+fn new_watch(client: &Client, scope: &CacheScope) -> ManagedWatch {
+    let watch_scope = WatchScope {
         recursive: scope.max_depth > 0,
-        ..persistent_watch::WatchScope::recursive(scope.path.clone())
+        ..WatchScope::recursive(scope.path.clone())
     };
-    Watches::Persistent(ManagedWatch::new(client.clone(), watch_scope))
-}
-
-fn is_unimplemented(error: &zk_client::Error) -> bool {
-    error.code() == Some(ErrorCode::UNIMPLEMENTED)
+    ManagedWatch::new(client.clone(), watch_scope)
 }
 
 fn is_reply_too_large(error: &zk_client::Error) -> bool {
     matches!(error.kind(), ErrorKind::ReplyTooLarge { .. })
 }
 
-type NodeContent = Option<(Stat, Bytes)>;
-
-/// Maps the result of a read to `None` if the node is missing, its ACL denies access, or its data
-/// cannot be decompressed.
+/// Maps the result of reading one node to `None` if the node is missing, its ACL denies access, its
+/// data cannot be decompressed, or the reply is too large.
 ///
 /// For the cache's root node, every error except `NoNode` is returned to the caller.
 fn skip_unreadable<T>(
@@ -374,9 +325,11 @@ fn skip_unreadable<T>(
         Err(error) if error.is_no_node() => Ok(None),
         Err(error) if path == scope.path.as_str() => Err(error),
         Err(error) if error.code() == Some(ErrorCode::NO_AUTH) => Ok(None),
-        Err(error) if matches!(error.kind(), ErrorKind::BadGzip(_)) => {
+        Err(error)
+            if matches!(error.kind(), ErrorKind::BadGzip(_)) || is_reply_too_large(&error) =>
+        {
             client.report_background_error(
-                "failed to decompress node data; omitting the node from the cache",
+                "failed to read a node; omitting it from the cache",
                 error,
             );
             Ok(None)
@@ -399,7 +352,7 @@ async fn read_nodes(client: Client, scope: CacheScope, paths: Vec<String>) -> Re
     if let [path] = &paths[..] {
         let node = skip_unreadable(&client, &scope, path, client.get_data(path).await)?;
         nodes.push(node.map(|node| node_content(&scope, node)));
-        return Ok((ReadReply::Nodes(nodes), Vec::new()));
+        return Ok(ReadReply::Nodes(nodes));
     }
     let mut reads = client.multi_read();
     let handles: Vec<_> = paths.iter().map(|path| reads.get_data(path)).collect();
@@ -408,90 +361,15 @@ async fn read_nodes(client: Client, scope: CacheScope, paths: Vec<String>) -> Re
         let node = skip_unreadable(&client, &scope, path, results.get(handle))?;
         nodes.push(node.map(|node| node_content(&scope, node.clone())));
     }
-    Ok((ReadReply::Nodes(nodes), Vec::new()))
-}
-
-async fn read_and_watch_nodes(client: Client, scope: CacheScope, paths: Vec<String>) -> ReadResult {
-    let reads = paths.into_iter();
-    let mut reads: Vec<_> = reads
-        .map(|path| {
-            (
-                Box::pin(read_and_watch_node(client.clone(), scope.clone(), path)),
-                None,
-            )
-        })
-        .collect();
-    // Poll the reads concurrently so that they are pipelined.
-    std::future::poll_fn(|cx| {
-        let mut is_done = true;
-        for (read, result) in &mut reads {
-            if result.is_none() {
-                match read.as_mut().poll(cx) {
-                    Poll::Ready(output) => *result = Some(output),
-                    Poll::Pending => is_done = false,
-                }
-            }
-        }
-        if is_done {
-            Poll::Ready(())
-        } else {
-            Poll::Pending
-        }
-    })
-    .await;
-    let (mut nodes, mut watches) = (Vec::new(), Vec::new());
-    for result in reads.into_iter().filter_map(|(_, result)| result) {
-        let (node, watch) = result?;
-        nodes.push(node);
-        watches.extend(watch);
-    }
-    Ok((ReadReply::Nodes(nodes), watches))
-}
-
-async fn read_and_watch_node(
-    client: Client,
-    scope: CacheScope,
-    path: String,
-) -> Result<(NodeContent, Option<OneshotWatch>), zk_client::Error> {
-    loop {
-        let read = client.get_data(&path).watch().send().await;
-        if let Some((node, watch)) = skip_unreadable(&client, &scope, &path, read)? {
-            return Ok((Some(node_content(&scope, node)), Some(watch)));
-        }
-        if path != scope.path.as_str() {
-            return Ok((None, None));
-        }
-        // The root's parent is not watched, so watch for the creation of the root itself.
-        let (stat, created) = client.exists(&path).watch().send().await?;
-        if stat.is_none() {
-            return Ok((None, Some(created)));
-        }
-    }
+    Ok(ReadReply::Nodes(nodes))
 }
 
 async fn sync(client: Client, connection: ConnectionMonitor, scope: CacheScope) -> ReadResult {
     connection.sync(&client, scope.path.as_path()).await?;
-    Ok((ReadReply::Sync, Vec::new()))
+    Ok(ReadReply::Sync)
 }
 
-async fn list_children(client: Client, path: String, is_watched: bool) -> ReadResult {
-    let list = client.get_children(&path);
-    let read = match is_watched {
-        true => list
-            .watch()
-            .send()
-            .await
-            .map(|(children, watch)| (children, Some(watch))),
-        false => list.send().await.map(|children| (children, None)),
-    };
-    match read {
-        Ok((children, watch)) => Ok((
-            ReadReply::Children(Some(children.names)),
-            Vec::from_iter(watch),
-        )),
-        Err(error) if error.is_no_node() || error.code() == Some(ErrorCode::NO_AUTH) => {
-            Ok((ReadReply::Children(None), Vec::new()))
-        }
-        Err(error) => Err(error),
-    }
+async fn list_children(client: Client, scope: CacheScope, path: String) -> ReadResult {
+    let children = skip_unreadable(&client, &scope, &path, client.get_children(&path).await)?;
+    Ok(ReadReply::Children(children.map(|children| children.names)))
 }
