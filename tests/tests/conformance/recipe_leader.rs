@@ -8,10 +8,10 @@ use testkit::proxy::Direction;
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, SHORT_SESSION, wait_state};
 use zk_client::{Client, SessionState};
-use zk_proto::OpCode;
+use zk_proto::{Acl, CreateMode, OpCode, Perms};
 use zk_recipes::{
-    ErrorKind, InterProcessMutex, InterProcessReadWriteLock, LeaderLatch, LeaderState,
-    LeaderStateChanges, LockError, LossReason, Revoker,
+    ErrorKind, InterProcessMutex, InterProcessReadWriteLock, LeaderLatch, LeaderObserver,
+    LeaderState, LeaderStateChanges, LockError, LossReason, Revoker,
 };
 
 fn start_latch(client: &Client, fixture: &RecipeFixture, id: &str) -> LeaderLatch {
@@ -373,4 +373,48 @@ async fn leadership_fails_after_client_is_closed() {
             .is_closed()
     );
     with_timeout(latch.close()).await.unwrap();
+}
+
+#[tokio::test]
+async fn unreadable_participant_does_not_break_election() {
+    let fixture = RecipeFixture::new("leader-unreadable").await;
+    let client = fixture.client().await;
+    client
+        .create(&fixture.path, "")
+        .with_parents()
+        .await
+        .unwrap();
+    let create = client.create(format!("{}/latch-", fixture.path), "secret");
+    let create = create.mode(CreateMode::EphemeralSequential);
+    let hidden = create
+        .acl([Acl {
+            perms: Perms::ADMIN,
+            ..Acl::open_unsafe()
+        }])
+        .await
+        .unwrap();
+    let latch = start_latch(&client, &fixture, "next");
+    wait_position(&latch, 1).await;
+
+    let participants = latch.participants().await.unwrap();
+    let ids: Vec<_> = participants.iter().map(|other| other.id()).collect();
+    assert_eq!(ids, ["", "next"]);
+    assert_eq!(latch.leader().await.unwrap().unwrap().path, hidden.path);
+    let mut leaders = LeaderObserver::new(&client, &fixture.path)
+        .unwrap()
+        .changes();
+    let mut next_leader = async || {
+        with_timeout(leaders.next())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap()
+    };
+    assert_eq!(next_leader().await.path, hidden.path);
+    assert_eq!(latch.state(), LeaderState::Waiting);
+
+    let (leader, deleted) = tokio::join!(next_leader(), client.delete(&hidden.path));
+    deleted.unwrap();
+    assert_eq!(leader.id(), "next");
+    drop(with_timeout(latch.leadership()).await.unwrap());
 }

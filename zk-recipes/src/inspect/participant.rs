@@ -20,6 +20,9 @@ pub struct Participant {
     /// The path of the participant's node.
     pub path: ZPathBuf,
     /// The node's data, which defaults to the address of the participant's host.
+    ///
+    /// This is empty if the client cannot read the node. If the server also denies `exists`, the
+    /// session, age and fencing token are meaningless.
     pub data: Bytes,
     /// The session that owns the node.
     ///

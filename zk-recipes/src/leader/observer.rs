@@ -1,7 +1,7 @@
 //! The [`LeaderObserver`] recipe, which tracks the leader without joining the election.
 //!
 //! The observer watches the leader's node. It watches the election path only while there is no
-//! leader, so it is not woken each time a participant joins the queue.
+//! readable leader, so it is not woken each time a participant joins the queue.
 
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use super::participants;
 use super::succession::set_successor;
 use crate::error::Error;
 use crate::inspect::participant::Participant;
+use crate::kit::cache::children::is_unreadable;
 use crate::kit::cache::wait_until;
 use crate::kit::contention::names::{LATCH_NAME, LOCK_NAME};
 use crate::kit::contention::order::{QueueRules, Role};
@@ -211,16 +212,30 @@ impl Source {
                 wait_until::children(client, queue.path(), has_contender).await?;
                 continue;
             };
-            let (node, watch) = match client.get_data(&path).watch().send().await {
-                Ok(read) => read,
+            let name = path.name().unwrap_or_default();
+            let (data, stat) = match client.get_data(&path).watch().send().await {
+                Ok((node, watch)) => {
+                    self.watch = Some(watch);
+                    (node.data, node.stat)
+                }
                 // The node was deleted after the children were listed.
                 Err(error) if error.is_no_node() => continue,
+                // The node cannot be watched, so report it once and then watch the children.
+                Err(error) if is_unreadable(&error) => {
+                    if matches!(&self.last, LastYielded::Leader(last, _) if *last == path) {
+                        queue.wait_until_any_gone(&[name]).await?;
+                        continue;
+                    }
+                    let Some(node) = queue.read_contender(name).await? else {
+                        continue;
+                    };
+                    (node.data, node.stat)
+                }
                 Err(error) => return Err(error.into()),
             };
-            self.watch = Some(watch);
-            let version = node.stat.version;
+            let version = stat.version;
             if self.last != LastYielded::Leader(path.clone(), version) {
-                let leader = Participant::new(path, 0, None, node.data, &node.stat);
+                let leader = Participant::new(path, 0, None, data, &stat);
                 return Ok(Some((leader, version)));
             }
         }

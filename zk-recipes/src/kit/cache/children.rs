@@ -34,17 +34,22 @@ pub(crate) async fn read_readable_children(
     path: ZPath<'_>,
 ) -> Result<ChildMap, Error> {
     let should_skip = |error: &Error| {
-        let is_unreadable = error.code() == Some(zk_client::ErrorCode::NO_AUTH)
-            || matches!(
-                error.kind(),
-                ErrorKind::BadGzip(_) | ErrorKind::ReplyTooLarge { .. }
-            );
+        let is_unreadable = is_unreadable(error);
         if is_unreadable {
             tracing::warn!(%error, "skipping unreadable child node");
         }
         is_unreadable || error.is_no_node()
     };
     read_all(client, path, should_skip).await
+}
+
+/// Returns `true` if a read failed because of the node's ACL or data.
+pub(crate) fn is_unreadable(error: &Error) -> bool {
+    error.code() == Some(zk_client::ErrorCode::NO_AUTH)
+        || matches!(
+            error.kind(),
+            ErrorKind::BadGzip(_) | ErrorKind::ReplyTooLarge { .. }
+        )
 }
 
 async fn read_all(

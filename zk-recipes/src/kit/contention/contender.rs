@@ -8,7 +8,8 @@
 //!
 //! Invariants:
 //!
-//! * A contender has at most two watches: one on its own node and one on its predecessor. It never
+//! * A contender has at most two watches: one on its own node and one on its predecessor (or on the
+//!   parent, if the predecessor is unreadable). It never
 //!   leaves a watch on a node that does not exist.
 //! * A contender acquires the lock only after listing the children in the session that owns its
 //!   node. The list must show either that its node is first, or that exactly one node is ahead of
@@ -26,6 +27,7 @@ use bytes::Bytes;
 use zk_client::{CreateMode, EventKind, NodeData, OneshotWatch, WatchedEvent};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
+use crate::kit::cache::children::is_unreadable;
 use crate::kit::contention::order::{Czxids, Turn};
 use crate::kit::contention::queue::{Listing, Queue};
 use crate::kit::node::{OwnedNode, is_same_node};
@@ -378,6 +380,12 @@ impl Contender {
             // The predecessor was deleted after the children were listed. No watch was set, so list
             // them again.
             Err(error) if error.is_no_node() => return Ok(false),
+            // The predecessor cannot be watched, but its deletion shows in the list of children.
+            Err(error) if is_unreadable(&error) => {
+                let names = [predecessor.name().unwrap_or_default(), self.node.name()];
+                queue.wait_until_any_gone(&names).await?;
+                return Ok(false);
+            }
             Err(error) => return Err(error.into()),
         };
         let mut warn_self_wait = is_own && !self.warned_self_wait;

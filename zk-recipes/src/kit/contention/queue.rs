@@ -11,12 +11,13 @@ use std::task::Poll;
 use bytes::Bytes;
 use tokio::sync::watch;
 use uuid::Uuid;
-use zk_client::{Client, NodeData};
-use zk_proto::{ErrorCode, ZPath, ZPathBuf, Zxid};
+use zk_client::Client;
+use zk_proto::{ErrorCode, Stat, ZPath, ZPathBuf, Zxid};
 
 use crate::error::{Error, ErrorKind};
 use crate::inspect::participant::{Explanation, Participant};
-use crate::kit::cache::children::child_path;
+use crate::kit::cache::children::{child_path, is_unreadable};
+use crate::kit::cache::wait_until;
 use crate::kit::contention::movable::new_id;
 use crate::kit::contention::names::{LEASE_NAME, SEMAPHORE_CHILDREN};
 use crate::kit::contention::order::{Czxids, MissingCzxids, QueueRules};
@@ -61,6 +62,13 @@ pub(crate) struct Listing {
     /// The number of children of [`Queue::leases_path`], read after `children`. This is `None` if
     /// that node is missing or unreadable.
     pub(crate) lease_nodes: Option<u32>,
+}
+
+/// The contents of a contender's node. Anything that this client cannot read is empty.
+#[derive(Debug, Default)]
+pub(crate) struct ContenderNode {
+    pub(crate) data: Bytes,
+    pub(crate) stat: Stat,
 }
 
 /// The optional settings of a [`Queue`].
@@ -310,24 +318,54 @@ impl Queue {
     pub(crate) async fn read_contenders(
         &self,
         children: &[String],
-    ) -> Result<BTreeMap<String, NodeData>, zk_client::Error> {
+    ) -> Result<BTreeMap<String, ContenderNode>, zk_client::Error> {
         let mut nodes = BTreeMap::new();
         let contenders = children.iter().filter(|name| self.rules.is_contender(name));
         let contenders: Vec<_> = contenders.collect();
         for batch in contenders.chunks(MAX_CONCURRENT_READS) {
-            let reads = batch.iter().map(async |name| {
-                let path = self.child_path(name);
-                match self.client.get_data(&path).send().await {
-                    Ok(node) => Ok(Some(node)),
-                    Err(error) if error.is_no_node() => Ok(None),
-                    Err(error) => Err(error),
-                }
-            });
+            let reads = batch.iter().map(|name| self.read_contender(name));
             for (name, node) in batch.iter().zip(join_all(reads).await) {
                 nodes.extend(node?.map(|node| ((*name).clone(), node)));
             }
         }
         Ok(nodes)
+    }
+
+    /// Reads a contender's node, or returns `None` if it was deleted.
+    ///
+    /// An unreadable node still blocks the contenders after it, so it is returned without its data.
+    pub(crate) async fn read_contender(
+        &self,
+        name: &str,
+    ) -> Result<Option<ContenderNode>, zk_client::Error> {
+        let path = self.child_path(name);
+        let (data, stat) = match self.client.get_data(&path).send().await {
+            Ok(node) => (node.data, Some(node.stat)),
+            Err(error) if error.is_no_node() => return Ok(None),
+            Err(error) if is_unreadable(&error) => match self.client.exists(&path).send().await {
+                Ok(stat) => (Bytes::new(), stat),
+                // Newer servers also check the ACL for `exists`.
+                Err(error) if is_unreadable(&error) => return Ok(Some(ContenderNode::default())),
+                Err(error) => return Err(error),
+            },
+            Err(error) => return Err(error),
+        };
+        Ok(stat.map(|stat| ContenderNode { data, stat }))
+    }
+
+    /// Waits until any of the children `names` is gone.
+    ///
+    /// This lists the queue after every change, so use it only for nodes that cannot be watched.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn wait_until_any_gone(&self, names: &[&str]) -> Result<(), AttemptError> {
+        let is_gone = |children: &[String]| {
+            let exists = |name: &&str| children.iter().any(|child| child == name);
+            (!names.iter().all(exists)).then_some(())
+        };
+        wait_until::children(&self.client, self.path(), is_gone).await
     }
 
     /// Fetches the czxids of the children in `missing` and adds them to `czxids`.
