@@ -47,6 +47,14 @@ async fn cancel_at<F: Future>(call: F, point: DropPoint) -> bool {
     )
 }
 
+/// Cancels `close` at `point`. Returns the latch if the call was polled, so that the cleanup cannot
+/// come from dropping the latch.
+async fn cancel_close(latch: LeaderLatch, point: DropPoint) -> (bool, Option<LeaderLatch>) {
+    let cancelled = cancel_at(latch.close(), point).await;
+    let was_polled = latch.state() == zk_recipes::LeaderState::Closed;
+    (cancelled, was_polled.then_some(latch))
+}
+
 /// Cancels each of the given read-only calls at every await point, using `sweep`.
 macro_rules! sweep_queries {
     ($($call:expr),* $(,)?) => {
@@ -124,7 +132,7 @@ async fn cancelled_close_and_leave_complete_in_background() {
     sweep(async |point| {
         let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
         drop(with_timeout(latch.leadership()).await.unwrap());
-        let cancelled = cancel_at(latch.close(), point).await;
+        let (cancelled, _latch) = cancel_close(latch, point).await;
         fixture.wait_clean(&client).await;
         cancelled
     })
@@ -134,7 +142,7 @@ async fn cancelled_close_and_leave_complete_in_background() {
     sweep(async |point| {
         let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
         fixture.wait_children(&client, 2).await;
-        let cancelled = cancel_at(latch.close(), point).await;
+        let (cancelled, _latch) = cancel_close(latch, point).await;
         fixture.wait_children(&client, 1).await;
         cancelled
     })

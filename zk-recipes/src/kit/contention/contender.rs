@@ -9,8 +9,8 @@
 //! Invariants:
 //!
 //! * A contender has at most two watches: one on its own node and one on its predecessor (or on the
-//!   parent, if the predecessor is unreadable). It never
-//!   leaves a watch on a node that does not exist.
+//!   parent, if the predecessor is unreadable). It never leaves a watch on a node that does not
+//!   exist.
 //! * A contender acquires the lock only after listing the children in the session that owns its
 //!   node. The list must show either that its node is first, or that exactly one node is ahead of
 //!   it. In the second case, the deletion of that node must then be reported on the same
