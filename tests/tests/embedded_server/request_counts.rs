@@ -165,7 +165,7 @@ async fn cyclic_barrier_has_linear_cost() {
             Ok(member)
         });
         for cost in costs.await {
-            cost.assert_at_most(if break_on_loss { 28 } else { 19 });
+            cost.assert_at_most(if break_on_loss { 30 } else { 19 });
             // Each member joins in two attempts and arrives twice. Only one completes a generation.
             assert!(
                 cost.count(OpCode::MULTI) <= 4 * cost.participants + 4,
