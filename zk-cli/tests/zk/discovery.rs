@@ -74,7 +74,7 @@ fn discover_register_rejects_invalid_arguments() {
         let register = ["discover", "/services", "register"];
         fixture.zk(&[&register[..], args].concat())
     };
-    let bad_name = register(&["--name", "a/b", "--id", "c"]);
+    let bad_name = register(&["--name", "a", "--id", "b/c"]);
     assert_eq!(bad_name.status, 1);
     assert!(
         bad_name
