@@ -16,15 +16,7 @@ pub(crate) type ChildMap = BTreeMap<String, NodeData>;
 
 /// Reads all children of `path` with their data. Returns an empty map if `path` does not exist.
 ///
-/// # Cancellation
-///
-/// Cancel safe.
-pub(crate) async fn read_children(client: &Client, path: ZPath<'_>) -> Result<ChildMap, Error> {
-    read_all(client, path, Error::is_no_node).await
-}
-
-/// Like [`read_children`], but skips children that fail with `NoAuth`, cannot be decompressed or
-/// exceed the reply size limit.
+/// A child that [is unreadable](is_unreadable) is skipped with a logged warning.
 ///
 /// # Cancellation
 ///
@@ -40,7 +32,12 @@ pub(crate) async fn read_readable_children(
         }
         is_unreadable || error.is_no_node()
     };
-    read_all(client, path, should_skip).await
+    let names = match client.get_children(path).send().await {
+        Ok(children) => children.names,
+        Err(error) if error.is_no_node() => Vec::new(),
+        Err(error) => return Err(error),
+    };
+    read_named(client, path, names, should_skip).await
 }
 
 /// Returns `true` if a read failed because of the node's ACL or data.
@@ -50,19 +47,6 @@ pub(crate) fn is_unreadable(error: &Error) -> bool {
             error.kind(),
             ErrorKind::BadGzip(_) | ErrorKind::ReplyTooLarge { .. }
         )
-}
-
-async fn read_all(
-    client: &Client,
-    path: ZPath<'_>,
-    should_skip: impl Fn(&Error) -> bool,
-) -> Result<ChildMap, Error> {
-    let names = match client.get_children(path).send().await {
-        Ok(children) => children.names,
-        Err(error) if error.is_no_node() => Vec::new(),
-        Err(error) => return Err(error),
-    };
-    read_named(client, path, names, should_skip).await
 }
 
 /// Reads the children listed in `names`, in batches.
