@@ -5,6 +5,7 @@
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,6 +39,8 @@ use crate::reaper::worker;
 use crate::retry::{Retry, RetryMode};
 use crate::session::{SessionState, StateHistory};
 use crate::view::View;
+
+static NEXT_INSTANCE_ID: AtomicU64 = AtomicU64::new(0);
 
 /// The default session timeout. This and the default connection timeout are the same as in Curator.
 const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -660,6 +663,7 @@ impl ClientBuilder {
         let guards = Arc::default();
         let monitor = Arc::new(SessionMonitor::new());
         let shared = Arc::new(Shared {
+            instance_id: NEXT_INSTANCE_ID.fetch_add(1, Ordering::Relaxed),
             request_queue,
             control: control.clone(),
             reaper,

@@ -127,6 +127,7 @@ pub struct Client {
 
 #[derive(Debug)]
 pub(crate) struct Shared {
+    pub(crate) instance_id: u64,
     pub(crate) request_queue: RequestSender,
     pub(crate) control: mpsc::UnboundedSender<Control>,
     pub(crate) reaper: Reaper,
@@ -304,6 +305,14 @@ impl Client {
             || self.shared.states.borrow().latest(),
             || read(&self.shared.liveness),
         )
+    }
+
+    /// Returns a number that identifies this client within the process.
+    ///
+    /// Clones and views have the same id. Unlike the [session id](Self::session_id), it never
+    /// changes and is never reused.
+    pub fn instance_id(&self) -> u64 {
+        self.shared.instance_id
     }
 
     /// Returns the id of the current or most recently lost session, or 0 if there is none.

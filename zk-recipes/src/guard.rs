@@ -1,15 +1,18 @@
 //! Guards for acquired locks, leases and leadership.
 //!
 //! Acquiring a lock creates one node. Acquiring a multi-lock or several semaphore leases creates
-//! multiple nodes. All guards from the same acquisition share these nodes, which are deleted when
-//! the last guard is released or dropped. A [`GuardWatcher`] observes the same state without
+//! multiple nodes. Reentrant guards share these nodes, and each node is deleted when
+//! its last guard is released or dropped. A [`GuardWatcher`] observes the same state without
 //! keeping the lock held. This module does not depend on which recipe created the nodes.
 
 use std::fmt;
-use std::sync::{Arc, Weak};
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
 
-use zk_client::{Client, Multi};
+use tokio::task::coop;
+use zk_client::{Client, Multi, Outcome};
 use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
 use crate::error::{Error, ErrorKind};
@@ -20,6 +23,7 @@ use crate::kit::hold::{Hold, HoldWatcher};
 use crate::kit::node::ANY_VERSION;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::stream::{Unfold, stream};
+use crate::locks::{Share, with_guard};
 use crate::operation::Operation;
 use crate::revocation::Revocations;
 
@@ -62,6 +66,28 @@ impl FencingToken {
     }
 }
 
+impl From<FencingToken> for u64 {
+    fn from(token: FencingToken) -> Self {
+        token.get()
+    }
+}
+
+/// Serializes as the integer that [`get`](FencingToken::get) returns.
+#[cfg(feature = "serde")]
+impl serde::Serialize for FencingToken {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_u64(self.get())
+    }
+}
+
+#[cfg(feature = "serde")]
+impl<'de> serde::Deserialize<'de> for FencingToken {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let zxid = i64::try_from(u64::deserialize(deserializer)?);
+        Ok(Self(Zxid(zxid.map_err(serde::de::Error::custom)?)))
+    }
+}
+
 impl fmt::Display for FencingToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.get().fmt(f)
@@ -95,8 +121,8 @@ impl fmt::Display for FencingToken {
 ///   a connection loss. Dropping never blocks, but waiters may get the lock slightly later.
 /// * If the process crashes, the server deletes the node when the session expires.
 ///
-/// If [`reenter`](Self::reenter) has created additional guards, the lock stays held until all of
-/// them are released or dropped.
+/// If the lock has been [reentered](crate::InterProcessMutex#reentrancy), it stays held until all
+/// of its guards are released or dropped.
 ///
 /// # Detecting a lost lock
 ///
@@ -130,54 +156,52 @@ pub struct Guard {
     inner: Arc<GuardInner>,
 }
 
-/// State shared by all guards from one acquisition. Dropping it releases the acquired nodes.
+/// State shared by a guard and its copies from [`Guard::reenter`].
 #[derive(Debug)]
-pub(crate) struct GuardInner {
-    holds: Vec<Hold>,
+struct GuardInner {
+    shares: Vec<Share>,
     watcher: GuardWatcher,
 }
 
-impl GuardInner {
-    fn new(path: &str, holds: Vec<Hold>) -> Self {
-        let watchers = holds.iter().map(|hold| hold.watcher().clone());
-        let last = holds.last().expect("a guard holds at least one node");
-        let checks = holds
-            .iter()
-            .map(|hold| (hold.path().to_owned(), ANY_VERSION));
-        let watcher = GuardWatcher {
-            path: path.into(),
-            hold_set: HoldSet::new(watchers),
-            fence: Fence::new(last.watcher(), checks.collect()),
-        };
-        Self { holds, watcher }
-    }
-
-    pub(crate) fn state(&self) -> HoldState {
-        self.watcher.state()
-    }
-}
-
 impl Guard {
-    pub(crate) fn new(inner: Arc<GuardInner>) -> Self {
-        Self { inner }
-    }
-
     /// Creates a guard for the recipe at `path`. `holds` must not be empty.
     pub(crate) fn from_holds(path: impl AsRef<str>, holds: Vec<Hold>) -> Self {
-        Self::new(Arc::new(GuardInner::new(path.as_ref(), holds)))
+        Self::from_shares(path, holds.into_iter().map(Share::new).collect())
+    }
+
+    /// Like [`from_holds`](Self::from_holds), for nodes that other guards may hold too.
+    pub(crate) fn from_shares(path: impl AsRef<str>, shares: Vec<Share>) -> Self {
+        let hold_set = HoldSet::new(shares.iter().map(Share::watcher));
+        let holds = hold_set.holds();
+        let last = holds.last().expect("a guard holds at least one node");
+        let checks = holds.iter().map(|hold| (hold.path.clone(), ANY_VERSION));
+        let watcher = GuardWatcher {
+            path: path.as_ref().into(),
+            fence: Fence::new(last, checks.collect()),
+            hold_set,
+        };
+        Self {
+            inner: Arc::new(GuardInner { shares, watcher }),
+        }
     }
 
     /// Combines two guards into a single guard for the recipe at `path`.
-    ///
-    /// Both guards must be newly acquired and not yet shared.
     pub(crate) fn merge(self, next: Self, path: &str) -> Self {
-        let holds = [self, next].map(|guard| Arc::into_inner(guard.inner));
-        let holds = holds.into_iter().flatten().flat_map(|inner| inner.holds);
-        Self::from_holds(path, holds.collect())
+        Self::from_shares(path, [self.shares(), next.shares()].concat())
     }
 
-    pub(crate) fn holds(&self) -> &[Hold] {
-        &self.inner.holds
+    pub(crate) fn shares(&self) -> &[Share] {
+        &self.inner.shares
+    }
+
+    /// Returns the shares of a guard that has not been handed to the user yet.
+    pub(crate) fn shares_mut(&mut self) -> &mut [Share] {
+        let inner = Arc::get_mut(&mut self.inner);
+        &mut inner.expect("a new guard has no copies").shares
+    }
+
+    fn holds(&self) -> impl Iterator<Item = &Hold> {
+        self.shares().iter().map(Share::hold)
     }
 
     /// Cancels any work started with [`run`](Self::run), in preparation for a leadership handover.
@@ -185,11 +209,7 @@ impl Guard {
     /// This affects all guards from the same acquisition. As usual, the nodes are deleted when the
     /// last guard is released or dropped.
     pub(crate) fn hand_over(&self) {
-        self.holds().iter().for_each(Hold::hand_over);
-    }
-
-    pub(crate) fn weak_inner(&self) -> Weak<GuardInner> {
-        Arc::downgrade(&self.inner)
+        self.holds().for_each(Hold::hand_over);
     }
 
     fn hold_set(&self) -> &HoldSet {
@@ -238,13 +258,14 @@ impl Guard {
     /// tokens of different locks increase independently, so give each resource the token of the
     /// lock that protects it.
     pub fn fencing_tokens(&self) -> Vec<FencingToken> {
-        let holds = self.holds().iter();
-        holds.map(|hold| FencingToken(hold.token())).collect()
+        self.holds()
+            .map(|hold| FencingToken(hold.token()))
+            .collect()
     }
 
     /// Returns the current state of the lock, as far as this client knows.
     pub fn state(&self) -> HoldState {
-        self.inner.state()
+        self.inner.watcher.state()
     }
 
     /// Returns `true` if the state is [`Held`](HoldState::Held), rather than suspended or lost.
@@ -353,25 +374,28 @@ impl Guard {
 
     /// Checks with the server that the holder's node exists and belongs to this session.
     ///
-    /// If the client is disconnected, this waits for it to reconnect.
+    /// If the client is disconnected, this waits for it to reconnect, until the client's retry
+    /// policy gives up.
     ///
     /// # Errors
     ///
     /// * [`Lost`](ErrorKind::Lost) if the lock is lost.
     /// * [`Suspended`](ErrorKind::Suspended) if the lock is suspended when the check completes.
-    /// * [`Request`](ErrorKind::Request) if the server rejects the read.
+    /// * [`Request`](ErrorKind::Request) if the server rejects the read or is
+    ///   [unreachable](Error::is_unreachable).
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn verify(&self) -> Result<(), Error> {
-        let state = self.verify_all().await?;
-        self.state_to_result(state)
+    pub fn verify(&self) -> Operation<'_, ()> {
+        Operation::read(self.client(), self.recipe_path(), async {
+            self.state_to_result(self.verify_all().await?)
+        })
     }
 
     async fn verify_all(&self) -> Result<HoldState, Error> {
         let mut state = HoldState::Held;
-        for hold in &self.inner.holds {
+        for hold in self.holds() {
             let result = hold.verify().await;
             state =
                 state.worst(result.map_err(|error| Error::from_client(self.recipe_path(), error))?);
@@ -379,7 +403,7 @@ impl Guard {
         Ok(state)
     }
 
-    fn recipe_path(&self) -> &str {
+    pub(crate) fn recipe_path(&self) -> &str {
         &self.inner.watcher.path
     }
 
@@ -418,6 +442,9 @@ impl Guard {
     ///
     /// If `work` is canceled, it is dropped at its current await point, and the returned error
     /// explains why. `work` can be any [`IntoFuture`], including a client request.
+    ///
+    /// If this guard holds a mutex, a read lock or a write lock, `work` can
+    /// [acquire it again](crate::InterProcessMutex#reentrancy) without waiting.
     ///
     /// A connection loss alone does not interrupt the work. The work is canceled at the session's
     /// [safety deadline](Client::safe_for), the earliest time at which the ensemble could expire
@@ -466,8 +493,8 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// Even if an error is returned, operations that the work had already started may have taken
-    /// effect.
+    /// The error's [outcome](Error::outcome) is `Unknown`, because operations that the work had
+    /// already started may have taken effect. It is `NotDone` only if `work` was never polled.
     ///
     /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) if the safety deadline passed, so another
     ///   client may now hold the lock. Call [`wait_resolved`](Self::wait_resolved) and, if it
@@ -483,7 +510,8 @@ impl Guard {
     ///
     /// Cancel safe if `work` is. Dropping the future drops `work`.
     pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
-        self.run_until(StopWhen::default(), work).await
+        self.run_pinned(StopWhen::default(), pin!(work.into_future()))
+            .await
     }
 
     /// Runs `work` like [`run`](Self::run), but lets you choose when it is canceled.
@@ -522,7 +550,19 @@ impl Guard {
         when: StopWhen,
         work: F,
     ) -> Result<F::Output, Error> {
-        self.inner.watcher.run_until(when, work.into_future()).await
+        self.run_pinned(when, pin!(work.into_future())).await
+    }
+
+    /// Takes `work` by reference, because every async layer that owned it would double its size.
+    async fn run_pinned<F: Future>(
+        &self,
+        when: StopWhen,
+        work: Pin<&mut F>,
+    ) -> Result<F::Output, Error> {
+        self.inner
+            .watcher
+            .run_until(when, with_guard(self, work))
+            .await
     }
 
     /// Starts a multi that commits only if the holder's node still exists.
@@ -549,7 +589,7 @@ impl Guard {
 
     /// Returns the client that acquired the lock.
     pub fn client(&self) -> &Client {
-        let last = self.holds().last();
+        let last = self.shares().last();
         last.expect("a guard holds at least one node").user_client()
     }
 
@@ -559,8 +599,7 @@ impl Guard {
     /// background until the session ends. If the guard holds several nodes, they are released in
     /// reverse order of acquisition.
     ///
-    /// If other guards from the same acquisition remain, this returns immediately and the lock
-    /// stays held.
+    /// A node that other guards still hold is not deleted, so its lock stays held.
     ///
     /// # Errors
     ///
@@ -594,7 +633,7 @@ impl Guard {
         };
         let path = &inner.watcher.path;
         let mut released = Ok(());
-        for hold in inner.holds.iter().rev() {
+        for hold in inner.shares.into_iter().rev().filter_map(Share::into_hold) {
             let result = match hold.watcher().state() {
                 // A handover does not count as a loss here. The node still blocks the successor, so
                 // it must be deleted.
@@ -724,8 +763,16 @@ impl GuardWatcher {
     }
 
     async fn run_until<F: Future>(&self, when: StopWhen, work: F) -> Result<F::Output, Error> {
-        let result = self.hold_set.run(when, work).await;
-        result.map_err(|stop| self.add_loss_detail(Error::from_stop(&self.path, stop)))
+        coop::consume_budget().await;
+        let (mut work, mut outcome) = (pin!(work), Outcome::NotDone);
+        let tracked = poll_fn(|cx| {
+            outcome = Outcome::Unknown;
+            work.as_mut().poll(cx)
+        });
+        let result = self.hold_set.run(when, tracked).await;
+        result.map_err(|stop| {
+            self.add_loss_detail(Error::from_stop(&self.path, stop).with_outcome(outcome))
+        })
     }
 
     /// Waits until the state differs from `from`, and returns the new state.

@@ -34,10 +34,10 @@
 //!   waits for the lock, [`acquire_timeout`](InterProcessMutex::acquire_timeout) limits the wait,
 //!   and [`try_acquire`](InterProcessMutex::try_acquire) does not wait.
 //!   [`enter`](InterProcessMutex::enter) reports your queue position before you wait.
-//! * Reentrancy is explicit rather than tied to a thread: call [`Guard::reenter`], or use
-//!   [`acquire_as`](InterProcessMutex::acquire_as) with an [`Owner`] when you cannot pass the guard
-//!   along. Calling `acquire` again while you hold the lock deadlocks, because the call waits in
-//!   the queue like any other contender.
+//! * Code inside [`with_lock`](InterProcessMutex::with_lock) or [`Guard::run`] can acquire the same
+//!   lock again, at any depth. Elsewhere, a second `acquire` waits like any other contender, unless
+//!   both calls have the same [`Owner`]. See [Reentrancy](InterProcessMutex#reentrancy).
+//! * [`KeyedMutex`] provides one mutex for each account, file name or other key.
 //! * [`InterProcessReadWriteLock`] admits many readers or one writer. Its read and write locks have
 //!   the same methods as the mutex.
 //! * [`InterProcessSemaphoreV2`] limits the number of concurrent holders.
@@ -214,7 +214,6 @@ mod leader;
 mod locks;
 mod nodes;
 mod operation;
-mod pending_acquire;
 mod queues;
 mod revocation;
 mod sync;
@@ -255,8 +254,9 @@ pub use leader::{
 };
 pub use locks::{
     InterProcessMultiLock, InterProcessMutex, InterProcessReadWriteLock,
-    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, LeaseCount, LockMember, MultiLockBuilder,
-    MutexBuilder, Owner, ReadLock, ReadWriteLockBuilder, SemaphoreBuilder, WriteLock,
+    InterProcessSemaphoreMutex, InterProcessSemaphoreV2, KeyedMutex, LeaseCount, LockMember,
+    MultiLockBuilder, MutexBuilder, Owner, PendingAcquire, ReadLock, ReadWriteLockBuilder,
+    SemaphoreBuilder, WriteLock,
 };
 pub use nodes::{
     CacheChange, CacheChanges, CacheSnapshot, CuratorCache, CuratorCacheBuilder, Group,
@@ -264,7 +264,6 @@ pub use nodes::{
     PersistentNodeBuilder, PersistentTtlNode, PersistentWatcher, PersistentWatcherBuilder,
 };
 pub use operation::Operation;
-pub use pending_acquire::PendingAcquire;
 #[cfg(feature = "serde")]
 pub use queues::Typed;
 pub use queues::{

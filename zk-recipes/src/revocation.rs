@@ -12,7 +12,9 @@ use crate::error::{Error, ErrorKind, LockError};
 use crate::kit::contention::names::LATCH_NAME;
 use crate::kit::contention::sequence;
 use crate::kit::hold::state::HoldState;
+use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::stream::{Unfold, stream};
+use crate::operation::Operation;
 
 /// The message that is written to a lock holder's node to ask the holder to release the lock.
 pub const REVOKE_MESSAGE: &[u8] = b"__REVOKE__";
@@ -52,24 +54,39 @@ impl Revoker {
     ///
     /// * [`NotRevocable`](crate::LockError::NotRevocable) if the node belongs to a
     ///   [`LeaderLatch`](crate::LeaderLatch). No request is sent.
-    /// * [`Request`](ErrorKind::Request) if the write fails.
+    /// * [`Request`](ErrorKind::Request) if the write fails. The
+    ///   [outcome](Error::outcome) shows whether the holder may have received the request.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the request may or may not have reached the holder. It is safe to
     /// retry.
-    pub async fn attempt_revoke<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<(), Error> {
-        let path = path.into_path();
+    pub fn attempt_revoke<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, ()> {
+        let path = path.into_path().into_owned();
+        Operation::write(
+            client,
+            path.clone(),
+            Self::revoke(with_unlimited_retry(client), path),
+        )
+    }
+
+    async fn revoke(client: Client, path: String) -> Result<(), Error> {
         let name = ZPath::new(&path).ok().and_then(|path| path.name());
         // Curator's latches wait on this node with a one-shot watch. A write would consume the
         // watch, and no successor would be elected.
         if name.is_some_and(|name| sequence::split(name, LATCH_NAME).is_some()) {
             return Err(Error::new(&*path, ErrorKind::Lock(LockError::NotRevocable)));
         }
-        match client.set_data(&*path, REVOKE_MESSAGE).send().await {
+        // Repeating the write after a lost reply only repeats the request.
+        match client
+            .set_data(&*path, REVOKE_MESSAGE)
+            .idempotent()
+            .send()
+            .await
+        {
             Err(error) if error.is_no_node() => Ok(()),
-            Err(error) => Err(Error::from_client(&path, error)),
+            Err(error) => Err(Error::from_write(&path, error)),
             Ok(_) => Ok(()),
         }
     }
@@ -80,7 +97,7 @@ impl Revoker {
 ///
 /// The stream yields once per request, although requests in quick succession may be coalesced. A
 /// request that arrived before the lock was granted is yielded immediately. The stream ends when
-/// the lock is lost or released.
+/// the lock is lost or released. It does not keep the lock held.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct Revocations {

@@ -179,3 +179,36 @@ async fn acquire_times_out_while_disconnected() {
             .unwrap();
     }
 }
+
+#[tokio::test]
+async fn only_the_lost_member_decides_whether_to_fail_on_loss() {
+    let fixture = fixture("strict").await;
+    let client = fixture.client().await;
+    let lenient = mutex(&fixture, &client, "lenient");
+    let strict = InterProcessMutex::builder(&client, format!("{}/strict", fixture.path));
+    let strict = strict.fail_on_session_loss().build().unwrap();
+    for (first, second, fails) in [(&lenient, &strict, false), (&strict, &lenient, true)] {
+        let blocker = with_timeout(second.acquire()).await.unwrap();
+        let both = InterProcessMultiLock::builder().lock(first).lock(second);
+        let both = both.build().unwrap();
+        let acquiring = tokio::spawn(async move { both.acquire().await });
+        eventually("the multi-lock is queued", WAIT_TIMEOUT, async || {
+            (second.participants().await.unwrap().len() == 2).then_some(())
+        })
+        .await;
+        // One transaction grants the second lock and takes away the first.
+        let held = first.participants().await.unwrap().remove(0).path;
+        let mut multi = client.multi();
+        multi.delete(&held);
+        multi.delete(blocker.path());
+        multi.commit().await.unwrap();
+        match with_timeout(acquiring).await.unwrap() {
+            Ok(guard) => {
+                assert!(!fails);
+                guard.verify().await.unwrap();
+                guard.release().await.unwrap();
+            }
+            Err(error) => assert!(fails && error.is_lost(), "{error}"),
+        }
+    }
+}

@@ -104,38 +104,29 @@ async fn reentered_lock_is_held_until_last_guard_is_released() {
 }
 
 #[tokio::test]
-async fn owner_can_reenter_only_on_same_mutex_instance() {
+async fn owner_reenters_through_any_instance_and_excludes_other_owners() {
     let fixture = RecipeFixture::new("owner").await;
     let client = fixture.client().await;
     let (mutex, other_instance) = (fixture.mutex(&client), fixture.mutex(&client));
     let (owner, other_owner) = (Owner::new(), Owner::new());
     assert!(!mutex.is_held_by(&owner));
     let guard = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
-    let again = with_timeout(mutex.clone().acquire_as(&owner.clone()))
+    let again = with_timeout(other_instance.acquire_as(&owner.clone()))
         .await
         .unwrap();
     assert_eq!(guard.path(), again.path());
     assert!(mutex.is_held_by(&owner) && !mutex.is_held_by(&other_owner));
-    assert!(!other_instance.is_held_by(&owner));
+    assert!(other_instance.is_held_by(&owner));
 
     let mut by_other_owner = Box::pin(mutex.acquire_as(&other_owner));
-    let mut on_other_instance = Box::pin(other_instance.acquire_as(&owner));
-    for waiting in [&mut by_other_owner, &mut on_other_instance] {
-        let wait = tokio::time::timeout(Duration::from_millis(50), waiting);
-        assert!(wait.await.is_err());
-    }
+    let wait = tokio::time::timeout(Duration::from_millis(50), &mut by_other_owner);
+    assert!(wait.await.is_err());
     drop(guard);
     assert!(is_pending(by_other_owner.as_mut()).await && mutex.is_held_by(&owner));
     again.release().await.unwrap();
     assert!(!mutex.is_held_by(&owner));
     let by_other_owner = with_timeout(by_other_owner).await.unwrap();
     by_other_owner.release().await.unwrap();
-    with_timeout(on_other_instance)
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
     fixture.wait_clean(&client).await;
 }
 

@@ -292,7 +292,10 @@ async fn lock_stays_held_when_queries_are_cancelled() {
         .cancel_at_each_poll(async || holder(&mutex).await, after)
         .await;
     scenario
-        .cancel_at_each_poll(async || mutex.try_acquire().await.unwrap(), after)
+        .cancel_at_each_poll(
+            async || assert!(mutex.try_acquire().await.unwrap_err().is_timed_out()),
+            after,
+        )
         .await;
     let work = async || {
         let dropped = Arc::new(AtomicBool::new(false));

@@ -234,13 +234,12 @@ async fn owner_reenters_suspended_lock_but_not_lost_lock() {
     proxy.refuse(false);
     with_timeout(again.wait_resolved()).await.unwrap();
     assert!(mutex.is_held_by(&owner));
-    // Once the lock is lost, the owner gets a new node, even though guards for the old node still
-    // exist.
+    // A new node would hide the loss from code that expects to hold the lock without a gap.
     watcher.delete(guard.path()).await.unwrap();
     with_timeout(guard.lost()).await;
-    let next = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
-    assert_ne!(next.path(), guard.path());
+    assert!(mutex.acquire_as(&owner).await.unwrap_err().is_lost());
     drop((guard, again));
+    let next = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
     assert!(mutex.is_held_by(&owner));
     next.release().await.unwrap();
     fixture.wait_clean(&watcher).await;

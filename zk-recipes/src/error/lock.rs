@@ -15,8 +15,7 @@ pub enum LockError {
         /// The semaphore's lease limit.
         max_leases: u32,
     },
-    /// The [`Owner`](crate::Owner) requested the write lock while holding the read lock, which
-    /// would deadlock.
+    /// The caller requested the write lock while holding only the read lock, which would deadlock.
     ///
     /// No request was sent. Release the read lock first.
     #[doc(alias = "upgrade")]
@@ -43,7 +42,7 @@ impl fmt::Display for LockError {
             ),
             Self::UpgradeWouldDeadlock => write!(
                 f,
-                "acquiring the write lock would deadlock because this owner holds the read lock; \
+                "acquiring the write lock would deadlock because the caller holds the read lock; \
                  release the read lock first"
             ),
             Self::WriteLockNotHeld => write!(

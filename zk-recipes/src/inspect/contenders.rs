@@ -16,11 +16,14 @@ use crate::kit::contention::names::{
 };
 use crate::kit::contention::order::{QueueRules, Role};
 use crate::kit::contention::queue::{Queue, QueueOptions};
+use crate::kit::session::client_views::with_unlimited_retry;
+use crate::operation::Operation;
 
 /// The kind of recipe that created a contender node.
 ///
 /// Different kinds of recipe do not block each other, even if they use the same path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum RecipeKind {
     /// An [`InterProcessMutex`](crate::InterProcessMutex), from this crate or Curator.
@@ -75,10 +78,12 @@ impl RecipeKind {
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn detect<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Vec<Self>, Error> {
-        let path = path.into_path();
-        let (_, children) = list_children(client, &path).await?;
-        Self::detect_among(client, &path, &children).await
+    pub fn detect<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Vec<Self>> {
+        let (view, path) = (with_unlimited_retry(client), path.into_path().into_owned());
+        Operation::read(client, path.clone(), async move {
+            let (_, children) = list_children(&view, &path).await?;
+            Self::detect_among(&view, &path, &children).await
+        })
     }
 
     async fn detect_among(
@@ -268,13 +273,20 @@ impl Contenders {
     /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
     /// * [`Request`](crate::ErrorKind::Request) if the client lacks permission to read the nodes,
-    ///   or cannot connect within its connection timeout.
+    ///   or its retry policy gives up.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub async fn read<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
-        let (path, mut foreign_children) = list_children(client, &path.into_path()).await?;
+    pub fn read<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Self> {
+        let (view, path) = (with_unlimited_retry(client), path.into_path().into_owned());
+        Operation::read(client, path.clone(), async move {
+            Self::list(&view, &path).await
+        })
+    }
+
+    async fn list(client: &Client, path: &str) -> Result<Self, Error> {
+        let (path, mut foreign_children) = list_children(client, path).await?;
         let kinds = RecipeKind::detect_among(client, path.as_str(), &foreign_children).await?;
         let semaphore = is_semaphore(&foreign_children);
         foreign_children.retain(|name| {

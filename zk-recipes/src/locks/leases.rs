@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep_until};
 use zk_client::{Client, CreateMode, ErrorCode};
 use zk_proto::{ZPath, ZPathBuf};
 
+use super::deadlock::watch_lease;
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::inspect::participant::Explanation;
@@ -508,7 +509,11 @@ impl Semaphore {
     }
 
     pub(super) async fn acquire(&self) -> Result<Guard, Error> {
-        self.acquire_many(1).await
+        let acquire = Box::pin(self.acquire_many(1));
+        match self.inner.count.0 {
+            Count::Fixed(1) => watch_lease(&self.inner.leases.client, self.path(), acquire).await,
+            _ => acquire.await,
+        }
     }
 
     pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {

@@ -1,39 +1,61 @@
 //! Code shared by all queue-based locks.
 //!
-//! This module provides the common lock type, reentrant locking with an [`Owner`], and the macros
-//! that generate each lock's public methods.
+//! This module provides the common lock type, which decides whether a call reenters the lock or
+//! joins its queue, and the macros that generate each lock's public methods.
 //!
 //! Each lock type stores a [`QueueLock`] in a field named `lock` and gets its methods from
 //! [`queueing_lock`]. The protocols for waiting in the queue and holding the lock are in
 //! [`kit`](crate::kit).
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::coop;
+use zk_client::Outcome;
 use zk_proto::ZPath;
 
-use super::owner::{Owner, OwnerHold, OwnerState, Owners};
-use crate::error::Error;
+use super::deadlock::{self, Holder, Wanted};
+use super::grant::{Grant, Location, Share};
+use super::keyed::{Key, KeyUse};
+use super::owner::{Owner, Slot};
+use super::scope;
+use super::turn::Level;
+use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::inspect::participant::Explanation;
 use crate::kit::contention::acquisition;
 use crate::kit::contention::queue::Queue;
+use crate::kit::hold::Hold;
+use crate::kit::hold::state::HoldState;
+use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
-use crate::pending_acquire::into_guard;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LockKind {
+    Mutex,
+    Read,
+    Write,
+}
 
 /// A mutex, or the read or write half of a read-write lock.
 #[derive(Clone, Debug)]
-pub(crate) struct QueueLock {
+pub(super) struct QueueLock {
     pub(super) queue: Arc<Queue>,
-    pub(super) owners: Arc<Owners>,
+    location: Arc<Location>,
+    kind: LockKind,
+    /// Set if the lock belongs to a [`KeyedMutex`](crate::KeyedMutex).
+    pub(super) key: Option<Arc<Key>>,
 }
 
 impl QueueLock {
-    pub(super) fn new(queue: Queue) -> Self {
+    pub(super) fn new(queue: Queue, kind: LockKind) -> Self {
         Self {
+            location: Location::new(&queue.client, queue.path()),
             queue: Arc::new(queue),
-            owners: Arc::default(),
+            kind,
+            key: None,
         }
     }
 
@@ -46,18 +68,15 @@ impl QueueLock {
     }
 
     pub(super) async fn acquire(&self) -> Result<Guard, Error> {
-        loop {
-            let result = acquisition::acquire(&self.queue).await.map(Some);
-            if let Some(guard) = into_guard(&self.queue, result)? {
-                return Ok(guard);
-            }
-        }
+        let join_queue = || async { acquisition::acquire(&self.queue).await.map(Some) };
+        let guard = self.attempt(&WaitTimeout::default(), join_queue).await?;
+        Ok(guard.expect("an untimed wait does not time out"))
     }
 
     pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
         let (queue, timeout) = (&self.queue, WaitTimeout::new(timeout));
-        let attempt =
-            async { into_guard(queue, acquisition::acquire_timeout(queue, &timeout).await) };
+        let join_queue = || acquisition::acquire_timeout(queue, &timeout);
+        let attempt = self.attempt(&timeout, join_queue);
         timeout
             .wait(&queue.client, queue.path.as_str(), attempt)
             .await
@@ -65,33 +84,174 @@ impl QueueLock {
 
     pub(super) fn try_acquire(&self) -> Operation<'_, Guard> {
         Operation::read(&self.queue.user_client, self.queue.path.as_str(), async {
-            let guard = into_guard(&self.queue, acquisition::try_acquire(&self.queue).await)?;
+            let join_queue = || acquisition::try_acquire(&self.queue);
+            let guard = self
+                .attempt(&WaitTimeout::new(Duration::ZERO), join_queue)
+                .await?;
             guard.ok_or_else(|| Error::timed_out(self.path(), Duration::ZERO))
         })
     }
 
-    /// Returns `true` if `owner` holds the lock and its guard is neither suspended nor lost.
-    ///
-    /// `side` selects which of the owner's locks to check: the shared lock or the exclusive lock.
-    pub(super) fn is_held_by(
+    /// Reenters the lock if the caller holds it, and otherwise runs `join_queue`. Returns `None` on
+    /// timeout.
+    async fn attempt<F>(
         &self,
-        owner: &Owner,
-        side: impl FnOnce(&OwnerState) -> &OwnerHold,
-    ) -> bool {
-        let holds = self.owners.state_of(owner);
-        side(&holds).reenter().is_some_and(|guard| guard.is_held())
+        timeout: &WaitTimeout,
+        join_queue: impl FnOnce() -> F,
+    ) -> Result<Option<Guard>, Error>
+    where
+        F: Future<Output = Result<Option<Hold>, AttemptError>>,
+    {
+        coop::consume_budget().await;
+        let slot = self.owner_slot();
+        let slot = slot.as_deref();
+        if let Some(guard) = self.reenter(slot).await? {
+            return Ok(Some(guard));
+        }
+        let _acquiring = match slot {
+            Some(slot) => {
+                let acquiring = tokio::select! {
+                    biased;
+                    acquiring = slot.acquiring.lock() => acquiring,
+                    () = timeout.expired() => return Ok(None),
+                };
+                // Another call by this owner may have acquired the lock in the meantime.
+                if let Some(guard) = self.reenter(Some(slot)).await? {
+                    return Ok(Some(guard));
+                }
+                Some(acquiring)
+            }
+            None => None,
+        };
+        let _key_use = self.use_key();
+        // The wait is large. Boxing it keeps deeply nested calls from overflowing the stack.
+        self.wait_in_queue(slot, Box::pin(join_queue())).await
     }
 
-    /// Acquires the lock reentrantly for `owner`. Not for use with read-write locks.
-    pub(super) async fn acquire_as(&self, owner: &Owner) -> Result<Guard, Error> {
-        let holds = self.owners.state_of(owner);
-        let _acquire_guard = holds.acquire_lock.lock().await;
-        if let Some(guard) = holds.exclusive.reenter() {
-            return Ok(guard);
+    /// Runs `wait`, which waits for a node of this lock, and returns a guard for that node.
+    pub(super) async fn wait_in_queue(
+        &self,
+        slot: Option<&Slot>,
+        wait: impl Future<Output = Result<Option<Hold>, AttemptError>>,
+    ) -> Result<Option<Guard>, Error> {
+        let wanted = match self.kind {
+            LockKind::Mutex | LockKind::Write => Wanted::Exclusive,
+            LockKind::Read => Wanted::Shared,
+        };
+        let hold = deadlock::watch(&self.location, wanted, pin!(wait)).await;
+        let hold = hold.map_err(|error| {
+            Error::from_attempt(self.path(), error).with_outcome(Outcome::NotDone)
+        })?;
+        let level = (self.kind != LockKind::Read).then(Arc::default);
+        Ok(hold.map(|hold| self.guard(self.first_share(hold, level), slot)))
+    }
+
+    /// Returns the state for this lock of the owner that the caller runs as, if any.
+    pub(super) fn owner_slot(&self) -> Option<Arc<Slot>> {
+        scope::owner().map(|owner| owner.slot(&self.location))
+    }
+
+    pub(super) fn use_key(&self) -> Option<KeyUse> {
+        self.key.as_ref().map(Key::start_use)
+    }
+
+    /// Returns which side of this lock `share` holds, or `None` if it holds a different lock.
+    fn held_kind(&self, share: &Share) -> Option<LockKind> {
+        let held = share.grant.lock.as_ref()?;
+        let is_same_lock = match (self.kind, held.kind) {
+            // Mutexes with different lock names do not exclude the same contenders.
+            (LockKind::Mutex, _) | (_, LockKind::Mutex) => self.queue.rules == held.queue.rules,
+            _ => true,
+        };
+        (self.location == held.location && is_same_lock).then_some(held.kind)
+    }
+
+    /// Returns a guard if an enclosing guard or the owner of `slot` already holds the lock.
+    ///
+    /// A suspended lock is reentered too. Its node may still exist, and would block a new one.
+    pub(super) async fn reenter(&self, slot: Option<&Slot>) -> Result<Option<Guard>, Error> {
+        let mut held = scope::shares(|share| self.held_kind(share).is_some());
+        held.extend(slot.into_iter().flat_map(Slot::shares));
+        let find = |kind| {
+            held.iter()
+                .find(|share| self.held_kind(share) == Some(kind))
+        };
+        let exclusive = find(LockKind::Mutex).or_else(|| find(LockKind::Write));
+        let Some(share) = find(self.kind).or(exclusive) else {
+            return match find(LockKind::Read) {
+                Some(_) => {
+                    let kind = ErrorKind::Lock(LockError::UpgradeWouldDeadlock);
+                    Err(Error::new(self.queue.path.as_str(), kind))
+                }
+                None => Ok(None),
+            };
+        };
+        let watcher = share.hold().watcher();
+        if let HoldState::Lost(loss) = watcher.state() {
+            let error = Error::lost(self.path(), loss);
+            let error = error.with_loss_detail(&watcher.client, watcher.session);
+            return Err(error.with_hint("drop its guards, then acquire it again"));
         }
-        let guard = self.acquire().await?;
-        holds.exclusive.set(&guard);
-        Ok(guard)
+        // Readers take turns only while they are nested in the write lock.
+        let level = exclusive.and_then(|_| {
+            let levels = held.iter().filter_map(|share| share.level.as_ref());
+            levels.max_by_key(|level| level.depth()).cloned()
+        });
+        if self.held_kind(share) != Some(self.kind)
+            && let Some(reader) = Box::pin(self.downgrade(share, level.clone(), slot)).await?
+        {
+            return Ok(Some(reader));
+        }
+        let share = Share {
+            grant: Arc::clone(&share.grant),
+            level,
+            view: Some(Arc::clone(&self.queue)),
+        };
+        Ok(Some(self.guard(share, slot)))
+    }
+
+    /// Acquires this read lock at the queue position of `writer`. Returns `None` if the position
+    /// cannot be shared.
+    ///
+    /// The reader has its own node, so that it admits other readers once the writer is released.
+    pub(super) async fn downgrade(
+        &self,
+        writer: &Share,
+        level: Option<Arc<Level>>,
+        slot: Option<&Slot>,
+    ) -> Result<Option<Guard>, Error> {
+        let hold = acquisition::downgrade(&self.queue, writer.hold()).await;
+        let hold = hold.map_err(|error| Error::from_attempt(self.path(), error))?;
+        Ok(hold.map(|hold| self.guard(self.first_share(hold, level), slot)))
+    }
+
+    fn first_share(&self, hold: Hold, level: Option<Arc<Level>>) -> Share {
+        let holder = Holder::new(&self.location, &hold, self.kind == LockKind::Read);
+        let grant = Grant {
+            hold,
+            lock: Some(self.clone()),
+            holder: Some(holder),
+            _key_use: self.use_key(),
+        };
+        Share {
+            grant: Arc::new(grant),
+            level,
+            view: None,
+        }
+    }
+
+    fn guard(&self, share: Share, slot: Option<&Slot>) -> Guard {
+        if let Some(slot) = slot {
+            slot.insert(&share);
+        }
+        Guard::from_shares(self.path(), vec![share])
+    }
+
+    pub(super) fn is_held_by(&self, owner: &Owner) -> bool {
+        owner.slot(&self.location).shares().iter().any(|share| {
+            self.held_kind(share) == Some(self.kind)
+                && share.hold().watcher().state() == HoldState::Held
+        })
     }
 }
 
@@ -122,6 +282,10 @@ macro_rules! acquiring {
             ///   ends or the queue node is deleted during the wait.
             /// * [`RecipeConflict`](crate::ErrorKind::RecipeConflict) if an incompatible recipe is
             ///   already using the path.
+            /// * [`Lost`](crate::ErrorKind::Lost) if the call would
+            ///   [reenter](crate::InterProcessMutex#reentrancy) a lock that has been lost.
+            /// * [`UpgradeWouldDeadlock`](crate::LockError::UpgradeWouldDeadlock) if the call is
+            ///   for a write lock and the caller holds only the read lock.
             ///
             /// # Panics
             ///
@@ -233,10 +397,70 @@ macro_rules! queueing_lock {
         );
 
         impl $type {
+            /// Acquires the lock, runs `work` as [`Guard::run`](crate::Guard::run) does, and
+            /// releases the lock.
+            ///
+            /// `work` can [reenter](crate::InterProcessMutex#reentrancy) the lock. Nested
+            /// `with_lock` calls that run concurrently exclude each other, unless they are all
+            /// nested in a read lock only.
+            ///
+            /// `work` receives a guard of its own. The lock is held until `work` has finished *and*
+            /// that guard is gone, so releasing it early has no effect.
+            ///
+            /// Once `work` has finished, its output is returned even if the release fails. The call
+            /// waits up to a second for the release, which then continues in the background.
+            ///
+            /// # Errors
+            ///
+            /// The errors of [`acquire`](Self::acquire) and [`Guard::run`](crate::Guard::run). The
+            /// [outcome](crate::Error::outcome) is `NotDone` if `work` was not called, and
+            /// `Unknown` otherwise.
+            ///
+            /// # Cancellation
+            ///
+            /// Dropping the future drops `work` or its output, and releases the lock in the
+            /// background.
+            pub async fn with_lock<F, W>(&self, work: F) -> Result<W::Output, crate::Error>
+            where
+                F: FnOnce(crate::Guard) -> W,
+                W: IntoFuture,
+            {
+                let mut guard = self.lock.acquire().await?;
+                let turn = super::turn::take_turn(&mut guard).await?;
+                super::turn::run_and_release(guard, turn, work).await
+            }
+
+            /// Acquires the lock on behalf of `owner`, reentering it if `owner` already holds it.
+            ///
+            /// This is short for `owner.scope(lock.acquire())`. Use
+            /// [`Owner::scope`](crate::Owner::scope) for the other ways to acquire the lock.
+            ///
+            /// # Errors
+            ///
+            /// Same as [`acquire`](Self::acquire).
+            ///
+            /// # Cancellation
+            ///
+            /// Same as [`acquire`](Self::acquire).
+            pub async fn acquire_as(
+                &self,
+                owner: &crate::Owner,
+            ) -> Result<crate::Guard, crate::Error> {
+                owner.scope(self.lock.acquire()).await
+            }
+
+            /// Returns `true` if `owner` holds the lock, through any instance, and the lock is
+            /// neither suspended nor lost.
+            pub fn is_held_by(&self, owner: &crate::Owner) -> bool {
+                self.lock.is_held_by(owner)
+            }
+
             /// Joins the queue without waiting for the lock.
             ///
             /// Returns as soon as the caller has a place in the queue. Call
-            /// [`wait`](crate::PendingAcquire::wait) on the result to wait for the lock.
+            /// [`wait`](crate::PendingAcquire::wait) on the result to wait for the lock. A caller
+            /// that can [reenter](crate::InterProcessMutex#reentrancy) the lock does not join the
+            /// queue.
             ///
             /// # Errors
             ///
@@ -246,7 +470,7 @@ macro_rules! queueing_lock {
             ///
             /// Same as [`acquire`](Self::acquire).
             pub async fn enter(&self) -> Result<crate::PendingAcquire, crate::Error> {
-                crate::PendingAcquire::enter(&self.lock.queue).await
+                crate::PendingAcquire::enter(&self.lock).await
             }
         }
     };

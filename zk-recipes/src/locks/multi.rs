@@ -3,6 +3,7 @@
 //! The member locks are acquired in order and released in reverse order. The multi-lock creates no
 //! additional nodes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,10 +15,12 @@ use super::lock::QueueLock;
 use super::mutex::InterProcessMutex;
 use super::read_write::{ReadLock, WriteLock};
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
+use super::turn::{self, Turn};
 use crate::error::{Error, ErrorKind};
 use crate::guard::Guard;
 use crate::inspect::participant::Participant;
 use crate::kit::contention::queue::Queue;
+use crate::kit::hold::state::HoldState;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
@@ -151,6 +154,10 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
 /// A single [`Guard`] holds all the locks. The guard is lost as soon as any one of the locks is
 /// lost.
 ///
+/// Each member is [reentered](InterProcessMutex#reentrancy) separately. A multi-lock reenters the
+/// members that the caller already holds and acquires the rest, and code that runs under its guard
+/// can reenter any member. Semaphores are never reentered.
+///
 /// Each lock has its own fencing token. [`fencing_tokens`](Guard::fencing_tokens) returns all the
 /// tokens in acquisition order. [`fencing_token`](Guard::fencing_token) returns only the last
 /// lock's token, so do not pass it to a resource protected by one of the other locks.
@@ -201,13 +208,9 @@ impl MultiLockBuilder {
                  from the same client",
             );
         }
-        for (index, member) in lock.members.iter().enumerate() {
-            if lock.members[..index]
-                .iter()
-                .any(|other| other.path() == member.path())
-            {
-                return invalid("two multi-lock members have the same path, which would deadlock");
-            }
+        let paths: BTreeSet<_> = lock.members.iter().map(LockMember::path).collect();
+        if paths.len() < lock.members.len() {
+            return invalid("two multi-lock members have the same path, which would deadlock");
         }
         Ok(lock)
     }
@@ -238,8 +241,8 @@ impl InterProcessMultiLock {
     /// # Errors
     ///
     /// If acquiring any lock fails, this method releases the locks acquired so far and returns the
-    /// error. [`Lost`](ErrorKind::Lost) is returned only if one of the locks was built with
-    /// `fail_on_session_loss`.
+    /// error. [`Lost`](ErrorKind::Lost) is returned only if the lost lock was built with
+    /// `fail_on_session_loss`, or was being reentered.
     ///
     /// # Panics
     ///
@@ -249,7 +252,29 @@ impl InterProcessMultiLock {
     ///
     /// Cancel safe. The locks acquired so far are released in the background.
     pub async fn acquire(&self) -> Result<Guard, Error> {
-        self.acquire_all(WaitMode::Forever).await
+        self.acquire_all(WaitMode::Forever, None).await
+    }
+
+    /// Acquires all the locks, runs `work` and releases them, like
+    /// [`InterProcessMutex::with_lock`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`acquire`](Self::acquire) and [`Guard::run`].
+    ///
+    /// # Cancellation
+    ///
+    /// Dropping the future drops `work` or its output, and releases the locks in the background.
+    pub async fn with_lock<F, W>(&self, work: F) -> Result<W::Output, Error>
+    where
+        F: FnOnce(Guard) -> W,
+        W: IntoFuture,
+    {
+        let mut turns = Vec::new();
+        let guard = self
+            .acquire_all(WaitMode::Forever, Some(&mut turns))
+            .await?;
+        turn::run_and_release(guard, turns, work).await
     }
 
     /// Like [`acquire`](Self::acquire), but fails if the locks are not all acquired within
@@ -270,8 +295,12 @@ impl InterProcessMultiLock {
     pub async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
         // Treat a timeout that overflows `Instant` as unlimited.
         let deadline = Instant::now().checked_add(timeout);
-        self.acquire_all(deadline.map_or(WaitMode::Forever, WaitMode::Until))
-            .await
+        let mode = deadline.map_or(WaitMode::Forever, WaitMode::Until);
+        match self.acquire_all(mode, None).await {
+            // The member's error contains only the time that was left.
+            Err(error) if error.is_timed_out() => Err(Error::timed_out(error.path(), timeout)),
+            result => result,
+        }
     }
 
     /// Tries to acquire all the locks without waiting for other contenders.
@@ -287,50 +316,66 @@ impl InterProcessMultiLock {
     /// Same as [`acquire`](Self::acquire).
     pub fn try_acquire(&self) -> Operation<'_, Guard> {
         let client = &self.members[0].queue().user_client;
-        Operation::read(client, self.paths(), self.acquire_all(WaitMode::NoWait))
+        Operation::read(
+            client,
+            self.paths(),
+            self.acquire_all(WaitMode::NoWait, None),
+        )
     }
 
     /// Acquires the member locks in order, and starts over if an already acquired lock is lost.
     ///
-    /// `mode` specifies how long to wait. If a lock cannot be acquired in time, this releases the
-    /// locks acquired so far.
-    async fn acquire_all(&self, mode: WaitMode) -> Result<Guard, Error> {
+    /// If `turns` is given, this also takes a turn for each member before it acquires the next.
+    /// Taking the turns afterward would break the lock order, and could deadlock.
+    async fn acquire_all(
+        &self,
+        mode: WaitMode,
+        mut turns: Option<&mut Vec<Arc<Turn>>>,
+    ) -> Result<Guard, Error> {
+        let paths = self.paths();
         loop {
             let mut held = None::<Guard>;
-            let mut lost = None;
             for member in &*self.members {
+                let acquire = async {
+                    let mut guard = Box::pin(member.acquire(mode)).await?;
+                    if let Some(turns) = &mut turns {
+                        turns.extend(turn::take_turn(&mut guard).await?);
+                    }
+                    Ok::<_, Error>(guard)
+                };
                 let next = match &held {
-                    None => member.acquire(mode).await,
+                    None => acquire.await,
                     Some(held) => tokio::select! {
                         biased;
-                        next = member.acquire(mode) => next,
-                        loss = held.lost() => {
-                            lost = Some(loss);
-                            break;
-                        }
+                        _ = held.lost() => break,
+                        next = acquire => next,
                     },
                 };
-                let next = match next {
-                    Ok(next) => next,
-                    Err(error) => {
-                        if let Some(held) = held.filter(|_| error.is_timed_out()) {
-                            release_partial(held).await?;
-                        }
+                held = Some(match (held, next) {
+                    (None, Ok(next)) => next,
+                    (Some(held), Ok(next)) => held.merge(next, &paths),
+                    (Some(held), Err(error)) if error.is_timed_out() => {
+                        release_partial(held).await?;
                         return Err(error);
                     }
-                };
-                held = Some(match held {
-                    None => next,
-                    Some(held) => held.merge(next, &self.paths()),
+                    (_, Err(error)) => return Err(error),
                 });
             }
-            let Some(loss) = lost else {
-                return Ok(held.expect("a multi-lock has at least one member"));
-            };
-            drop(held);
-            let fails_on_loss = |member: &LockMember| member.queue().fail_on_session_loss;
-            if self.members.iter().any(fails_on_loss) {
-                return Err(Error::lost(self.paths(), loss));
+            let held = held.expect("a multi-lock has at least one member");
+            let mut is_lost = false;
+            for (member, share) in self.members.iter().zip(held.shares()) {
+                if let HoldState::Lost(loss) = share.hold().watcher().state() {
+                    if member.queue().fail_on_session_loss {
+                        return Err(Error::lost(paths, loss));
+                    }
+                    is_lost = true;
+                }
+            }
+            if !is_lost {
+                return Ok(held);
+            }
+            if let Some(turns) = &mut turns {
+                turns.clear();
             }
         }
     }

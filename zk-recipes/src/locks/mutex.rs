@@ -5,10 +5,9 @@
 
 use zk_client::{Client, IntoPath};
 
-use super::lock::{QueueLock, queueing_lock, queueing_options};
-use super::owner::Owner;
+use super::keyed::KeyedMutex;
+use super::lock::{LockKind, QueueLock, queueing_lock, queueing_options};
 use crate::error::Error;
-use crate::guard::Guard;
 use crate::kit::contention::names::LOCK_NAME;
 use crate::kit::contention::order::{QueueRules, Role};
 use crate::kit::contention::queue::{Queue, QueueOptions};
@@ -17,7 +16,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
     QueueRules::new(Role::exclusive(name)).reject_other_recipes()
 }
 
-/// A fair distributed mutex, granted to one contender at a time in FIFO order.
+/// A fair, reentrant distributed mutex, granted to one contender at a time in FIFO order.
 ///
 /// The node layout matches Curator's `InterProcessMutex`, so Java and Rust programs can contend for
 /// the same lock.
@@ -32,7 +31,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// let mutex = InterProcessMutex::new(&client, "/locks/report")?;
 /// let guard = mutex.acquire().await?;
 ///
-/// // A second instance on the same path is a separate contender, even in the same process.
+/// // The lock excludes other code in this process, too.
 /// let other = InterProcessMutex::new(&client, "/locks/report")?;
 /// assert!(other.try_acquire().await.is_err_and(|error| error.is_timed_out()));
 ///
@@ -41,14 +40,52 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// # Ok(()) }
 /// ```
 ///
-/// Clones refer to the same instance. Two instances on the same path compete with each other, even
-/// within the same process and session. A task therefore deadlocks if it acquires one instance
-/// while holding the other. To acquire the lock reentrantly, call [`Guard::reenter`], or use a
-/// single instance together with an [`Owner`].
-///
 /// The lock's nodes, and any parents created for them, use the [client's ACL](Client::with_acl).
 /// All contenders need permission to create and delete nodes under the path. They must also be able
 /// to read each other's nodes, or an acquire fails as soon as it has to wait.
+///
+/// # Reentrancy
+///
+/// Code that runs inside [`with_lock`](Self::with_lock) or [`Guard::run`](crate::Guard::run) holds
+/// the lock. If it acquires the lock again, the call succeeds at once, without a request:
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let server = zk_server_lite::ZkServer::start().await?;
+/// # let client = zk_client::Client::connect(server.connect_string()).await?;
+/// use zk_client::Client;
+/// use zk_recipes::{Error, InterProcessMutex};
+///
+/// async fn append(client: &Client, line: &str) -> Result<(), Error> {
+///     let mutex = InterProcessMutex::new(client, "/locks/report")?;
+///     mutex.with_lock(async |_| println!("{line}")).await
+/// }
+///
+/// let mutex = InterProcessMutex::new(&client, "/locks/report")?;
+/// mutex
+///     .with_lock(async |_| {
+///         append(&client, "header").await?;
+///         append(&client, "body").await
+///     })
+///     .await??;
+/// # Ok(()) }
+/// ```
+///
+/// * This works at any depth, with every method that acquires the lock, and through any instance
+///   with the same client, server-side path and lock names. Clones and namespace views of a client
+///   count as the same client.
+/// * It applies only while the work is being polled. Other futures in the same task wait for the
+///   lock, and so do tasks that the work spawns. To let such a task in, pass it a guard from
+///   [`Guard::reenter`](crate::Guard::reenter) and have it call `run`.
+/// * Nested `with_lock` calls that run concurrently, as in `join!`, exclude each other. **Nested
+///   `acquire` calls do not**: they share the lock with all other code in the scope.
+/// * The lock is released when its last guard is released or dropped, in any order.
+/// * Reentering a lost lock fails with [`Lost`](crate::ErrorKind::Lost).
+///
+/// Merely owning a guard is not enough. Outside `with_lock` and `run`, a second `acquire` waits for
+/// the first guard, unless both calls have the same [`Owner`](crate::Owner). If a task appears to
+/// wait for itself, a warning is logged after one second.
 ///
 /// # Other recipes on the same path
 ///
@@ -72,7 +109,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// While the lock is held:
 ///
 /// * If the connection is lost, the guard becomes `Suspended`. Work started with
-///   [`run`](Guard::run) keeps running as long as the lock is guaranteed to be held.
+///   [`run`](crate::Guard::run) keeps running as long as the lock is guaranteed to be held.
 /// * If the client reconnects with the same session, the guard verifies its node and returns to
 ///   `Held`.
 /// * If the session expires, the guard is permanently `Lost`, and `release` reports the loss.
@@ -159,10 +196,21 @@ impl MutexBuilder {
     /// * [`BadName`](crate::ErrorKind::BadName) if the lock name is malformed.
     /// * [`TooLarge`](crate::ErrorKind::TooLarge) if the node data is too large.
     pub fn build(self) -> Result<InterProcessMutex, Error> {
-        let queue = Queue::new(&self.client, &self.path, self.rules, self.options)?;
-        Ok(InterProcessMutex {
-            lock: QueueLock::new(queue),
-        })
+        let lock = QueueLock::new(self.queue(&self.path)?, LockKind::Mutex);
+        Ok(InterProcessMutex { lock })
+    }
+
+    /// Builds a [`KeyedMutex`], whose locks are children of the path and have these options.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`build`](Self::build).
+    pub fn build_keyed(self) -> Result<KeyedMutex, Error> {
+        KeyedMutex::from_builder(self)
+    }
+
+    pub(super) fn queue(&self, path: &str) -> Result<Queue, Error> {
+        Queue::new(&self.client, path, self.rules.clone(), self.options.clone())
     }
 }
 
@@ -187,28 +235,5 @@ impl InterProcessMutex {
             rules: mutex_rules(LOCK_NAME),
             options: QueueOptions::default(),
         }
-    }
-
-    /// Acquires the lock reentrantly on behalf of `owner`.
-    ///
-    /// If `owner` already holds the lock through this instance, returns immediately without
-    /// contacting the server. The lock is released when the owner's last guard is released.
-    /// Concurrent calls for the same owner share a single acquisition.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`acquire`](Self::acquire).
-    ///
-    /// # Cancellation
-    ///
-    /// Same as [`acquire`](Self::acquire).
-    pub async fn acquire_as(&self, owner: &Owner) -> Result<Guard, Error> {
-        self.lock.acquire_as(owner).await
-    }
-
-    /// Returns `true` if `owner` holds the lock through this instance and the lock is neither
-    /// suspended nor lost.
-    pub fn is_held_by(&self, owner: &Owner) -> bool {
-        self.lock.is_held_by(owner, |holds| &holds.exclusive)
     }
 }

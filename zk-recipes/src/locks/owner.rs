@@ -1,23 +1,28 @@
-//! [`Owner`] tokens, which let code reenter a lock without having access to its guard.
-//!
-//! A token identifies an owner and has no other state. As in Curator, reentrancy is per lock
-//! instance, so each instance tracks its own owners.
+//! [`Owner`], an explicit identity for reentrant locking.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, MutexGuard, Weak};
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::pin::pin;
+use std::sync::{Arc, Weak};
 
-use crate::guard::{Guard, GuardInner};
+use super::grant::{Grant, Location, Share};
+use super::scope;
+use super::turn::Level;
 use crate::sync::Mutex;
 
-static NEXT_OWNER_ID: AtomicU64 = AtomicU64::new(1);
+/// The number of locks that an owner tracks before it first evicts idle ones.
+const MIN_EVICTION_THRESHOLD: usize = 8;
 
-/// A token that identifies the holder of a lock, so that the lock can be acquired reentrantly.
+/// An identity that holds locks, as a thread does in Java.
 ///
-/// An owner that holds a lock can acquire it again through the same lock instance without waiting.
-/// Java identifies the holder by its thread, but async tasks move between threads, so an explicit
-/// token is needed. Clones represent the same owner; each call to [`new`](Self::new) creates a
-/// distinct one.
+/// Code inside [`with_lock`](crate::InterProcessMutex::with_lock) or
+/// [`Guard::run`](crate::Guard::run) reenters a lock without an owner. Use an owner if the
+/// acquisitions are not nested in that way, or happen in different tasks.
+///
+/// Every mutex, read lock and write lock that is acquired inside [`scope`](Self::scope) belongs to
+/// the owner until its last guard is released. Until then, the owner reenters the lock through any
+/// instance with the same client and path. Clones are the same owner.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -27,100 +32,144 @@ static NEXT_OWNER_ID: AtomicU64 = AtomicU64::new(1);
 /// use zk_recipes::{InterProcessMutex, Owner};
 ///
 /// let mutex = InterProcessMutex::new(&client, "/locks/report")?;
+/// let other = InterProcessMutex::new(&client, "/locks/report")?;
 /// let owner = Owner::new();
 /// let outer = mutex.acquire_as(&owner).await?;
-/// let inner = mutex.acquire_as(&owner).await?; // reentrant: returns immediately
+/// let inner = owner.scope(other.try_acquire()).await?; // reenters without a request
 /// drop(outer);
-/// assert!(mutex.is_held_by(&owner));
-/// assert!(inner.is_held());
+/// assert!(mutex.is_held_by(&owner) && inner.is_held());
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Owner(u64);
+///
+/// Tasks that share an owner share its locks, so their `acquire` calls do not exclude each other.
+/// Their `with_lock` calls do. If a lock is lost, the owner's attempts to acquire it fail with
+/// [`Lost`](crate::ErrorKind::Lost) until all guards for the lost lock are dropped.
+#[derive(Clone, Default)]
+pub struct Owner(Arc<Mutex<Slots>>);
+
+#[derive(Default)]
+struct Slots {
+    by_location: BTreeMap<Arc<Location>, Arc<Slot>>,
+    /// The number of slots that the last eviction kept.
+    kept: usize,
+}
 
 impl Owner {
-    /// Creates an owner that is unique within this process.
-    #[expect(
-        clippy::new_without_default,
-        reason = "a `Default` that returns a different value each time would be surprising"
-    )]
+    /// Creates an owner that is distinct from all others.
     pub fn new() -> Self {
-        Self(NEXT_OWNER_ID.fetch_add(1, Ordering::Relaxed))
+        Self::default()
     }
-}
 
-/// The state that a lock instance keeps for one [`Owner`].
-#[derive(Debug, Default)]
-pub(crate) struct OwnerState {
-    /// Serializes this owner's acquire calls, so that two tasks with the same owner do not each
-    /// join the lock's queue.
-    pub(crate) acquire_lock: tokio::sync::Mutex<()>,
-    pub(crate) exclusive: OwnerHold,
-    pub(crate) shared: OwnerHold,
-}
-
-/// A weak reference to a lock that an owner has acquired.
-///
-/// The reference is valid as long as at least one guard for the lock exists. It can be read even
-/// while the same owner is waiting in another acquire call.
-#[derive(Debug, Default)]
-pub(crate) struct OwnerHold(Mutex<Weak<GuardInner>>);
-
-impl OwnerHold {
-    /// Returns another guard for the owner's lock, or `None` if the lock has been released or lost.
+    /// Runs `work`, which acquires all of its locks on behalf of this owner.
     ///
-    /// This also returns a guard if the lock is suspended. The lock's node may still exist, in
-    /// which case acquiring the lock again would block on that node.
-    pub(crate) fn reenter(&self) -> Option<Guard> {
-        let inner = self.lock().upgrade()?;
-        (!inner.state().is_final()).then(|| Guard::new(inner))
+    /// `work` can be a single call, such as `mutex.acquire_timeout(timeout)`, or a whole request
+    /// handler. Tasks that it spawns are not in the scope. If scopes are nested, the innermost
+    /// owner applies.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe if `work` is.
+    pub async fn scope<F: IntoFuture>(&self, work: F) -> F::Output {
+        scope::with_owner(self, pin!(work.into_future())).await
     }
 
-    pub(crate) fn set(&self, guard: &Guard) {
-        *self.lock() = guard.weak_inner();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Weak<GuardInner>> {
-        self.0.lock()
+    /// Returns this owner's state for the locks at `location`.
+    pub(super) fn slot(&self, location: &Arc<Location>) -> Arc<Slot> {
+        let mut slots = self.0.lock();
+        // Evicting only after the map has doubled keeps the amortized cost constant.
+        if slots.by_location.len() >= MIN_EVICTION_THRESHOLD.max(slots.kept * 2) {
+            let is_used = |slot: &Arc<Slot>| Arc::strong_count(slot) > 1 || slot.holds_any();
+            slots.by_location.retain(|_, slot| is_used(slot));
+            slots.kept = slots.by_location.len();
+        }
+        Arc::clone(slots.by_location.entry(Arc::clone(location)).or_default())
     }
 }
 
-/// The per-owner state of one lock instance.
-#[derive(Debug, Default)]
-pub(crate) struct Owners(Mutex<BTreeMap<u64, Arc<OwnerState>>>);
+impl PartialEq for Owner {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
 
-impl Owners {
-    /// Returns the state for `owner`.
-    ///
-    /// This also removes the entries of idle owners, which neither hold the lock nor are waiting
-    /// for it.
-    pub(crate) fn state_of(&self, owner: &Owner) -> Arc<OwnerState> {
-        let mut owners = self.0.lock();
-        owners.retain(|_, state| {
-            let sides = [&state.exclusive, &state.shared];
-            Arc::strong_count(state) > 1 || sides.iter().any(|hold| hold.lock().strong_count() > 0)
-        });
-        Arc::clone(owners.entry(owner.0).or_default())
+impl Eq for Owner {}
+
+impl Hash for Owner {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        Arc::as_ptr(&self.0).hash(state);
+    }
+}
+
+impl fmt::Debug for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Owner").field(&Arc::as_ptr(&self.0)).finish()
+    }
+}
+
+/// An owner's state for the locks at one location.
+#[derive(Debug, Default)]
+pub(super) struct Slot {
+    /// Locked while the owner is in the queue, so that its concurrent calls share one node.
+    pub(super) acquiring: tokio::sync::Mutex<()>,
+    held: Mutex<Vec<WeakShare>>,
+}
+
+/// A [`Share`] that does not keep its lock held.
+#[derive(Debug)]
+struct WeakShare {
+    grant: Weak<Grant>,
+    level: Option<Arc<Level>>,
+}
+
+impl Slot {
+    /// Returns a share of each node that the owner holds.
+    pub(super) fn shares(&self) -> Vec<Share> {
+        let upgrade = |weak: &WeakShare| {
+            Some(Share {
+                grant: weak.grant.upgrade()?,
+                level: weak.level.clone(),
+                view: None,
+            })
+        };
+        self.held.lock().iter().filter_map(upgrade).collect()
+    }
+
+    /// Records that the owner holds the node of `share`.
+    pub(super) fn insert(&self, share: &Share) {
+        let grant = Arc::downgrade(&share.grant);
+        let mut held = self.held.lock();
+        held.retain(|weak| weak.grant.strong_count() > 0);
+        if !held.iter().any(|weak| weak.grant.ptr_eq(&grant)) {
+            let level = share.level.clone();
+            held.push(WeakShare { grant, level });
+        }
+    }
+
+    fn holds_any(&self) -> bool {
+        let held = self.held.lock();
+        held.iter().any(|weak| weak.grant.strong_count() > 0)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use zk_client::Client;
+    use zk_server_lite::ZkServer;
 
-    #[test]
-    fn idle_owners_are_evicted() {
-        let owners = Owners::default();
-        let busy = Owner::new();
-        let acquiring = owners.state_of(&busy);
-        for _ in 0..100 {
-            drop(owners.state_of(&Owner::new()));
+    use super::*;
+    use crate::InterProcessMutex;
+
+    #[tokio::test]
+    async fn owner_evicts_idle_locks_and_keeps_held_ones() {
+        let server = ZkServer::start().await.unwrap();
+        let client = Client::connect(server.connect_string()).await.unwrap();
+        let mutex = |name| InterProcessMutex::new(&client, format!("/locks/{name}")).unwrap();
+        let owner = Owner::new();
+        let _held = mutex(0).acquire_as(&owner).await.unwrap();
+        for name in 1..50 {
+            drop(mutex(name).acquire_as(&owner).await.unwrap());
         }
-        // The last idle owner is not evicted until the next call.
-        assert_eq!(owners.0.lock().len(), 2);
-        assert!(Arc::ptr_eq(&acquiring, &owners.state_of(&busy)));
-        drop(acquiring);
-        drop(owners.state_of(&Owner::new()));
-        assert_eq!(owners.0.lock().len(), 1);
+        assert!(owner.0.lock().by_location.len() <= MIN_EVICTION_THRESHOLD);
+        assert!(mutex(0).is_held_by(&owner));
     }
 }

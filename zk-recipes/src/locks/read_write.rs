@@ -1,22 +1,20 @@
 //! A distributed read-write lock, [`InterProcessReadWriteLock`].
 //!
-//! This module defines the node names and the ordering rules. It also determines when an owner may
-//! hold the read and write locks at the same time. The rest of the implementation is shared with
-//! the other [locks](super::lock).
+//! This module defines the node names and the ordering rules. The rest of the implementation is
+//! shared with the other [locks](super::lock).
 
 use std::sync::Arc;
 
 use zk_client::{Client, IntoPath};
 use zk_proto::ZPath;
 
-use super::lock::{QueueLock, queueing_lock, queueing_options};
-use super::owner::Owner;
+use super::lock::{LockKind, QueueLock, queueing_lock, queueing_options};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
-use crate::kit::contention::acquisition;
 use crate::kit::contention::names::{READER_NAME, WRITER_NAME};
 use crate::kit::contention::order::{QueueRules, Role};
 use crate::kit::contention::queue::{Queue, QueueOptions};
+use crate::operation::Operation;
 
 /// A fair distributed lock that is held by either many readers or one writer.
 ///
@@ -47,18 +45,20 @@ use crate::kit::contention::queue::{Queue, QueueOptions};
 /// how the lock handles ACLs, session loss and other recipes on the same path. A read-write lock
 /// and a mutex cannot share a path.
 ///
-/// # Downgrading and upgrading
+/// # Reentrancy, downgrading and upgrading
 ///
-/// A writer can become a reader by calling [`downgrade`](Self::downgrade), or by acquiring the
-/// [`read_lock`](Self::read_lock) with the [`Owner`] that holds the
-/// [`write_lock`](Self::write_lock). The downgraded lock keeps the writer's [fencing
-/// token](Guard::fencing_token).
+/// Both locks are [reentrant](crate::InterProcessMutex#reentrancy), and a writer can also acquire
+/// the read lock. A reader reenters even if a writer is waiting.
+///
+/// A writer can become a reader by calling [`downgrade`](Self::downgrade), or by acquiring the read
+/// lock reentrantly and keeping that guard. Either way, the read lock gets its own node and keeps
+/// the writer's [fencing token](Guard::fencing_token).
 ///
 /// A reader cannot upgrade to a writer, because two readers that tried to upgrade at the same time
-/// would deadlock. Release the read lock first. If the locks are acquired with an `Owner`, an
-/// attempt to upgrade fails with [`UpgradeWouldDeadlock`](crate::LockError::UpgradeWouldDeadlock).
-/// Without an `Owner`, the attempt cannot be detected, so a task deadlocks if it waits for the
-/// write lock while holding the read lock.
+/// would deadlock. Release the read lock first. Wherever the read lock could be reentered, an
+/// attempt to upgrade fails at once with
+/// [`UpgradeWouldDeadlock`](crate::LockError::UpgradeWouldDeadlock). Elsewhere, it waits like any
+/// other writer.
 ///
 /// # Fencing tokens
 ///
@@ -121,11 +121,8 @@ impl ReadWriteLockBuilder {
         let mut read = side(Role::shared(READER_NAME), Role::exclusive(WRITER_NAME))?;
         let write = side(Role::exclusive(WRITER_NAME), Role::shared(READER_NAME))?;
         read.pending_releases = Arc::clone(&write.pending_releases);
-        let write = QueueLock::new(write);
-        let read = QueueLock {
-            queue: Arc::new(read),
-            owners: Arc::clone(&write.owners),
-        };
+        let read = QueueLock::new(read, LockKind::Read);
+        let write = QueueLock::new(write, LockKind::Write);
         Ok(InterProcessReadWriteLock {
             read: ReadLock { lock: read },
             write: WriteLock { lock: write },
@@ -190,19 +187,29 @@ impl InterProcessReadWriteLock {
     ///   of this lock, belongs to a multi-lock, or was acquired by another client.
     /// * [`Lost`](ErrorKind::Lost) if the lock was lost.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if the server rejects a request.
+    /// * [`Request`](ErrorKind::Request) if the server rejects a request, or the client's retry
+    ///   policy gives up.
     ///
     /// # Cancellation
     ///
     /// Dropping the future releases the lock in the background.
-    pub async fn downgrade(&self, writer: Guard) -> Result<Guard, Error> {
+    pub fn downgrade(&self, writer: Guard) -> Operation<'_, Guard> {
+        let queue = &self.read.lock.queue;
+        Operation::read(
+            &queue.user_client,
+            queue.path.as_str(),
+            self.replace_writer(writer),
+        )
+    }
+
+    async fn replace_writer(&self, writer: Guard) -> Result<Guard, Error> {
         let node = writer.path();
         let rules = &self.write.lock.queue.rules;
         let is_ours = node.parent().is_some_and(|parent| parent == self.path())
             && rules.has_own_role(node.name().unwrap_or_default())
             // Reject multi-lock guards, because they also hold nodes that belong to other locks'
             // queues.
-            && writer.holds().len() == 1;
+            && writer.shares().len() == 1;
         // Read the session id before calling `is_held`. If this client has started a new session,
         // `is_held` then returns `false` for a guard from the old session. In the opposite order,
         // such a guard could appear to belong to another client.
@@ -214,94 +221,14 @@ impl InterProcessReadWriteLock {
                 ErrorKind::Lock(LockError::WriteLockNotHeld),
             ));
         }
-        let Some(reader) = self.read.downgrade_from(&writer).await? else {
+        let (lock, slot) = (&self.read.lock, self.read.lock.owner_slot());
+        let Some(reader) = lock
+            .downgrade(&writer.shares()[0], None, slot.as_deref())
+            .await?
+        else {
             return Ok(writer);
         };
         writer.release().await?;
         Ok(reader)
-    }
-}
-
-impl ReadLock {
-    /// Acquires the read lock on behalf of `owner`.
-    ///
-    /// This does not wait for other holders if `owner` already holds the read lock or the write
-    /// lock through this instance. If the owner holds the write lock, it keeps that lock until the
-    /// write guards are dropped.
-    ///
-    /// # Errors
-    ///
-    /// See [`acquire`](Self::acquire).
-    ///
-    /// # Cancellation
-    ///
-    /// See [`acquire`](Self::acquire).
-    pub async fn acquire_as(&self, owner: &Owner) -> Result<Guard, Error> {
-        let state = self.lock.owners.state_of(owner);
-        let _acquire_guard = state.acquire_lock.lock().await;
-        if let Some(guard) = state.shared.reenter() {
-            return Ok(guard);
-        }
-        let guard = match state.exclusive.reenter() {
-            Some(writer) => self.downgrade_from(&writer).await?.unwrap_or(writer),
-            None => self.acquire().await?,
-        };
-        state.shared.set(&guard);
-        Ok(guard)
-    }
-
-    /// Returns `true` if `owner` holds the read lock through this instance and the lock is neither
-    /// suspended nor lost.
-    pub fn is_held_by(&self, owner: &Owner) -> bool {
-        self.lock.is_held_by(owner, |state| &state.shared)
-    }
-
-    /// Acquires a read lock that has the same queue position as `writer`. Returns `None` if the
-    /// write lock cannot be downgraded.
-    async fn downgrade_from(&self, writer: &Guard) -> Result<Option<Guard>, Error> {
-        let queue = &self.lock.queue;
-        let held = &writer.holds()[0];
-        let downgraded = acquisition::downgrade(queue, held).await;
-        let downgraded = downgraded.map_err(|error| Error::from_attempt(queue.path(), error))?;
-        Ok(downgraded.map(|hold| Guard::from_holds(queue.path(), vec![hold])))
-    }
-}
-
-impl WriteLock {
-    /// Acquires the write lock on behalf of `owner`.
-    ///
-    /// If `owner` already holds the write lock through this instance, this returns immediately
-    /// without sending a request.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`UpgradeWouldDeadlock`](crate::LockError::UpgradeWouldDeadlock) if `owner` holds
-    /// only the read lock. See [`acquire`](Self::acquire) for the other errors.
-    ///
-    /// # Cancellation
-    ///
-    /// See [`acquire`](Self::acquire).
-    pub async fn acquire_as(&self, owner: &Owner) -> Result<Guard, Error> {
-        let state = self.lock.owners.state_of(owner);
-        let _acquire_guard = state.acquire_lock.lock().await;
-        if let Some(guard) = state.exclusive.reenter() {
-            return Ok(guard);
-        }
-        if state.shared.reenter().is_some() {
-            let path = self.path().as_str();
-            return Err(Error::new(
-                path,
-                ErrorKind::Lock(LockError::UpgradeWouldDeadlock),
-            ));
-        }
-        let guard = self.acquire().await?;
-        state.exclusive.set(&guard);
-        Ok(guard)
-    }
-
-    /// Returns `true` if `owner` holds the write lock through this instance and the lock is neither
-    /// suspended nor lost.
-    pub fn is_held_by(&self, owner: &Owner) -> bool {
-        self.lock.is_held_by(owner, |state| &state.exclusive)
     }
 }

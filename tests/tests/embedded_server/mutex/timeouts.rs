@@ -1,4 +1,4 @@
-//! Tests for `acquire_timeout` timing and the self-deadlock warning, in simulated time.
+//! Tests for timeouts and the self-deadlock warning, in simulated time.
 //!
 //! Time spent waiting for the lock or for a connection counts toward the timeout. Time spent on
 //! request round trips does not.
@@ -10,8 +10,11 @@ use tests::backend::Connect as _;
 use tests::recipe_fixture::{participant_paths, wait_state};
 use tests::simulated::SimulatedServer;
 use tokio::time::Instant;
-use zk_client::ErrorKind;
-use zk_recipes::{Error, InterProcessMutex};
+use zk_client::{Acl, ErrorKind, OpCode, Outcome};
+use zk_recipes::{
+    Error, HoldState, InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreMutex,
+    LossReason, Revoker,
+};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const LATENCY: Duration = Duration::from_millis(150);
@@ -119,45 +122,167 @@ async fn try_acquire_and_participants_fail_when_no_server_is_reachable() {
     assert!(is_unreachable(mutex.participants().await.unwrap_err()));
 }
 
-/// Unlike Curator's lock, which is reentrant per thread, this mutex cannot tell tasks apart. A task
-/// that acquires it twice deadlocks, so the mutex logs a warning.
 #[tokio::test(start_paused = true)]
-async fn warning_is_logged_once_if_client_waits_for_its_own_lock() {
+async fn with_lock_returns_the_output_if_the_release_stalls() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let mutex = super::mutex(&proxy.client(SESSION_TIMEOUT).await);
+    let started = Instant::now();
+    let work = mutex.with_lock(async |_| {
+        proxy.stall_at_request(&[OpCode::DELETE]);
+        "output"
+    });
+    assert_eq!(work.await.unwrap(), "output");
+    assert!(started.elapsed() <= Duration::from_secs(1) + TOLERANCE);
+    proxy.heal();
+    let other = super::mutex(&server.proxy().client(SESSION_TIMEOUT).await);
+    drop(other.acquire_timeout(Duration::from_secs(5)).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_bounds_one_shot_calls_and_cleanup_continues() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let client = proxy.client(SESSION_TIMEOUT).await;
+    let mutex = super::mutex(&client);
+    let other = InterProcessMutex::new(&client, "/locks/other").unwrap();
+    let (guard, dropped) = (
+        mutex.acquire().await.unwrap(),
+        other.acquire().await.unwrap(),
+    );
+    let mut pending = mutex.enter().await.unwrap();
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    wait_state(&client, |state| !state.is_connected()).await;
+    drop(dropped);
+    let (started, limit) = (Instant::now(), Duration::from_secs(1));
+    for (result, outcome) in [
+        (
+            pending.wait_timeout(limit).await.map(drop),
+            Outcome::NotDone,
+        ),
+        (other.try_acquire().await.map(drop), Outcome::NotDone),
+        (guard.verify().timeout(limit).await, Outcome::NotDone),
+        (
+            Revoker::attempt_revoke(&client, guard.path())
+                .timeout(limit)
+                .await,
+            Outcome::NotDone,
+        ),
+        (pending.leave().await, Outcome::Unknown),
+        (guard.release().timeout(limit).await, Outcome::Unknown),
+    ] {
+        let error = result.unwrap_err();
+        assert_eq!(
+            (error.is_unreachable(), error.outcome()),
+            (true, outcome),
+            "{error}"
+        );
+    }
+    assert!(started.elapsed() < Duration::from_secs(25));
+    proxy.heal();
+    drop(
+        mutex
+            .acquire_timeout(Duration::from_secs(20))
+            .await
+            .unwrap(),
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn revocation_interrupted_by_close_has_unknown_outcome() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let proxy = server.proxy();
+    let client = proxy.client(SESSION_TIMEOUT).await;
+    let guard = super::mutex(&client).acquire().await.unwrap();
+    proxy.stall_at_request(&[OpCode::SET_DATA]);
+    let close = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        client.close().await
+    };
+    let (revoked, _) = tokio::join!(Revoker::attempt_revoke(&client, guard.path()), close);
+    assert_eq!(revoked.unwrap_err().outcome(), Outcome::Unknown);
+}
+
+/// The write consumes the holder's watch, and the read that would set a new one fails.
+#[tokio::test(start_paused = true)]
+async fn holder_of_unreadable_node_is_suspended_and_notices_its_deletion() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let client = server.proxy().client(SESSION_TIMEOUT).await;
+    let guard = super::mutex(&client).acquire().await.unwrap();
+    guard.verify().await.unwrap();
+    let mut unreadable = Acl::open_unsafe();
+    unreadable.perms = zk_proto::Perms::ADMIN;
+    let (written, restricted) = tokio::join!(
+        biased;
+        client.set_data(guard.path(), "changed").send(),
+        client.set_acl(guard.path(), vec![unreadable]).send(),
+    );
+    written.and(restricted).unwrap();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(guard.state(), HoldState::Suspended);
+    client.delete(guard.path()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(guard.state(), HoldState::Lost(LossReason::NodeDeleted));
+}
+
+#[tokio::test(start_paused = true)]
+async fn self_deadlock_is_logged_promptly_with_its_remedy() {
     let (log, _guard) = LogCapture::start(Level::WARN);
     let server = SimulatedServer::start(Duration::from_millis(100));
-    let (client, other) = (
-        server.proxy().client(SESSION_TIMEOUT).await,
-        server.proxy().client(SESSION_TIMEOUT).await,
-    );
-    let warnings = || log.lines_with("waiting for a lock held by the same client");
-    let held = super::mutex(&client).acquire().await.unwrap();
-    let spawn_acquire = |client| {
-        let mutex = super::mutex(client);
-        tokio::spawn(async move { mutex.acquire().await })
-    };
-    // Waiting for another client's lock is normal and must not warn.
-    let _waiter = spawn_acquire(&other);
-    tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!(warnings(), [] as [&str; 0]);
-    held.release().await.unwrap();
+    let client = server.proxy().client(SESSION_TIMEOUT).await;
+    let limit = Duration::from_secs(2);
 
-    let path = "/locks/again";
-    let mutex = InterProcessMutex::new(&client, path).unwrap();
-    let held = mutex.acquire().await.unwrap();
-    let reacquire = tokio::spawn(async move { mutex.acquire().await });
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(
-        warnings(),
-        [] as [&str; 0],
-        "a short wait must not log a warning"
-    );
-    tokio::time::sleep(Duration::from_secs(600)).await;
-    let lines = warnings();
-    assert_eq!(lines.len(), 1, "{lines:?}");
-    assert!(
-        lines[0].contains(path) && lines[0].contains("Guard::reenter"),
-        "{lines:?}"
-    );
-    held.release().await.unwrap();
-    reacquire.await.unwrap().unwrap().release().await.unwrap();
+    let _held = super::mutex(&client).acquire().await.unwrap();
+    tokio::time::timeout(limit, super::mutex(&client).acquire())
+        .await
+        .unwrap_err();
+
+    let lock = InterProcessReadWriteLock::new(&client, "/rw").unwrap();
+    let _reader = lock.read_lock().acquire().await.unwrap();
+    lock.write_lock().acquire_timeout(limit).await.unwrap_err();
+
+    let semaphore = InterProcessSemaphoreMutex::new(&client, "/semaphore").unwrap();
+    let lease = semaphore.acquire().await.unwrap();
+    tokio::time::timeout(limit, lease.run(semaphore.acquire()))
+        .await
+        .unwrap_err();
+
+    let lines = log.lines_with("possible deadlock");
+    assert_eq!(lines.len(), 3, "{lines:?}");
+    for (line, (path, remedy)) in lines.iter().zip([
+        (super::PATH, "inside with_lock"),
+        ("/rw", "release the read lock"),
+        ("/semaphore", "not reentrant"),
+    ]) {
+        assert!(line.contains(path) && line.contains(remedy), "{line}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn contention_within_one_client_or_task_is_not_logged() {
+    let (log, _guard) = LogCapture::start(Level::WARN);
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let mutex = super::mutex(&server.proxy().client(SESSION_TIMEOUT).await);
+    let work = || tokio::time::sleep(Duration::from_secs(30));
+    let hold = |mutex: InterProcessMutex| async move {
+        let guard = mutex.acquire().await?;
+        tokio::time::sleep(Duration::from_secs(30)).await;
+        guard.release().await
+    };
+
+    let guard = mutex.acquire().await.unwrap();
+    let other_task = tokio::spawn(hold(mutex.clone()));
+    work().await;
+    guard.release().await.unwrap();
+    other_task.await.unwrap().unwrap();
+
+    tokio::try_join!(hold(mutex.clone()), hold(mutex.clone())).unwrap();
+
+    let late = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        mutex.with_lock(|_| work()).await
+    };
+    tokio::try_join!(mutex.with_lock(|_| work()), late).unwrap();
+    assert_eq!(log.text(), "");
 }

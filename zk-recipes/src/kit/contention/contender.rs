@@ -18,10 +18,8 @@
 //!   reports the lock as lost.)
 //! * A contender stops waiting when its session ends, even if no server responds.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 use zk_client::{CreateMode, EventKind, NodeData, OneshotWatch, WatchedEvent};
@@ -34,11 +32,6 @@ use crate::kit::node::{OwnedNode, is_same_node};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
-
-/// How long to wait for a lock held by the same client before logging a deadlock warning.
-///
-/// Short waits are normal when several tasks in one process share a lock.
-const SELF_WAIT_WARN_DELAY: Duration = Duration::from_secs(10);
 
 /// A participant in the queue for a lock, lease or leadership. Dropping it deletes its node from
 /// the queue.
@@ -66,8 +59,6 @@ pub(crate) struct Contender {
     leases_checked: bool,
     /// Whether the warning about a non-contender child has been logged.
     warned_foreign_child: bool,
-    /// Whether the warning about waiting for a lock held by the same client has been logged.
-    warned_self_wait: bool,
 }
 
 /// The result of the last read of our node.
@@ -124,7 +115,6 @@ impl Contender {
             known_predecessor: None,
             leases_checked: false,
             warned_foreign_child: false,
-            warned_self_wait: false,
         })
     }
 
@@ -388,13 +378,6 @@ impl Contender {
             }
             Err(error) => return Err(error.into()),
         };
-        let mut warn_self_wait = is_own && !self.warned_self_wait;
-        let mut long_wait = pin!(async {
-            tokio::time::sleep(SELF_WAIT_WARN_DELAY).await;
-            queue
-                .is_held_by(predecessor.name().unwrap_or_default())
-                .await
-        });
         loop {
             let own_watch = self.last_read.watch.as_mut();
             let event = tokio::select! {
@@ -408,18 +391,6 @@ impl Contender {
                     None
                 }
                 event = &mut predecessor_watch => Some(event),
-                is_holder = &mut long_wait, if warn_self_wait => {
-                    warn_self_wait = false;
-                    if is_holder {
-                        self.warned_self_wait = true;
-                        tracing::warn!(
-                            path = %queue.path,
-                            "possible deadlock: waiting for a lock held by the same client; to \
-                             acquire it reentrantly, use Guard::reenter or acquire_as"
-                        );
-                    }
-                    continue;
-                }
             };
             match event {
                 Some(event) => {

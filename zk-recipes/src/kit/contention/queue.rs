@@ -141,22 +141,6 @@ impl Queue {
         Ok(self.rules.would_block(children.iter().map(String::as_str)))
     }
 
-    /// Returns whether `child` currently holds the lock.
-    ///
-    /// Use this only for logging. It also returns `false` if the request fails, or if the order
-    /// cannot be determined from the node names.
-    pub(crate) async fn is_held_by(&self, child: &str) -> bool {
-        let Ok(children) = self.children(&self.user_client).await else {
-            return false;
-        };
-        let names = children.iter().map(String::as_str);
-        let queue = self.rules.sort(names, &Czxids::default());
-        queue.is_ok_and(|queue| {
-            let mut holders = queue.iter().filter(|other| other.waits_for.is_none());
-            holders.any(|holder| holder.name == child)
-        })
-    }
-
     /// Fetches the current number of contenders.
     pub(crate) async fn fetch_count(&self) -> Result<u32, Error> {
         let children = self.children(&self.client).await;

@@ -23,6 +23,7 @@ pub(crate) mod stop;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -34,6 +35,9 @@ use crate::kit::hold::state::{HoldEvent, HoldState, LossReason};
 use crate::kit::node::{OwnedNode, is_same_node};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+
+/// How often to read a node that cannot be watched because it is unreadable.
+const UNREADABLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An acquired lock, lease or leadership. Dropping it deletes the node in the background.
 #[derive(Debug)]
@@ -93,6 +97,7 @@ impl Hold {
             shared: Arc::clone(&shared),
             connection: connection.clone(),
             watch: last_read.watch,
+            is_unreadable: false,
             _heartbeat: client.quorum_heartbeat(),
         };
         tokio::spawn(task.run());
@@ -296,6 +301,8 @@ struct HoldTask {
     shared: Arc<Shared>,
     connection: ConnectionMonitor,
     watch: Option<OneshotWatch>,
+    /// Whether the last read failed.
+    is_unreadable: bool,
     /// Keeps the quorum heartbeat running. The task owns it so that the heartbeat stops when the
     /// lock is lost, even if the guard still exists.
     _heartbeat: QuorumHeartbeat,
@@ -338,10 +345,10 @@ impl HoldTask {
                     }
                 }
                 result = async { match read { Some(pending_read) => pending_read.await, None => std::future::pending().await } } => {
-                    pending_read = None;
                     if self.on_read_result(result) {
                         return;
                     }
+                    pending_read = self.is_unreadable.then(|| self.read_node_later());
                 }
             }
         }
@@ -371,8 +378,18 @@ impl HoldTask {
         })
     }
 
+    /// Polls an unreadable node. The server reports a missing node regardless of its ACL.
+    fn read_node_later(&self) -> ReadFuture {
+        let read = self.read_node();
+        Box::pin(async move {
+            tokio::time::sleep(UNREADABLE_POLL_INTERVAL).await;
+            read.await
+        })
+    }
+
     /// Applies the result of a read. Returns `true` if the task should exit.
     fn on_read_result(&mut self, result: ReadResult) -> bool {
+        let was_unreadable = std::mem::replace(&mut self.is_unreadable, result.is_err());
         match result {
             Ok((node, watch)) if is_same_node(&self.shared.stat, &node.stat) => {
                 if watch.is_some() {
@@ -396,11 +413,11 @@ impl HoldTask {
             Err(error) => match self.shared.on_read_error(error, self.connection.state()) {
                 Ok(state) => state.is_final(),
                 Err(error) => {
-                    // The node is unreadable because its ACL was changed. Ownership cannot be
-                    // verified, so a suspended lock stays suspended.
-                    let context = "failed to verify ownership of a lock, lease or leader node";
-                    self.shared.client.report_background_error(context, error);
-                    false
+                    if !was_unreadable {
+                        let context = "failed to verify ownership of a lock, lease or leader node";
+                        self.shared.client.report_background_error(context, error);
+                    }
+                    self.shared.apply(HoldEvent::NodeUnreadable).is_final()
                 }
             },
         }

@@ -2,8 +2,8 @@
 //! state.
 //!
 //! A [`HoldSet`] groups nodes that are held together, such as several leases. The set counts as
-//! lost as soon as any of its nodes is lost. [`stop`](crate::kit::hold::stop) decides when to cancel the work,
-//! and this module provides the timer and wakers.
+//! lost as soon as any of its nodes is lost. [`stop`](crate::kit::hold::stop) decides when to
+//! cancel the work, and this module provides the timer and wakers.
 //!
 //! Invariants:
 //!
@@ -18,6 +18,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::task::coop;
 
 use crate::kit::hold::HoldWatcher;
 use crate::kit::hold::state::HoldState;
@@ -125,6 +126,7 @@ impl HoldSet {
     ///
     /// Cancel safe.
     pub(crate) async fn wait_for_state<T>(&self, predicate: impl Fn(HoldState) -> Option<T>) -> T {
+        coop::consume_budget().await;
         self.wait_until(|| predicate(self.state()).map_or(Ok(None), Err))
             .await
     }
@@ -135,6 +137,7 @@ impl HoldSet {
     ///
     /// Cancel safe.
     pub(crate) async fn next_state(&self, last: Option<HoldState>) -> HoldState {
+        coop::consume_budget().await;
         self.wait_until(|| match self.state() {
             state if Some(state) != last => Err(state),
             HoldState::Held => self

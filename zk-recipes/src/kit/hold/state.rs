@@ -16,6 +16,7 @@ use crate::kit::session::connection::ConnectionState;
 
 /// The state of a held lock, lease or leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum HoldState {
     /// The client is connected, and the most recent check confirmed that it owns the node.
@@ -26,8 +27,8 @@ pub enum HoldState {
     ///
     /// * The connection is lost, or the server has not responded for too long.
     /// * The client is connected to a read-only server.
-    /// * The client has reconnected but has not yet verified the node, or is no longer allowed to
-    ///   read it.
+    /// * The client has reconnected but has not yet verified the node.
+    /// * The client failed to read the node, for example because its ACL was changed.
     ///
     /// No other client can take over until the server expires the session, but this client cannot
     /// know when that happens. Stop any work that requires mutual exclusion.
@@ -75,10 +76,22 @@ impl HoldState {
             // Reconnecting is not enough: the state stays `Suspended` until the node is verified.
             HoldEvent::Connection(_) => self,
             HoldEvent::NodeVerified => Self::Held,
+            HoldEvent::NodeUnreadable => Self::Suspended,
             HoldEvent::NodeGone => Self::Lost(LossReason::NodeDeleted),
             HoldEvent::TaskDropped => Self::Lost(LossReason::RuntimeShutdown),
             HoldEvent::HandedOver => Self::Lost(LossReason::HandedOver),
             HoldEvent::Released => Self::Released,
+        }
+    }
+}
+
+impl fmt::Display for HoldState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Held => f.write_str("held"),
+            Self::Suspended => f.write_str("suspended"),
+            Self::Lost(loss) => write!(f, "lost because {loss}"),
+            Self::Released => f.write_str("released"),
         }
     }
 }
@@ -91,6 +104,8 @@ pub(crate) enum HoldEvent {
     /// A read on the current connection confirmed that the node exists and that this client owns
     /// it.
     NodeVerified,
+    /// The node could not be read or watched, so its deletion might go unnoticed.
+    NodeUnreadable,
     /// The node no longer exists.
     NodeGone,
     /// The monitoring task was dropped.
@@ -103,6 +118,7 @@ pub(crate) enum HoldEvent {
 
 /// The reason why a lock, lease or leadership was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum LossReason {
     /// The session expired, or the client assumes that it expired. The session's ephemeral nodes

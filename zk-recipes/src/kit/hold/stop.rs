@@ -21,6 +21,7 @@ use crate::kit::hold::state::{HoldState, LossReason};
 /// The work is canceled when the chosen condition or any later one is met. If the session recovers
 /// before then, the work continues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum StopWhen {
     /// Stop as soon as the lock is suspended. Every connection loss interrupts the work, so use

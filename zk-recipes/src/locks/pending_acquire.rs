@@ -3,16 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::coop;
 use zk_proto::ZPath;
 
+use super::keyed::KeyUse;
+use super::lock::QueueLock;
+use super::owner::Slot;
 use crate::error::Error;
 use crate::guard::Guard;
 use crate::kit::contention::acquisition::Acquisition;
 use crate::kit::contention::contender::Contender;
-use crate::kit::contention::queue::Queue;
-use crate::kit::hold::Hold;
-use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::wait_timeout::WaitTimeout;
+use crate::operation::Operation;
 
 /// A lock acquisition that has joined the wait queue but has not completed yet.
 ///
@@ -37,15 +39,31 @@ use crate::kit::session::wait_timeout::WaitTimeout;
 #[derive(Debug)]
 #[must_use = "dropping a `PendingAcquire` gives up its place in the queue"]
 pub struct PendingAcquire {
+    lock: QueueLock,
     acquisition: Acquisition,
+    /// The guard for the next `wait`, if `enter` reentered the lock.
+    reentered: Option<Guard>,
+    /// The state of the owner that called `enter`.
+    slot: Option<Arc<Slot>>,
+    _key_use: Option<KeyUse>,
 }
 
 impl PendingAcquire {
-    pub(crate) async fn enter(queue: &Arc<Queue>) -> Result<Self, Error> {
-        let mut acquisition = Acquisition::new(queue);
-        let result = acquisition.enqueue().await;
-        result.map_err(|error| Error::from_attempt(queue.path(), error))?;
-        Ok(Self { acquisition })
+    pub(super) async fn enter(lock: &QueueLock) -> Result<Self, Error> {
+        coop::consume_budget().await;
+        let slot = lock.owner_slot();
+        let mut pending = Self {
+            lock: lock.clone(),
+            acquisition: Acquisition::new(&lock.queue),
+            reentered: lock.reenter(slot.as_deref()).await?,
+            slot,
+            _key_use: lock.use_key(),
+        };
+        if pending.reentered.is_none() {
+            let result = pending.acquisition.enqueue().await;
+            result.map_err(|error| Error::from_attempt(lock.path(), error))?;
+        }
+        Ok(pending)
     }
 
     /// Returns the number of contenders that were ahead of the caller when the queue was last read.
@@ -59,8 +77,8 @@ impl PendingAcquire {
 
     /// Returns the path of this contender's node.
     ///
-    /// Returns `None` after the lock has been granted, and while rejoining the queue after a
-    /// session expiry.
+    /// Returns `None` if the lock has been granted or reentered, and while rejoining the queue
+    /// after a session expiry.
     pub fn path(&self) -> Option<ZPath<'_>> {
         self.acquisition.contender().map(Contender::path)
     }
@@ -69,7 +87,8 @@ impl PendingAcquire {
     ///
     /// If the session expires, the contender rejoins at the back of the queue, unless the recipe is
     /// configured to fail instead. Calling `wait` again after the lock has been granted also
-    /// rejoins the queue.
+    /// rejoins the queue. A caller that can [reenter](crate::InterProcessMutex#reentrancy) the lock
+    /// does so, and gives up its place in the queue.
     ///
     /// # Errors
     ///
@@ -110,8 +129,20 @@ impl PendingAcquire {
     }
 
     async fn wait_within(&mut self, timeout: &WaitTimeout) -> Result<Option<Guard>, Error> {
-        let result = self.acquisition.acquire(timeout).await;
-        into_guard(self.acquisition.queue(), result)
+        coop::consume_budget().await;
+        if let Some(guard) = self.reentered.take() {
+            return match guard.check_held() {
+                Err(error) if error.is_lost() => Err(error),
+                _ => Ok(Some(guard)),
+            };
+        }
+        let slot = self.lock.owner_slot().or_else(|| self.slot.clone());
+        if let Some(guard) = self.lock.reenter(slot.as_deref()).await? {
+            self.acquisition = Acquisition::new(&self.lock.queue);
+            return Ok(Some(guard));
+        }
+        let wait = self.acquisition.acquire(timeout);
+        self.lock.wait_in_queue(slot.as_deref(), wait).await
     }
 
     /// Leaves the queue and waits until this contender's node is deleted.
@@ -119,25 +150,22 @@ impl PendingAcquire {
     /// # Errors
     ///
     /// [`Request`](crate::ErrorKind::Request) if the server rejects the delete, or
-    /// [`Closed`](crate::ErrorKind::Closed) if the client is closed.
+    /// [`Closed`](crate::ErrorKind::Closed) if the client is closed. If the delete is not
+    /// confirmed [in time](Operation#shutdown), the error is [unreachable](Error::is_unreachable)
+    /// and the node is deleted in the background.
     ///
     /// # Cancellation
     ///
     /// Cancel safe. If the future is dropped, the client's background worker deletes the node.
-    pub async fn leave(self) -> Result<(), Error> {
-        let path = self.acquisition.queue().path.clone();
-        let result = self.acquisition.leave().await;
-        result.map_err(|error| Error::from_attempt(path.as_path(), error))
-    }
-}
-
-/// Converts the result of an acquisition attempt to the public guard and error types.
-pub(crate) fn into_guard(
-    queue: &Queue,
-    result: Result<Option<Hold>, AttemptError>,
-) -> Result<Option<Guard>, Error> {
-    match result {
-        Ok(hold) => Ok(hold.map(|hold| Guard::from_holds(queue.path(), vec![hold]))),
-        Err(error) => Err(Error::from_attempt(queue.path(), error)),
+    pub fn leave(self) -> Operation<'static, ()> {
+        let queue = Arc::clone(&self.lock.queue);
+        Operation::shutdown(
+            &self.lock.queue.user_client,
+            queue.path.to_string(),
+            async move {
+                let result = self.acquisition.leave().await;
+                result.map_err(|error| Error::from_attempt(queue.path(), error))
+            },
+        )
     }
 }

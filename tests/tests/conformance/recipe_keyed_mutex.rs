@@ -1,0 +1,118 @@
+//! Tests for `KeyedMutex`.
+
+use testkit::cancel::drop_after;
+use testkit::wait::with_timeout;
+use tests::recipe_fixture::{RecipeFixture, synced_stat};
+use zk_recipes::{ErrorKind, InterProcessMutex, KeyedMutex};
+
+#[tokio::test]
+async fn arbitrary_keys_have_separate_locks_and_leave_no_nodes() {
+    let fixture = RecipeFixture::new("keyed-keys").await;
+    let client = fixture.client().await;
+    let locks = KeyedMutex::new(&client, &fixture.path).unwrap();
+    let long = "/".repeat(64 << 10);
+    let keys = [
+        "",
+        "%",
+        ".",
+        "%2E",
+        "..",
+        "/",
+        "a",
+        "a/",
+        "A",
+        "\0",
+        "\u{9f}",
+        "\u{e000}",
+        "\u{fff0}",
+        "\u{1f512}",
+        &long[1..],
+        &long,
+    ];
+    let mut guards = Vec::new();
+    for key in keys {
+        guards.push(locks.key(key).unwrap().try_acquire().await.unwrap());
+    }
+    assert_eq!(fixture.children(&client).await.len(), keys.len());
+    for key in keys {
+        assert!(
+            locks
+                .key(key)
+                .unwrap()
+                .try_acquire()
+                .await
+                .unwrap_err()
+                .is_timed_out()
+        );
+    }
+    let error = locks.key(format!("{long}/")).unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::TooLarge { .. }),
+        "{error}"
+    );
+    guards.pop().unwrap().release().await.unwrap();
+    drop(guards);
+    fixture.wait_clean(&client).await;
+}
+
+/// The server never deletes a container that had no child.
+#[tokio::test]
+async fn acquire_canceled_at_any_await_point_leaves_no_node() {
+    let fixture = RecipeFixture::new("keyed-cancel").await;
+    let client = fixture.client().await;
+    let locks = KeyedMutex::new(&client, &fixture.path).unwrap();
+    for polls in 1.. {
+        let mutex = locks.key(polls.to_string()).unwrap();
+        if with_timeout(drop_after(mutex.acquire(), polls))
+            .await
+            .is_some()
+        {
+            break;
+        }
+    }
+    fixture.wait_clean(&client).await;
+}
+
+#[tokio::test]
+async fn key_is_reentrant_and_free_right_after_its_guard_is_dropped() {
+    let fixture = RecipeFixture::new("keyed-reuse").await;
+    let client = fixture.client().await;
+    let locks = InterProcessMutex::builder(&client, &fixture.path).node_data("web-3");
+    let locks = locks.build_keyed().unwrap();
+    for _ in 0..10 {
+        let guard = locks.key("a").unwrap().try_acquire().await.unwrap();
+        let nested = guard
+            .run(locks.key("a").unwrap().try_acquire())
+            .await
+            .unwrap();
+        assert_eq!(nested.unwrap().path(), guard.path());
+        assert_eq!(
+            &client.get_data(guard.path()).await.unwrap().data[..],
+            b"web-3"
+        );
+    }
+}
+
+#[tokio::test]
+async fn cleanup_of_an_idle_key_does_not_affect_another_holder() {
+    let fixture = RecipeFixture::new("keyed-shared").await;
+    let (client, other) = (fixture.client().await, fixture.client().await);
+    let locks = KeyedMutex::new(&client, &fixture.path).unwrap();
+    locks
+        .key("shared")
+        .unwrap()
+        .with_lock(async |_| ())
+        .await
+        .unwrap();
+    let theirs = InterProcessMutex::new(&other, format!("{}/shared", fixture.path)).unwrap();
+    let guard = with_timeout(theirs.acquire()).await.unwrap();
+    // This key is cleaned up after the shared one.
+    locks
+        .key("later")
+        .unwrap()
+        .with_lock(async |_| ())
+        .await
+        .unwrap();
+    fixture.wait_children(&client, 1).await;
+    assert!(synced_stat(&client, guard.path()).await.is_some());
+}
