@@ -654,11 +654,10 @@ async fn creator_only_acl_rejects_waiters_with_different_identity() {
         "{error:?}"
     );
     assert!(locks[2].try_acquire().await.unwrap_err().is_timed_out());
-    let error = with_timeout(locks[2].participants()).await.unwrap_err();
-    assert_eq!(
-        code_and_op(&error),
-        Some((ErrorCode::NO_AUTH, OpCode::GET_DATA))
-    );
+    let participants = with_timeout(locks[2].participants()).await.unwrap();
+    assert_eq!(participants[0].path.as_path(), guard.path());
+    assert!(participants[0].is_holder() && participants[0].data.is_empty());
+    assert!(!participants[1].is_holder());
     guard.release().await.unwrap();
     with_timeout(same_identity)
         .await

@@ -272,7 +272,7 @@ impl Contenders {
     ///
     /// * [`BadPath`](crate::ErrorKind::BadPath) if the path is malformed.
     /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](crate::ErrorKind::Request) if the client lacks permission to read the nodes,
+    /// * [`Request`](crate::ErrorKind::Request) if the client lacks permission to list the path,
     ///   or its retry policy gives up.
     ///
     /// # Cancellation

@@ -354,8 +354,8 @@ macro_rules! acquiring {
             /// # Errors
             ///
             /// * [`Closed`](crate::ErrorKind::Closed) if the client is closed.
-            /// * [`Request`](crate::ErrorKind::Request) if the client is not allowed to read the
-            ///   participants' nodes, or its retry policy gives up.
+            /// * [`Request`](crate::ErrorKind::Request) if the client is not allowed to list the
+            ///   path, or its retry policy gives up.
             ///
             /// # Cancellation
             ///
