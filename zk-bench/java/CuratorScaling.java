@@ -233,6 +233,7 @@ public final class CuratorScaling {
     }
 
     private void sharedCount() throws Exception {
+        clients.get(0).create().forPath(path, new byte[Integer.BYTES]);
         start();
         List<SharedCount> counts = each((client, i) -> {
             SharedCount count = open(new SharedCount(client, path, 0));

@@ -98,6 +98,7 @@ impl fmt::Display for Case {
 
 struct Cost {
     traffic: Traffic,
+    elapsed: Duration,
     cpu: Duration,
     /// The longest executor stall. Curator has no executor to stall.
     stall_ms: Option<f64>,
@@ -225,14 +226,15 @@ fn measure(
     let line = format!("{} {root} {case}", relay.addr);
     step(&line, Some("start"), SETUP_TIMEOUT)?;
     relay.take_traffic();
-    let cpu_before = procfs::process_cpu_time(pid)?;
+    let (start, cpu_before) = (Instant::now(), procfs::process_cpu_time(pid)?);
     step("", Some("stop"), plan.timeout)?;
-    let traffic = relay.take_traffic();
+    let (elapsed, traffic) = (start.elapsed(), relay.take_traffic());
     let cpu = procfs::process_cpu_time(pid)?.saturating_sub(cpu_before);
     ensure!(traffic.connections == 0, "a client lost its connection");
     let stall_ms = step("", None, SETUP_TIMEOUT)?["stall_ms"].as_f64();
     Ok(Cost {
         traffic,
+        elapsed,
         cpu,
         stall_ms,
     })
@@ -326,7 +328,8 @@ pub(crate) fn json(plan: &Plan, rows: &[Row]) -> Value {
                     "events": cost.traffic.events,
                     "sent_bytes": cost.traffic.sent_bytes,
                     "received_bytes": cost.traffic.received_bytes,
-                    "cpu_ms": cost.cpu.as_secs_f64() * 1e3,
+                    "elapsed_ms": cost.elapsed.as_secs_f64() * 1e3,
+                "cpu_ms": cost.cpu.as_secs_f64() * 1e3,
                     "stall_ms": cost.stall_ms,
                 }),
                 Err(error) => json!({ "status": status(result), "error": error.to_string() }),

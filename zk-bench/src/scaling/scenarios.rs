@@ -349,8 +349,9 @@ async fn shared_count(run: Arc<Run>) -> RunResult {
         SharedCount::new(&run.clients[0], &run.path, 0)?,
         ROUNDS.try_into()?,
     );
+    count.set(0).await?;
     run.start().await?;
-    // Unlike a cache, this stream watches only while it is polled, so each one needs a task.
+    // Unlike a cache, this stream reads only while it is polled, so each one needs a task.
     let observers = run.each(|p| async move {
         let mut changes = SharedCount::new(&p.client, &p.path, 0)?.changes();
         loop {
