@@ -28,3 +28,4 @@ mod safety_deadline;
 mod semaphore;
 mod transactions;
 mod watch_overflow;
+mod update_costs;

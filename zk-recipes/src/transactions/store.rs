@@ -13,6 +13,7 @@ use super::rules::{Event, Transition};
 use crate::error::{Error, ErrorKind, TransactionError};
 use crate::kit::cache::children::child_path;
 use crate::kit::node::MAX_DATA_BYTES;
+use crate::kit::session::backoff::ConflictBackoff;
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::connection::ConnectionMonitor;
 
@@ -314,6 +315,7 @@ impl TransactionStore {
         event: Event<'_>,
         lost: &mut LostReplies,
     ) -> Result<Option<Record>, Error> {
+        let mut backoff = ConflictBackoff::new();
         loop {
             let read = self.read(&key.id).await?;
             let Some((record, version)) = read.filter(|(record, _)| record.nonce == key.nonce)
@@ -337,10 +339,10 @@ impl TransactionStore {
                 Err(error) if error.is_no_node() && error.path() == Some(&self.fence_path(key)) => {
                     return Ok(None);
                 }
-                // Either another client wrote first or the reply was lost. Reread the record to
-                // find out which.
-                Err(error)
-                    if error.is_bad_version() || error.is_no_node() || error.is_transient() => {}
+                // Another client wrote first.
+                Err(error) if error.is_bad_version() => backoff.wait().await,
+                // A node was deleted or the reply was lost. Reread the record to find out which.
+                Err(error) if error.is_no_node() || error.is_transient() => {}
                 Err(error) => return Err(Error::from_client(self.record_path(&key.id), error)),
             }
         }

@@ -14,7 +14,7 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use super::format::{Format, Json};
 use crate::error::{Error, ErrorKind};
-use crate::kit::cache::wait_until;
+use crate::kit::cache::wait_until::NodeWatch;
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::stream::{Unfold, stream};
 use crate::operation::Operation;
@@ -255,6 +255,7 @@ impl<T, F: Format<T>> Node<T, F> {
         let source = (
             with_unlimited_retry(&self.client),
             self.path().to_owned(),
+            NodeWatch::default(),
             LastYielded::Nothing,
         );
         NodeChanges {
@@ -340,7 +341,7 @@ impl<T, F: Format<T>> Items<T, F> {
     }
 }
 
-type Source = (Client, ZPathBuf, LastYielded);
+type Source = (Client, ZPathBuf, NodeWatch, LastYielded);
 
 enum LastYielded {
     Nothing,
@@ -349,13 +350,15 @@ enum LastYielded {
     Error,
 }
 
-async fn next_data((client, path, last): Source) -> Option<(Result<Option<Bytes>, Error>, Source)> {
+async fn next_data(
+    (client, path, mut watch, last): Source,
+) -> Option<(Result<Option<Bytes>, Error>, Source)> {
     let previous = match last {
         LastYielded::Nothing => None,
         LastYielded::Data(data) => Some(data),
         LastYielded::Error => return None,
     };
-    let changed = wait_until::node(&client, path.as_path(), |node| {
+    let changed = watch.wait(&client, path.as_path(), |node| {
         let data = node.map(|node| node.data.clone());
         (previous.as_ref() != Some(&data)).then_some(data)
     });
@@ -363,5 +366,5 @@ async fn next_data((client, path, last): Source) -> Option<(Result<Option<Bytes>
         Ok(data) => (Ok(data.clone()), LastYielded::Data(data)),
         Err(error) => (Err(Error::from_attempt(&path, error)), LastYielded::Error),
     };
-    Some((item, (client, path, last)))
+    Some((item, (client, path, watch, last)))
 }

@@ -17,6 +17,7 @@ use super::{ANY_VERSION, check_size, parse_path};
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::kit::cache::children::child_path;
 use crate::kit::commit_marker::{CommitMarkers, is_commit_marker};
+use crate::kit::session::backoff::ConflictBackoff;
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::locks::InterProcessMutex;
@@ -223,6 +224,7 @@ impl DistributedAtomicValue {
         mut change: impl FnMut(Option<&[u8]>) -> Result<Option<Bytes>, Error>,
     ) -> Result<Option<Bytes>, Error> {
         let (mut conflicts, mut lock_guard) = (0, None);
+        let mut backoff = ConflictBackoff::new();
         loop {
             let current = self.read().await?;
             let Some(new) = change(current.as_ref().map(|node| &node.data[..]))? else {
@@ -251,6 +253,8 @@ impl DistributedAtomicValue {
                     Err(error) if error.is_transient() => None,
                     Err(error) => return Err(error),
                 };
+            } else if lock_guard.is_none() {
+                backoff.wait().await;
             }
         }
     }

@@ -7,6 +7,7 @@ use zk_proto::{ZPath, Zxid};
 
 use super::shared_value::{SharedValue, VersionedValue};
 use crate::error::{Error, ErrorKind, ValueError};
+use crate::kit::cache::wait_until::NodeWatch;
 use crate::kit::stream::{Unfold, stream};
 use crate::operation::Operation;
 
@@ -162,7 +163,10 @@ impl SharedCount {
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> CountChanges {
         CountChanges {
-            items: Unfold::new((self.clone(), LastYielded::Nothing), next_change),
+            items: Unfold::new(
+                Some((self.clone(), None, NodeWatch::default())),
+                next_change,
+            ),
         }
     }
 
@@ -174,11 +178,15 @@ impl SharedCount {
     ///
     /// Cancel safe.
     pub(crate) async fn wait_changed(&self, last: i32) -> Result<i32, Error> {
+        self.wait_other(&mut NodeWatch::default(), Some(last)).await
+    }
+
+    async fn wait_other(&self, watch: &mut NodeWatch, last: Option<i32>) -> Result<i32, Error> {
         let if_changed = |node: &NodeData| match self.decode(&node.data) {
-            Ok(value) if value == last => None,
+            Ok(value) if Some(value) == last => None,
             decoded => Some(decoded),
         };
-        self.value.wait_for(if_changed).await?
+        self.value.wait_for(watch, if_changed).await?
     }
 }
 
@@ -200,23 +208,13 @@ stream! {
     CountChanges, Result<i32, Error>
 }
 
-#[derive(Clone, Copy, Debug)]
-enum LastYielded {
-    Nothing,
-    Value(i32),
-    Error,
-}
+/// The state of a [`CountChanges`] stream: the last count that it yielded, and its watch.
+type Source = (SharedCount, Option<i32>, NodeWatch);
 
-async fn next_change(
-    (count, last): (SharedCount, LastYielded),
-) -> Option<(Result<i32, Error>, (SharedCount, LastYielded))> {
-    let next = match last {
-        LastYielded::Nothing => count.get_retrying_forever().await.map(|count| count.value),
-        LastYielded::Value(last) => count.wait_changed(last).await,
-        LastYielded::Error => return None,
-    };
-    let last = next
-        .as_ref()
-        .map_or(LastYielded::Error, |value| LastYielded::Value(*value));
-    Some((next, (count, last)))
+async fn next_change(source: Option<Source>) -> Option<(Result<i32, Error>, Option<Source>)> {
+    let (count, last, mut watch) = source?;
+    Some(match count.wait_other(&mut watch, last).await {
+        Ok(value) => (Ok(value), Some((count, Some(value), watch))),
+        Err(error) => (Err(error), None),
+    })
 }

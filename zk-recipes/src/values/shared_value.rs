@@ -8,7 +8,7 @@ use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::{ANY_VERSION, check_size, parse_path};
 use crate::error::{Error, ErrorKind, ValueError};
-use crate::kit::cache::wait_until;
+use crate::kit::cache::wait_until::NodeWatch;
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::stream::{Unfold, stream};
 use crate::operation::{Operation, WriteFlag};
@@ -271,7 +271,10 @@ impl SharedValue {
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> ValueChanges {
         ValueChanges {
-            items: Unfold::new((self.clone(), LastYielded::Nothing), next_change),
+            items: Unfold::new(
+                Some((self.clone(), None, NodeWatch::default())),
+                next_change,
+            ),
         }
     }
 
@@ -284,10 +287,11 @@ impl SharedValue {
     /// Cancel safe.
     pub(super) async fn wait_for<T>(
         &self,
+        watch: &mut NodeWatch,
         mut condition: impl FnMut(&NodeData) -> Option<T>,
     ) -> Result<T, Error> {
         loop {
-            let result = wait_until::node(&self.inner.client, self.path(), |node| match node {
+            let result = watch.wait(&self.inner.client, self.path(), |node| match node {
                 Some(node) => condition(node).map(Some),
                 None => Some(None),
             });
@@ -320,26 +324,15 @@ stream! {
     ValueChanges, Result<Bytes, Error>
 }
 
-#[derive(Clone, Debug)]
-enum LastYielded {
-    Nothing,
-    Value(Bytes),
-    Error,
-}
+/// The state of a [`ValueChanges`] stream: the last data that it yielded, and its watch.
+type Source = (SharedValue, Option<Bytes>, NodeWatch);
 
-async fn next_change(
-    (value, last): (SharedValue, LastYielded),
-) -> Option<(Result<Bytes, Error>, (SharedValue, LastYielded))> {
-    let next = match last {
-        LastYielded::Nothing => value.get_retrying_forever().await.map(|value| value.data),
-        LastYielded::Value(last) => {
-            let if_changed = |node: &NodeData| (node.data != last).then(|| node.data.clone());
-            value.wait_for(if_changed).await
-        }
-        LastYielded::Error => return None,
-    };
-    let last = next.as_ref().map_or(LastYielded::Error, |value| {
-        LastYielded::Value(value.clone())
-    });
-    Some((next, (value, last)))
+async fn next_change(source: Option<Source>) -> Option<(Result<Bytes, Error>, Option<Source>)> {
+    let (value, last, mut watch) = source?;
+    let if_changed =
+        |node: &NodeData| (last.as_ref() != Some(&node.data)).then(|| node.data.clone());
+    Some(match value.wait_for(&mut watch, if_changed).await {
+        Ok(data) => (Ok(data.clone()), Some((value, Some(data), watch))),
+        Err(error) => (Err(error), None),
+    })
 }

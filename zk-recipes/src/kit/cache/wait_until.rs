@@ -50,21 +50,46 @@ pub(crate) async fn children<T>(
 pub(crate) async fn node<T>(
     client: &Client,
     path: ZPath<'_>,
-    mut predicate: impl FnMut(Option<&NodeData>) -> Option<T>,
+    predicate: impl FnMut(Option<&NodeData>) -> Option<T>,
 ) -> Result<T, AttemptError> {
-    loop {
-        let (node, changed) = match client.get_data(path).watch().send().await {
-            Ok((node, changed)) => (Some(node), changed),
-            Err(error) if error.is_no_node() => match watch_creation(client, path).await? {
-                Some(created) => (None, created),
-                None => continue,
-            },
-            Err(error) => return Err(error.into()),
-        };
-        if let Some(found) = predicate(node.as_ref()) {
-            return Ok(found);
+    NodeWatch::default().wait(client, path, predicate).await
+}
+
+/// The watch that a stream keeps between waits, so that each change costs one read.
+#[derive(Debug, Default)]
+pub(crate) struct NodeWatch(Option<OneshotWatch>);
+
+impl NodeWatch {
+    /// Like [`node`], but `predicate` may not see the state that ended the previous wait again.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn wait<T>(
+        &mut self,
+        client: &Client,
+        path: ZPath<'_>,
+        mut predicate: impl FnMut(Option<&NodeData>) -> Option<T>,
+    ) -> Result<T, AttemptError> {
+        loop {
+            if let Some(changed) = self.0.take() {
+                wait_for_event(client, changed).await?;
+            }
+            let node = match client.get_data(path).watch().send().await {
+                Ok((node, changed)) => {
+                    self.0 = Some(changed);
+                    Some(node)
+                }
+                Err(error) if error.is_no_node() => None,
+                Err(error) => return Err(error.into()),
+            };
+            if let Some(found) = predicate(node.as_ref()) {
+                return Ok(found);
+            }
+            if node.is_none() {
+                self.0 = watch_creation(client, path).await?;
+            }
         }
-        wait_for_event(client, changed).await?;
     }
 }
 

@@ -1,11 +1,16 @@
-//! Backoff for background tasks that retry rejected requests indefinitely.
+//! Backoff for rejected background requests and for conflicting optimistic updates.
 
 use std::time::Duration;
 
+use tokio::time::Instant;
 use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 
 const BASE_DELAY: Duration = Duration::from_millis(250);
 const MAX_DELAY: Duration = Duration::from_secs(10);
+const MAX_CONFLICT_DELAY: Duration = Duration::from_secs(1);
+/// The longest delay after a conflict, as a multiple of the slowest attempt. It keeps a client from
+/// falling far behind one that updates the node in a tight loop.
+const MAX_CONFLICT_FACTOR: u32 = 32;
 
 /// Exponential backoff with jitter. The delay grows with each consecutive failure.
 #[derive(Debug)]
@@ -35,5 +40,36 @@ impl Backoff {
 
     pub(crate) fn reset(&mut self) {
         self.failures = 0;
+    }
+}
+
+/// Spreads out the retries of a read-modify-write loop.
+///
+/// If `n` clients retry at once, only one succeeds per round, which costs O(n²) requests. The delay
+/// is proportional to the duration of an attempt, which grows with the number of competing clients.
+#[derive(Debug)]
+pub(crate) struct ConflictBackoff {
+    attempt_start: Instant,
+    slowest_attempt: Duration,
+    factor: u32,
+}
+
+impl ConflictBackoff {
+    /// Creates the backoff. Call this just before the first attempt.
+    pub(crate) fn new() -> Self {
+        Self {
+            attempt_start: Instant::now(),
+            slowest_attempt: Duration::ZERO,
+            factor: 1,
+        }
+    }
+
+    /// Waits for a random time after an attempt that conflicted.
+    pub(crate) async fn wait(&mut self) {
+        self.slowest_attempt = self.slowest_attempt.max(self.attempt_start.elapsed());
+        self.factor = MAX_CONFLICT_FACTOR.min(self.factor * 2);
+        let limit = MAX_CONFLICT_DELAY.min(self.slowest_attempt * self.factor);
+        tokio::time::sleep(limit.mul_f64(fastrand::f64())).await;
+        self.attempt_start = Instant::now();
     }
 }

@@ -1,0 +1,111 @@
+//! Request counts of change streams and of contended optimistic updates.
+
+use std::time::Duration;
+
+use testkit::proxy::Proxy;
+use tests::backend::Connect as _;
+use tests::recipe_fixture::{LONG_SESSION, stable_request_count};
+use tests::simulated::SimulatedServer;
+use tokio::task::JoinSet;
+use zk_proto::OpCode;
+use zk_recipes::{
+    DistributedAtomicLong, DistributedBarrier, Node, SharedCount, SharedValue,
+    TransactionCoordinator, TransactionParticipant, TransactionTask,
+};
+
+const TICK: Duration = Duration::from_secs(2);
+const CONTENDERS: usize = 60;
+/// Without backoff, the contenders retry in lockstep and make 1,830 attempts.
+const MAX_ATTEMPTS: usize = 12 * CONTENDERS;
+
+fn count(proxy: &Proxy, op: OpCode) -> usize {
+    proxy
+        .requests()
+        .into_iter()
+        .filter(|sent| *sent == op)
+        .count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn value_streams_send_one_request_per_change() {
+    let server = SimulatedServer::start(TICK);
+    let (writer_proxy, proxy) = (server.proxy(), server.proxy());
+    let writer = writer_proxy.client(LONG_SESSION).await;
+    let client = proxy.client(LONG_SESSION).await;
+    let mut counts = SharedCount::new(&client, "/count", 0).unwrap().changes();
+    let mut values = SharedValue::new(&client, "/value", "").unwrap().changes();
+    let mut nodes = Node::<i32>::new(&client, "/node").unwrap().changes();
+    let before = stable_request_count(&client, &proxy).await;
+    for round in 0..5_i32 {
+        let (bytes, text) = (round.to_be_bytes(), round.to_string());
+        writer.create("/count", bytes).or_set_data().await.unwrap();
+        writer.create("/value", bytes).or_set_data().await.unwrap();
+        writer.create("/node", text).or_set_data().await.unwrap();
+        assert_eq!(counts.next().await.unwrap().unwrap(), round);
+        assert_eq!(values.next().await.unwrap().unwrap(), bytes[..]);
+        assert_eq!(nodes.next().await.unwrap().unwrap(), Some(round));
+        let any = async { tokio::join!(counts.next(), values.next(), nodes.next()) };
+        assert!(tokio::time::timeout(TICK, any).await.is_err());
+    }
+    assert_eq!(stable_request_count(&client, &proxy).await - before, 3 * 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_for_an_absent_barrier_takes_one_request() {
+    let server = SimulatedServer::start(TICK);
+    let proxy = server.proxy();
+    let client = proxy.client(LONG_SESSION).await;
+    let before = stable_request_count(&client, &proxy).await;
+    DistributedBarrier::new(&client, "/gate")
+        .unwrap()
+        .wait()
+        .await
+        .unwrap();
+    assert_eq!(stable_request_count(&client, &proxy).await - before, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn simultaneous_increments_do_not_retry_in_lockstep() {
+    let server = SimulatedServer::start(TICK);
+    let proxy = server.proxy();
+    let mut counters = Vec::new();
+    for _ in 0..CONTENDERS {
+        let client = proxy.client(LONG_SESSION).await;
+        counters.push(DistributedAtomicLong::new(&client, "/count").unwrap());
+    }
+    proxy.latency(Duration::from_millis(2));
+    let increments: JoinSet<_> = counters
+        .into_iter()
+        .map(|counter| async move { counter.increment().await.unwrap() })
+        .collect();
+    let total = increments.join_all().await.into_iter().max().unwrap();
+    assert_eq!(usize::try_from(total).unwrap(), CONTENDERS);
+    let attempts = count(&proxy, OpCode::MULTI);
+    assert!(attempts < MAX_ATTEMPTS, "{attempts} attempts");
+}
+
+#[tokio::test(start_paused = true)]
+async fn simultaneous_votes_do_not_retry_in_lockstep() {
+    let server = SimulatedServer::start(TICK);
+    let proxy = server.proxy();
+    let client = proxy.client(LONG_SESSION).await;
+    let coordinator = TransactionCoordinator::new(&client, "/shop").unwrap();
+    let (mut builder, mut voters) = (coordinator.begin("order"), JoinSet::new());
+    for name in (0..CONTENDERS).map(|index| index.to_string()) {
+        builder = builder.participant(&name, "");
+        let client = proxy.client(LONG_SESSION).await;
+        let mut tasks = TransactionParticipant::start(&client, "/shop", &name).unwrap();
+        voters.spawn(async move {
+            let TransactionTask::Vote(vote) = tasks.next().await.unwrap().unwrap() else {
+                panic!("expected a vote request");
+            };
+            vote.yes().await.unwrap();
+        });
+    }
+    proxy.latency(Duration::from_millis(2));
+    let transaction = builder.start().await.unwrap();
+    voters.join_all().await;
+    assert!(transaction.decision().await.unwrap().is_committed());
+    let attempts = count(&proxy, OpCode::MULTI);
+    assert!(attempts < MAX_ATTEMPTS, "{attempts} attempts");
+}
