@@ -27,5 +27,5 @@ mod request_counts;
 mod safety_deadline;
 mod semaphore;
 mod transactions;
-mod watch_overflow;
 mod update_costs;
+mod watch_overflow;
