@@ -18,6 +18,7 @@ use crate::kit::hold::state::{HoldState, LossReason};
 /// The leadership state of a [`LeaderLatch`](crate::LeaderLatch) or
 /// [`LeaderSelector`](crate::LeaderSelector).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum LeaderState {
     /// The participant is in the election but is not the leader. This includes a selector that is
