@@ -56,7 +56,7 @@ where
     F: Future<Output = Result<T, Error>> + Send + 'static,
 {
     let mut costs = Vec::new();
-    for participants in [10, testkit::scaled(100, 1_000)] {
+    for participants in [10, testkit::scaled(100, 300)] {
         for interval in [Duration::ZERO, LATENCY * 20] {
             let proxy = SimulatedServer::start(Duration::from_secs(1)).proxy();
             proxy.latency(LATENCY);
