@@ -105,6 +105,9 @@
 //!
 //! * `serde` adds `Node` and `Configuration`. The types that you store in them must implement
 //!   `Serialize` and `Deserialize`, so your crate also needs `serde` with the `derive` feature.
+//! * `metrics` records lock wait and hold times, leadership and queue deliveries through the
+//!   [`metrics`](https://docs.rs/metrics) crate. See `docs/operations/monitoring.md` in the
+//!   repository.
 //! * `discovery` adds `ServiceDiscovery` and its related types. It implies `serde`.
 //! * `tower` adds `ServiceCache::discover`, which feeds tower's load balancers. It implies
 //!   `discovery`.
@@ -217,6 +220,7 @@ mod operation;
 mod queues;
 mod revocation;
 mod sync;
+mod telemetry;
 mod transactions;
 #[cfg(feature = "serde")]
 mod typed;

@@ -15,7 +15,6 @@ mod fencing;
 mod hosts;
 mod leader_churn;
 mod membership;
-mod monitoring;
 mod mutex;
 mod mutex_chaos;
 mod paused_time;

@@ -303,11 +303,7 @@ fn errors_are_single_lines_with_hints() {
             "credentials are missing a scheme; expected SCHEME:CREDENTIALS, such as \
              digest:user:password",
         ),
-        (
-            &["-s", "", "ls"],
-            2,
-            "connect: the connect string contains no hosts",
-        ),
+        (&["-s", "", "ls"], 2, "the connect string contains no hosts"),
     ] {
         let output = fixture.zk(args);
         assert_eq!(

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::candidate::Candidate;
 use crate::guard::GuardWatcher;
 use crate::kit::hold::state::{HoldState, LossReason};
+use crate::telemetry::Activity;
 
 /// The reason why a term ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +24,19 @@ pub(super) enum TermEnd {
 
 impl TermEnd {
     pub(super) const HANDED_OVER: Self = Self::Lost(LossReason::HandedOver);
+
+    /// Returns the value of the `result` label.
+    fn label(self) -> &'static str {
+        match self {
+            Self::Closed | Self::Lost(LossReason::ClientClosed) => "closed",
+            Self::Resigned => "resigned",
+            Self::Interrupted => "interrupted",
+            Self::JobCompleted => "completed",
+            Self::JobFailed => "failed",
+            Self::Lost(LossReason::HandedOver) => "handed_over",
+            Self::MayHaveExpired | Self::Lost(_) => "lost",
+        }
+    }
 }
 
 impl fmt::Display for TermEnd {
@@ -47,6 +61,7 @@ pub(super) struct ActiveTerm {
     pub(super) watcher: GuardWatcher,
     /// The reason to report, unless the term was lost or the candidate was asked to step down.
     pub(super) end: TermEnd,
+    activity: Activity,
 }
 
 impl ActiveTerm {
@@ -58,6 +73,11 @@ impl ActiveTerm {
             "gained leadership"
         );
         Self {
+            activity: Activity::leadership(
+                candidate.queue.path(),
+                &candidate.id,
+                watcher.fencing_token(),
+            ),
             candidate: Arc::clone(candidate),
             watcher,
             end: TermEnd::Closed,
@@ -80,6 +100,7 @@ impl ActiveTerm {
 impl Drop for ActiveTerm {
     fn drop(&mut self) {
         let reason = self.reason();
+        self.activity.set_result(reason.label());
         tracing::info!(
             path = %self.candidate.queue.path,
             id = self.candidate.id,

@@ -12,6 +12,7 @@
 //!   limit. This alone enforces the limit. The mutex provides fairness and prevents deadlocks.
 //! * Only the mutex holder waits with a lease node, or watches the list of leases.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::{REPLY_TIMEOUT, WaitTimeout};
 use crate::operation::Operation;
+use crate::telemetry::LockInfo;
 use crate::values::SharedCount;
 
 /// How long an expired wait continues while leases are free but the internal mutex is not.
@@ -239,10 +241,27 @@ impl Semaphore {
         requested: u32,
         timeout: &WaitTimeout,
     ) -> Result<Option<Guard>, Error> {
+        let info = LockInfo {
+            kind: "semaphore",
+            path: self.path(),
+            is_keyed: false,
+        };
+        let holds = info
+            .wait(pin!(self.wait_for_leases(requested, timeout)))
+            .await?;
+        holds.iter().flatten().for_each(|hold| hold.report_as(info));
+        Ok(holds.map(|holds| Guard::from_holds(self.path(), holds)))
+    }
+
+    async fn wait_for_leases(
+        &self,
+        requested: u32,
+        timeout: &WaitTimeout,
+    ) -> Result<Option<Vec<Hold>>, Error> {
         let locks = &self.inner.locks;
         loop {
             let failure = match self.acquire_once(requested, timeout).await {
-                Ok(holds) => return Ok(holds.map(|holds| Guard::from_holds(self.path(), holds))),
+                Ok(holds) => return Ok(holds),
                 Err(AcquireError::Count(error)) => return Err(error),
                 Err(AcquireError::Attempt(error)) => error,
             };

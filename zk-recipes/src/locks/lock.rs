@@ -31,6 +31,7 @@ use crate::kit::hold::state::HoldState;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
+use crate::telemetry::LockInfo;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LockKind {
@@ -61,6 +62,18 @@ impl QueueLock {
 
     pub(super) fn path(&self) -> ZPath<'_> {
         self.queue.path()
+    }
+
+    fn info(&self) -> LockInfo<'_> {
+        LockInfo {
+            kind: match self.kind {
+                LockKind::Mutex => "mutex",
+                LockKind::Read => "read",
+                LockKind::Write => "write",
+            },
+            path: self.path(),
+            is_keyed: self.key.is_some(),
+        }
     }
 
     pub(super) fn explain(&self) -> Operation<'_, Explanation> {
@@ -138,7 +151,10 @@ impl QueueLock {
             LockKind::Mutex | LockKind::Write => Wanted::Exclusive,
             LockKind::Read => Wanted::Shared,
         };
-        let hold = deadlock::watch(&self.location, wanted, pin!(wait)).await;
+        let hold = self
+            .info()
+            .wait(pin!(deadlock::watch(&self.location, wanted, pin!(wait))))
+            .await;
         let hold = hold.map_err(|error| {
             Error::from_attempt(self.path(), error).with_outcome(Outcome::NotDone)
         })?;
@@ -226,6 +242,7 @@ impl QueueLock {
     }
 
     fn first_share(&self, hold: Hold, level: Option<Arc<Level>>) -> Share {
+        hold.report_as(self.info());
         let holder = Holder::new(&self.location, &hold, self.kind == LockKind::Read);
         let grant = Grant {
             hold,

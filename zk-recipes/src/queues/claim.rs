@@ -31,6 +31,7 @@ use crate::kit::node::ANY_VERSION;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::ConnectionMonitor;
 use crate::operation::WriteFlag;
+use crate::telemetry;
 
 /// The hint attached to the error when a claim is lost. The default hint suggests acquiring the
 /// lock again, which does not apply to queue items.
@@ -523,7 +524,9 @@ impl Claim {
     async fn dead_letter(&self, index: usize, data: Bytes) -> Result<(), Error> {
         let target = (self.claimer.store.dead_letter_path.clone(), data);
         self.finish(index, Some(target), &WriteFlag::default())
-            .await
+            .await?;
+        telemetry::count_dead_letter(self.claimer.store.path());
+        Ok(())
     }
 
     /// Dead-letters an invalid item as a node that contains `data`. Returns the error to yield to

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use tracing::{Instrument as _, Span};
 
 use super::claim::{Claim, REDELIVERY_HINT};
 use super::consumer::join_output;
@@ -17,6 +18,7 @@ use crate::guard::GuardWatcher;
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::background_result::BackgroundResult;
 use crate::operation::{Operation, WriteFlag};
+use crate::telemetry::{self, Activity};
 
 const MOVE_FAILED_MESSAGE: &str =
     "failed to requeue an item that was already removed from its queue";
@@ -74,6 +76,8 @@ pub struct Delivery<T = Bytes> {
     index: usize,
     data: Bytes,
     item: T,
+    /// Set once the application has received the item.
+    activity: Option<Box<Activity>>,
 }
 
 /// How the application finishes a delivery.
@@ -90,6 +94,7 @@ impl Delivery {
             claim: Arc::clone(claim),
             index,
             item: data.clone(),
+            activity: None,
             data,
         }
     }
@@ -109,6 +114,7 @@ impl Delivery {
                     index,
                     data,
                     item,
+                    activity: None,
                 }));
             }
             Err(reason) => reason,
@@ -130,13 +136,25 @@ impl<T> Delivery<T> {
         self.claim.is_at_least_once() && self.claim.has_session_ended()
     }
 
-    pub(super) fn mark_delivered(&self) {
+    pub(super) fn mark_delivered(&mut self) {
+        let queue = self.claim.claimer.store.path();
+        self.activity = Some(Activity::delivery(queue, self.node(), self.attempt()).into());
         self.claim.unfinished.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns `true` if the item has already been deleted from the queue.
     pub(super) fn is_removed(&self) -> bool {
         !self.claim.is_at_least_once()
+    }
+
+    fn report(&mut self, action: Action) {
+        if let Some(activity) = self.activity.take() {
+            activity.finish(match action {
+                Action::Ack => "ack",
+                Action::Requeue => "requeue",
+                Action::DeadLetter => "dead_letter",
+            });
+        }
     }
 
     /// Releases an item that was never delivered. If the item was already deleted from the queue,
@@ -226,7 +244,11 @@ impl<T> Delivery<T> {
     ///
     /// Cancel safe if `work` is. Dropping the future drops `work`.
     pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
-        let work = work.into_future();
+        let span = self
+            .activity
+            .as_deref()
+            .map_or_else(Span::none, Activity::span);
+        let work = work.into_future().instrument(span);
         if self.claim.is_at_least_once() {
             let result = self.claim.watcher().run(work).await;
             result.map_err(|error| error.with_hint(REDELIVERY_HINT))
@@ -290,7 +312,8 @@ impl<T> Delivery<T> {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
-    pub fn ack_in_background(self) -> Operation<'static, ()> {
+    pub fn ack_in_background(mut self) -> Operation<'static, ()> {
+        self.report(Action::Ack);
         let store = Arc::clone(&self.claim.claimer.store);
         let (client, path) = (store.user_client.clone(), store.path.to_string());
         let ack = apply(
@@ -350,7 +373,8 @@ impl<T> Delivery<T> {
         self.finish(Action::DeadLetter)
     }
 
-    fn finish(self, action: Action) -> Operation<'static, ()> {
+    fn finish(mut self, action: Action) -> Operation<'static, ()> {
+        self.report(action);
         let store = Arc::clone(&self.claim.claimer.store);
         let path = store.item_path(&self.claim.key);
         let is_only_copy = self.is_removed() && action != Action::Ack;
@@ -396,6 +420,9 @@ async fn apply(
     let target = target.map(|(path, history)| (path.clone(), store.encode(&item, history)));
     claim.finish(index, target, &written).await?;
     claim.unfinished.fetch_sub(1, Ordering::Relaxed);
+    if is_exhausted || action == Action::DeadLetter {
+        telemetry::count_dead_letter(store.path());
+    }
     if is_exhausted {
         claim.log_exhausted();
     } else if history.is_some() && !store.kind.has_envelope() {

@@ -178,7 +178,7 @@ impl<T> PrefetchBuffer<T> {
         if let Some(error) = state.errors.pop_front() {
             return Poll::Ready(Some(Err(error)));
         }
-        while let Some((_, delivery)) = state.ready.pop_first() {
+        while let Some((_, mut delivery)) = state.ready.pop_first() {
             // The item was prefetched in a session that has ended, so another consumer may have
             // claimed it.
             if delivery.has_session_ended() {

@@ -24,6 +24,7 @@ use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::{Operation, WriteFlag};
 use crate::sync::Mutex;
+use crate::telemetry;
 
 /// How many cached keys to check in one request after another client has taken the first.
 const CHECK_BATCH_KEYS: usize = 128;
@@ -223,6 +224,7 @@ impl SimpleDistributedQueue {
     async fn resume_removals(&self) -> Result<Option<Bytes>, Error> {
         while let Some(removal) = self.removals.resume() {
             if let Some(data) = removal.finish(self.path().as_str()).await? {
+                telemetry::count_delivery(self.path(), 1);
                 return Ok(Some(data));
             }
         }
@@ -362,6 +364,7 @@ impl SimpleDistributedQueue {
                         .removals
                         .start(store, item_path, node.stat.version, data);
                     if let Some(data) = removal.finish(self.path().as_str()).await? {
+                        telemetry::count_delivery(self.path(), 1);
                         restore.1 = None;
                         self.cache.lock().has_won = true;
                         return Ok(Some(data));

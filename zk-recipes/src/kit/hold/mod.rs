@@ -35,6 +35,8 @@ use crate::kit::hold::state::{HoldEvent, HoldState, LossReason};
 use crate::kit::node::{OwnedNode, is_same_node};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::sync::Mutex;
+use crate::telemetry::{Activity, LockInfo};
 
 /// How often to read a node that cannot be watched because it is unreadable.
 const UNREADABLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,6 +61,8 @@ struct Shared {
     state: watch::Sender<HoldState>,
     /// The node's version and data as of the last read.
     data: watch::Sender<(i32, Bytes)>,
+    /// Set for a lock or lease, until the state is final.
+    activity: Mutex<Option<Activity>>,
 }
 
 /// A handle that observes the state of a [`Hold`] without keeping the lock held.
@@ -92,6 +96,7 @@ impl Hold {
             stat: *node.stat(),
             state: watch::Sender::new(HoldState::Held),
             data: watch::Sender::new(last_read.data.unwrap_or_default()),
+            activity: Mutex::new(None),
         });
         let task = HoldTask {
             shared: Arc::clone(&shared),
@@ -135,6 +140,14 @@ impl Hold {
     pub(crate) fn with_token(mut self, token: Zxid) -> Self {
         self.watcher.token = token;
         self
+    }
+
+    /// Reports this as a hold of `lock` in spans and metrics.
+    pub(crate) fn report_as(&self, lock: LockInfo<'_>) {
+        let mut activity = self.shared.activity.lock();
+        if !self.shared.state.borrow().is_final() {
+            *activity = Some(lock.hold(self.token()));
+        }
     }
 
     pub(crate) fn watcher(&self) -> &HoldWatcher {
@@ -268,6 +281,13 @@ impl Shared {
             }
             changed
         });
+        if let Some(activity) = self.activity.lock().take_if(|_| next.is_final()) {
+            activity.finish(if next == HoldState::Released {
+                "released"
+            } else {
+                "lost"
+            });
+        }
         next
     }
 

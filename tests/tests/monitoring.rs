@@ -1,0 +1,366 @@
+//! Tests of what recipes report: error sources, metrics, spans and warnings.
+//!
+//! These tests have their own binary, because the limit on `path` labels applies to the process.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
+
+use std::any::Any;
+use std::error::Error as _;
+use std::io;
+use std::time::Duration;
+
+use testkit::log::{Level, LogCapture};
+use testkit::metrics::MetricsCapture;
+use testkit::wait::with_timeout;
+use tests::simulated::SimulatedServer;
+use tokio::runtime::{Builder, Handle};
+use tokio::time::advance;
+use zk_client::Client;
+use zk_recipes::{
+    Configuration, CuratorCache, DistributedBarrier, DistributedQueue, GroupMember,
+    InterProcessMutex, InterProcessReadWriteLock, InterProcessSemaphoreV2, KeyedMutex, LeaderLatch,
+    LeaderSelector, PersistentNode, PersistentWatcher, ServiceDiscovery, ServiceInstance,
+    SimpleDistributedQueue,
+};
+use zk_server_lite::ZkServer;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Starts a server that works with paused time, and connects to it.
+async fn start() -> (SimulatedServer, Client) {
+    let server = SimulatedServer::start(2 * SECOND);
+    let proxy = server.proxy();
+    let builder = Client::builder("simulated").unwrap().connector(move |_| {
+        let proxy = proxy.clone();
+        async move { Ok(proxy.connect().await) }
+    });
+    (server, builder.connect().await.unwrap())
+}
+
+fn expire(server: &SimulatedServer, client: &Client) {
+    let (session, password) = client.session_credentials().unwrap();
+    server.kill_session(session, &password);
+}
+
+/// Asserts that a span named `name` has closed with all of `fields`.
+#[track_caller]
+fn assert_span(log: &LogCapture, name: &str, fields: &[&str]) {
+    let spans = log.lines_with(&format!("{name}{{"));
+    let matches = |line: &String| fields.iter().all(|field| line.contains(field));
+    assert!(spans.iter().any(matches), "{fields:?}: {spans:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_reports_waits_and_holds() {
+    let metrics = MetricsCapture::default();
+    let (_recorder, (log, _subscriber)) = (metrics.install(), LogCapture::start(Level::INFO));
+    let gauge = |name| metrics.value(&format!("zk_recipes_{name}{{path=/lock,lock=mutex}}"));
+    let seconds = |name, result| {
+        let labels = format!("path=/lock,lock=mutex,result={result}");
+        metrics.samples(&format!("zk_recipes_lock_{name}_seconds{{{labels}}}"))
+    };
+    let (server, client) = start().await;
+    let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+
+    let first = mutex.acquire().await.unwrap();
+    drop(first.run(mutex.acquire()).await.unwrap().unwrap());
+    assert!(
+        mutex
+            .acquire_timeout(SECOND)
+            .await
+            .unwrap_err()
+            .is_timed_out()
+    );
+    tokio::time::timeout(SECOND, mutex.acquire())
+        .await
+        .unwrap_err();
+    let (second, ()) = tokio::join!(biased; mutex.acquire(), async {
+        advance(3 * SECOND).await;
+        assert_eq!((gauge("lock_waiters"), gauge("locks_held")), (1.0, 1.0));
+        first.release().await.unwrap();
+    });
+    assert_eq!(seconds("wait", "acquired"), [0.0, 3.0]);
+    assert_eq!(seconds("wait", "timed_out"), [1.0]);
+    assert_eq!(seconds("wait", "canceled"), [1.0]);
+    assert_eq!(seconds("hold", "released"), [5.0]);
+
+    // A hold ends when it is lost, even though its guard still exists.
+    let second = second.unwrap();
+    let mut changes = second.state_changes();
+    expire(&server, &client);
+    while changes.next().await.is_some_and(|state| !state.is_final()) {}
+    client.sync("/").await.unwrap();
+    assert_eq!(seconds("hold", "lost").len(), 1);
+    drop(second);
+    assert_eq!((gauge("lock_waiters"), gauge("locks_held")), (0.0, 0.0));
+    assert_span(&log, "zk_lock_wait", &["path=/lock", "timed_out"]);
+    assert_span(&log, "zk_lock_hold", &["path=/lock", "token=", "lost"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_share_one_series_and_other_locks_are_labeled_by_kind() {
+    let metrics = MetricsCapture::default();
+    let _recorder = metrics.install();
+    let (_server, client) = start().await;
+    let keyed = KeyedMutex::new(&client, "/users").unwrap();
+    for key in 0..120 {
+        let guard = keyed.key(key.to_string()).unwrap().acquire().await.unwrap();
+        guard.release().await.unwrap();
+    }
+    let series = "zk_recipes_lock_hold_seconds{path=/users,lock=mutex,result=released}";
+    assert_eq!(metrics.samples(series).len(), 120);
+    assert_eq!(metrics.series("zk_recipes_").len(), 4);
+
+    let semaphore = InterProcessSemaphoreV2::new(&client, "/pool", 3).unwrap();
+    let _leases = semaphore.acquire_many(2).await.unwrap();
+    let lock = InterProcessReadWriteLock::new(&client, "/rw").unwrap();
+    let _read = lock.read_lock().acquire().await.unwrap();
+    let held = |labels| metrics.value(&format!("zk_recipes_locks_held{{{labels}}}"));
+    assert_eq!(
+        (
+            held("path=/pool,lock=semaphore"),
+            held("path=/rw,lock=read")
+        ),
+        (2.0, 1.0)
+    );
+    let waits = "zk_recipes_lock_wait_seconds{path=/pool,lock=semaphore,result=acquired}";
+    assert_eq!(metrics.samples(waits).len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn election_reports_its_terms() {
+    let metrics = MetricsCapture::default();
+    let (_recorder, (log, _subscriber)) = (metrics.install(), LogCapture::start(Level::INFO));
+    let terms = |result| {
+        metrics.samples(&format!(
+            "zk_recipes_leader_term_seconds{{path=/leader,result={result}}}"
+        ))
+    };
+    let (server, client) = start().await;
+    let latch = LeaderLatch::builder(&client, "/leader")
+        .id("web-1")
+        .start()
+        .unwrap();
+    let term = latch.leadership().await.unwrap();
+    assert_eq!(metrics.value("zk_recipes_leader{path=/leader}"), 1.0);
+
+    expire(&server, &client);
+    term.run(std::future::pending::<()>()).await.unwrap_err();
+    drop(term);
+    drop(latch.leadership().await.unwrap());
+    advance(2 * SECOND).await;
+    latch.close().await.unwrap();
+    assert_eq!((terms("lost").len(), terms("closed")), (1, vec![2.0]));
+    assert_eq!(
+        metrics.value("zk_recipes_leader_terms_total{path=/leader}"),
+        2.0
+    );
+    assert_eq!(metrics.value("zk_recipes_leader{path=/leader}"), 0.0);
+    assert_span(&log, "zk_leadership", &["path=/leader", "web-1", "lost"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn queue_reports_deliveries_and_how_they_ended() {
+    let metrics = MetricsCapture::default();
+    let (_recorder, (log, _subscriber)) = (metrics.install(), LogCapture::start(Level::INFO));
+    let value = |name| metrics.value(&format!("zk_recipes_queue_{name}"));
+    let seconds = |result| {
+        let labels = format!("path=/jobs,result={result}");
+        metrics.samples(&format!("zk_recipes_queue_processing_seconds{{{labels}}}"))
+    };
+    let (_server, client) = start().await;
+    let queue = DistributedQueue::new(&client, "/jobs").unwrap();
+    let mut consumer = queue.consume();
+
+    queue.put("good").await.unwrap();
+    let delivery = consumer.next().await.unwrap().unwrap();
+    assert_eq!(value("items_in_progress{path=/jobs}"), 1.0);
+    let work = async {
+        tracing::info!("working");
+        advance(2 * SECOND).await;
+    };
+    delivery.run(work).await.unwrap();
+    delivery.ack().await.unwrap();
+    queue.put("bad").await.unwrap();
+    consumer
+        .next()
+        .await
+        .unwrap()
+        .unwrap()
+        .requeue()
+        .await
+        .unwrap();
+    consumer
+        .next()
+        .await
+        .unwrap()
+        .unwrap()
+        .dead_letter()
+        .await
+        .unwrap();
+
+    assert_eq!(seconds("ack"), [2.0]);
+    assert_eq!(
+        (seconds("requeue").len(), seconds("dead_letter").len()),
+        (1, 1)
+    );
+    assert_eq!(value("deliveries_total{path=/jobs,redelivered=false}"), 2.0);
+    assert_eq!(value("deliveries_total{path=/jobs,redelivered=true}"), 1.0);
+    assert_eq!(value("dead_letters_total{path=/jobs}"), 1.0);
+    assert_eq!(value("items_in_progress{path=/jobs}"), 0.0);
+    assert_span(
+        &log,
+        "zk_queue_delivery",
+        &["path=/jobs", "attempt=1", "working"],
+    );
+
+    let simple = SimpleDistributedQueue::new(&client, "/simple").unwrap();
+    simple.put("item").await.unwrap();
+    simple.take().await.unwrap();
+    assert_eq!(
+        value("deliveries_total{path=/simple,redelivered=false}"),
+        1.0
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_metric_has_a_unit_and_is_documented() {
+    let metrics = MetricsCapture::default();
+    let _recorder = metrics.install();
+    let (_server, client) = start().await;
+    let _recipes = start_recipes(&client, "/described").await;
+    let page = include_str!("../../docs/operations/monitoring.md");
+    let names = page
+        .lines()
+        .filter_map(|row| row.split('`').nth(1).filter(|_| row.starts_with('|')));
+    let mut documented: Vec<_> = names
+        .filter(|name| name.starts_with("zk_client_") || name.starts_with("zk_recipes_"))
+        .collect();
+    documented.sort_unstable();
+    assert_eq!(metrics.described(), documented);
+}
+
+/// Starts the recipes that have background tasks or hold nodes, and returns them.
+async fn start_recipes(client: &Client, base: &str) -> Box<dyn Any> {
+    let path = |name| format!("{base}/{name}");
+    let mutex = InterProcessMutex::new(client, path("lock")).unwrap();
+    let keyed = KeyedMutex::new(client, path("keys")).unwrap();
+    let semaphore = InterProcessSemaphoreV2::new(client, path("pool"), 2).unwrap();
+    let guards = [
+        mutex.acquire().await.unwrap(),
+        keyed.key("a").unwrap().acquire().await.unwrap(),
+        semaphore.acquire().await.unwrap(),
+    ];
+    let waiter = mutex.enter().await.unwrap();
+
+    let leader = LeaderLatch::start(client, path("leader")).unwrap();
+    drop(leader.leadership().await.unwrap());
+    let follower = LeaderLatch::start(client, path("leader")).unwrap();
+    let selector = LeaderSelector::new(client, path("job")).unwrap();
+    let job = selector.spawn(|_| std::future::pending::<io::Result<()>>());
+
+    let node = PersistentNode::start(client, path("node"), "").unwrap();
+    node.wait_created().await.unwrap();
+    let member = GroupMember::join(client, path("group"), "a", "").unwrap();
+    let cache = CuratorCache::start(client, base).unwrap();
+    cache.wait_live().await.unwrap();
+    let watcher = PersistentWatcher::start(client, base).await.unwrap();
+    let config = Configuration::<u32>::start(client, path("config")).unwrap();
+    let discovery = ServiceDiscovery::new(client, path("services")).unwrap();
+    let service = discovery
+        .register(ServiceInstance::builder("web").build())
+        .unwrap();
+
+    let queue = DistributedQueue::new(client, path("jobs")).unwrap();
+    queue.put_all(["a", "b"]).await.unwrap();
+    let mut consumer = queue.consume();
+    let delivery = consumer.next().await.unwrap().unwrap();
+    let elections = (leader, follower, job);
+    let nodes = (node, member, cache, watcher, config, service);
+    Box::new((guards, waiter, elections, nodes, delivery, consumer))
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Stop {
+    CloseWithRecipesAlive,
+    DropRecipesThenClose,
+    DropEverything,
+    ReturnFromMain,
+    ShutDownRuntimeWithRecipesAlive,
+}
+
+#[test]
+fn clean_start_and_stop_log_no_warnings() {
+    let server_runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
+    let server = server_runtime.block_on(ZkServer::start()).unwrap();
+    let tasks_exited = || {
+        with_timeout(async {
+            while Handle::current().metrics().num_alive_tasks() > 0 {
+                tokio::task::yield_now().await;
+            }
+        })
+    };
+    let mut warnings = Vec::new();
+    for stop in [
+        Stop::CloseWithRecipesAlive,
+        Stop::DropRecipesThenClose,
+        Stop::DropEverything,
+        Stop::ReturnFromMain,
+        Stop::ShutDownRuntimeWithRecipesAlive,
+    ] {
+        let (log, _subscriber) = LogCapture::start(Level::WARN);
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let alive = runtime.block_on(async {
+            let client = Client::connect(server.connect_string()).await.unwrap();
+            let recipes = with_timeout(start_recipes(&client, &format!("/{stop:?}"))).await;
+            match stop {
+                Stop::CloseWithRecipesAlive => {
+                    client.close().await.unwrap();
+                    // Let the recipes' tasks see that the client is closed.
+                    tokio::task::yield_now().await;
+                    drop(recipes);
+                }
+                Stop::DropRecipesThenClose => {
+                    drop(recipes);
+                    client.close().await.unwrap();
+                }
+                Stop::DropEverything => drop((recipes, client)),
+                Stop::ReturnFromMain => return None,
+                Stop::ShutDownRuntimeWithRecipesAlive => return Some((recipes, client)),
+            }
+            tasks_exited().await;
+            None
+        });
+        drop(runtime);
+        drop(alive);
+        warnings.extend(log.text().lines().map(|line| format!("{stop:?}: {line}")));
+    }
+    assert!(warnings.is_empty(), "{warnings:#?}");
+}
+
+#[tokio::test]
+async fn guard_runs_a_client_operation() {
+    let server = ZkServer::start().await.unwrap();
+    let client = Client::connect(server.connect_string()).await.unwrap();
+    let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+    let guard = mutex.acquire().await.unwrap();
+    let created = guard.run(client.create("/a", "")).await.unwrap().unwrap();
+    assert_eq!(created.path.as_str(), "/a");
+}
+
+#[tokio::test(start_paused = true)]
+async fn recipe_error_leads_to_client_error_and_io_error() {
+    let builder = Client::builder("zk1").unwrap().connector(|_| async {
+        Err::<tokio::io::DuplexStream, _>(io::ErrorKind::ConnectionRefused.into())
+    });
+    let client = builder.start().unwrap();
+    let barrier = DistributedBarrier::new(&client, "/barrier").unwrap();
+    let error = barrier.set().await.unwrap_err();
+    let cause = error.source().unwrap().downcast_ref::<zk_client::Error>();
+    let root = cause.unwrap().source().unwrap().downcast_ref::<io::Error>();
+    assert_eq!(root.unwrap().kind(), io::ErrorKind::ConnectionRefused);
+}
