@@ -7,6 +7,7 @@ mod follow;
 mod migration;
 mod service;
 mod test_your_service;
+mod web_service;
 
 use std::process::Command;
 

@@ -17,6 +17,7 @@ mod leader_churn;
 mod membership;
 mod mutex;
 mod mutex_chaos;
+mod outage;
 mod paused_time;
 mod process_ensemble;
 mod queue_cost;

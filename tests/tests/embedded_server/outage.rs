@@ -1,0 +1,643 @@
+//! Calls every public async method during a total outage, in simulated time.
+//!
+//! Each row of the table runs with cold and warm local state, and with servers that refuse
+//! connections or that have gone silent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use futures_util::{Stream, StreamExt as _};
+use testkit::proxy::Proxy;
+use tests::backend::Connect as _;
+use tests::recipe_fixture::wait_state;
+use tests::simulated::SimulatedServer;
+use tokio::time::{Instant, sleep, timeout};
+use zk_client::retry::{Retry, RetryForever, RetryOneTime};
+use zk_client::{Acl, Client, Outcome};
+use zk_recipes::*;
+
+const PATH: &str = "/recipe";
+const SECOND: Duration = Duration::from_secs(1);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// A call that is still pending after this long is assumed to wait indefinitely.
+const FOREVER: Duration = Duration::from_secs(180);
+
+/// How a method must behave during an outage.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Expect {
+    /// Fails as unreachable when the retry policy gives up, and has no effect.
+    Read,
+    /// Like `Read`, but the outcome may be unknown if the client had not noticed the outage.
+    Write,
+    /// Fails as unreachable when the retry policy gives up, and may continue in the background.
+    Detached,
+    /// Fails as unreachable soon after the caller's timeout of one second.
+    Timed,
+    /// Returns within a few seconds. Cleanup continues in the background.
+    Shutdown,
+    /// Returns no later than when the session is lost, with any result.
+    Returns,
+    /// Keeps waiting for the ensemble to recover.
+    Waits,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Mode {
+    /// The client has never been connected.
+    Cold,
+    /// The recipe has been used, and the client knows that it is disconnected.
+    Refused,
+    /// The recipe has been used, and the client has not noticed yet that the servers are silent.
+    Silent,
+}
+
+struct Scenario {
+    server: SimulatedServer,
+    proxy: Proxy,
+    client: Client,
+    mode: Mode,
+}
+
+/// What a call did. `result` is `None` if the call was still pending.
+struct Observation {
+    result: Option<Result<(), Error>>,
+    elapsed: Duration,
+    changed_data: bool,
+}
+
+impl Scenario {
+    async fn new(mode: Mode) -> Self {
+        let server = SimulatedServer::start(SECOND);
+        let proxy = server.proxy();
+        proxy.refuse(mode == Mode::Cold);
+        let client = proxy.builder(SESSION_TIMEOUT).start().unwrap();
+        if mode != Mode::Cold {
+            wait_state(&client, |state| state.is_connected()).await;
+        }
+        Self { server, proxy, client, mode }
+    }
+
+    async fn start_outage(&self) {
+        if self.mode == Mode::Silent {
+            self.proxy.blackhole(true);
+        } else {
+            self.proxy.refuse(true);
+            self.proxy.disconnect_all();
+            wait_state(&self.client, |state| !state.is_connected()).await;
+        }
+    }
+
+    /// Starts the outage, makes the call, and then ends the outage.
+    async fn observe<R: Report>(&self, call: impl Future<Output = R>) -> Observation {
+        let observer = self.server.proxy().client(SESSION_TIMEOUT).await;
+        // Let background work finish, so that it is not attributed to the call.
+        sleep(SECOND / 10).await;
+        let before = stored_data(&observer).await;
+        self.start_outage().await;
+        let started = Instant::now();
+        let result = timeout(FOREVER, call).await.ok().map(Report::report);
+        let elapsed = started.elapsed();
+        self.proxy.heal();
+        sleep(SESSION_TIMEOUT).await;
+        let changed_data = stored_data(&observer).await != before;
+        Observation { result, elapsed, changed_data }
+    }
+}
+
+/// Returns the data of all persistent nodes that have any.
+async fn stored_data(client: &Client) -> BTreeMap<String, Bytes> {
+    let (mut data, mut paths) = (BTreeMap::new(), vec!["/".to_owned()]);
+    while let Some(path) = paths.pop() {
+        let (Ok(node), Ok(children)) = tokio::join!(client.get_data(&path), client.get_children(&path)) else {
+            continue;
+        };
+        let parent = path.trim_end_matches('/');
+        paths.extend(children.names.iter().map(|name| format!("{parent}/{name}")));
+        if !node.data.is_empty() && !node.stat.is_ephemeral() {
+            data.insert(path, node.data);
+        }
+    }
+    data
+}
+
+impl Observation {
+    fn satisfies(&self, expect: Expect, mode: Mode) -> bool {
+        let Some(result) = &self.result else {
+            return expect == Expect::Waits;
+        };
+        let detection = match mode {
+            Mode::Silent => SESSION_TIMEOUT * 2 / 3,
+            _ => Duration::ZERO,
+        };
+        let limit = match expect {
+            Expect::Waits => return false,
+            Expect::Returns => SESSION_TIMEOUT * 4 / 3,
+            Expect::Shutdown => SECOND * 5,
+            // In-flight requests get five seconds in addition to the timeout.
+            Expect::Timed if mode == Mode::Silent => SECOND * 6,
+            Expect::Timed => SECOND,
+            _ => detection + CONNECTION_TIMEOUT,
+        };
+        let is_expected = match (expect, result) {
+            (Expect::Returns, _) | (Expect::Shutdown, Ok(())) => true,
+            (_, Ok(())) => false,
+            (_, Err(error)) => {
+                let is_outcome_expected = match error.outcome() {
+                    Outcome::NotDone => !self.changed_data,
+                    _ if expect == Expect::Write => mode == Mode::Silent,
+                    _ => matches!(expect, Expect::Detached | Expect::Shutdown),
+                };
+                error.is_unreachable() && error.is_transient() && is_outcome_expected
+            }
+        };
+        is_expected && self.elapsed <= limit + SECOND / 2
+    }
+}
+
+/// Converts the output of any async method to success or failure.
+trait Report {
+    fn report(self) -> Result<(), Error>;
+}
+
+impl<T, E: Into<Error>> Report for Result<T, E> {
+    fn report(self) -> Result<(), Error> {
+        self.map(drop).map_err(Into::into)
+    }
+}
+
+macro_rules! infallible {
+    ($($type:ty),*) => {$(
+        impl Report for $type {
+            fn report(self) -> Result<(), Error> {
+                Ok(())
+            }
+        }
+    )*};
+}
+infallible!((), LossReason, HoldState);
+
+impl<T> Report for Option<T> {
+    fn report(self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+/// Adapts a stream so that `next` returns only when the stream ends.
+struct Drain<S>(S);
+
+impl<S: Stream + Unpin> Drain<S> {
+    async fn next(&mut self) {
+        while self.0.next().await.is_some() {}
+    }
+}
+
+/// Lets the table call associated functions, and methods with borrowed arguments.
+struct Calls(Client);
+
+impl Calls {
+    async fn detect(&self) -> impl Report {
+        RecipeKind::detect(&self.0, PATH).await
+    }
+
+    async fn read(&self) -> impl Report {
+        Contenders::read(&self.0, PATH).await
+    }
+
+    async fn attempt_revoke(&self) -> impl Report {
+        Revoker::attempt_revoke(&self.0, "/recipe/lock-0000000000").await
+    }
+
+    async fn start(&self) -> impl Report {
+        PersistentWatcher::start(&self.0, PATH).await
+    }
+
+    async fn send(&self) -> impl Report {
+        DistributedQueue::new(&self.0, PATH).unwrap().put("x").send().await
+    }
+
+    async fn in_background(&self) -> impl Report {
+        DistributedQueue::new(&self.0, PATH).unwrap().put("x").in_background().await
+    }
+
+    async fn scope(&self) -> impl Report {
+        let mutex = InterProcessMutex::new(&self.0, PATH).unwrap();
+        Owner::new().scope(mutex.acquire()).await
+    }
+}
+
+struct Case {
+    /// The file in `zk-recipes/src` that defines the method.
+    source: &'static str,
+    method: &'static str,
+    expect: Expect,
+    modes: &'static [Mode],
+    run: fn(&Scenario) -> LocalBoxFuture<'_, Result<Observation, Error>>,
+}
+
+/// Builds the table. A `handle` needs no server, so its methods also run cold, and are called once
+/// before a warm outage. A `held` value is obtained from the server, so it is always warm. A
+/// `cold` row runs only before the first connection.
+macro_rules! cases {
+    ($($source:literal: $kind:ident $client:ident, $binding:pat = $setup:expr => $receiver:ident {
+        $($method:ident $args:tt => $expect:ident,)*
+    })*) => {
+        vec![$($(Case {
+            source: $source,
+            method: stringify!($method),
+            expect: Expect::$expect,
+            modes: cases!(@modes $kind),
+            run: |scenario| Box::pin(async move {
+                let $client = &scenario.client;
+                #[allow(unused_mut, unused_variables, reason = "the rows share their setup")]
+                let $binding = $setup;
+                cases!(@warm $kind, scenario, $receiver.$method $args);
+                Ok(scenario.observe(async { $receiver.$method $args.await }).await)
+            }),
+        },)*)*]
+    };
+    (@modes handle) => { &[Mode::Cold, Mode::Refused, Mode::Silent] };
+    (@modes held) => { &[Mode::Refused, Mode::Silent] };
+    (@modes cold) => { &[Mode::Cold] };
+    (@warm handle, $scenario:ident, $call:expr) => {
+        if $scenario.mode != Mode::Cold {
+            drop(timeout(SECOND, $call).await.map(Report::report));
+        }
+    };
+    (@warm $kind:ident, $scenario:ident, $call:expr) => {};
+}
+
+fn endless() -> impl Future<Output = Result<(), Error>> {
+    std::future::pending()
+}
+
+fn instance() -> ServiceInstance {
+    ServiceInstance::builder("web").id("1").build()
+}
+
+async fn delivery(client: &Client) -> Result<(Delivery, QueueConsumer), Error> {
+    let queue = DistributedQueue::new(client, PATH)?;
+    queue.put("item").await?;
+    let mut consumer = queue.consume();
+    Ok((consumer.next().await.unwrap()?, consumer))
+}
+
+async fn transaction(client: &Client) -> Result<(Transaction, VoteRequest, TransactionParticipant), Error> {
+    let mut participant = TransactionParticipant::start(client, PATH, "stock")?;
+    let begin = TransactionCoordinator::new(client, PATH)?.begin("1");
+    let transaction = begin.participant("stock", "").timeout(FOREVER * 10).start().await?;
+    match participant.next().await.unwrap()? {
+        TransactionTask::Vote(vote) => Ok((transaction, vote, participant)),
+        task => panic!("expected a vote request, got {task:?}"),
+    }
+}
+
+async fn decided(client: &Client) -> Result<DecidedTransaction, Error> {
+    let (transaction, vote, mut participant) = transaction(client).await?;
+    vote.yes().await?;
+    transaction.decision().await?;
+    match participant.next().await.unwrap()? {
+        TransactionTask::Apply(decided) => Ok(decided),
+        task => panic!("expected a decision, got {task:?}"),
+    }
+}
+
+/// Returns a latch that leads, and one with the id `next` that waits behind it.
+async fn latches(client: &Client) -> Result<(LeaderLatch, LeaderLatch), Error> {
+    let leader = LeaderLatch::start(client, PATH)?;
+    drop(leader.leadership().await?);
+    Ok((leader, LeaderLatch::builder(client, PATH).id("next").start()?))
+}
+
+async fn pending_acquire(client: &Client) -> Result<(PendingAcquire, Guard), Error> {
+    let mutex = InterProcessMutex::new(client, PATH)?;
+    let holder = mutex.acquire().await?;
+    Ok((mutex.enter().await?, holder))
+}
+
+type Settings = BTreeMap<String, u32>;
+
+#[rustfmt::skip]
+fn table() -> Vec<Case> {
+    cases! {
+        "": handle c, r = c => r {
+            create("/node", "x") => Write, delete("/node") => Write, set_data("/node", "x") => Write,
+            set_acl("/node", Acl::open_unsafe()) => Write, exists("/") => Read, get_data("/") => Read,
+            get_children("/") => Read, get_acl("/") => Read, sync("/") => Read, watch("/") => Read,
+            add_auth("digest", "bob:secret") => Returns,
+        }
+        "": held c, r = c => r { close() => Shutdown, }
+        "locks/lock": handle c, r = InterProcessMutex::new(c, PATH)? => r {
+            acquire() => Waits, acquire_as(&Owner::new()) => Waits, enter() => Waits,
+            with_lock(async |_| ()) => Waits, acquire_timeout(SECOND) => Timed,
+            try_acquire() => Read, participants() => Read, explain() => Read,
+        }
+        "locks/lock": handle c, r = InterProcessReadWriteLock::new(c, PATH)?.read_lock().clone() => r {
+            acquire() => Waits, acquire_timeout(SECOND) => Timed, try_acquire() => Read,
+        }
+        "locks/lock": handle c, r = KeyedMutex::new(c, PATH)?.key("a/b")? => r {
+            acquire() => Waits, acquire_timeout(SECOND) => Timed, try_acquire() => Read,
+        }
+        "locks/lock": handle c, r = InterProcessSemaphoreMutex::new(c, PATH)? => r {
+            acquire() => Waits, acquire_timeout(SECOND) => Timed, try_acquire() => Read,
+        }
+        "locks/semaphore": handle c, r = InterProcessSemaphoreV2::new(c, PATH, &SharedCount::new(c, "/limit", 2)?)? => r {
+            acquire_many(2) => Waits, acquire_many_timeout(2, SECOND) => Timed,
+            try_acquire() => Read, participants() => Read,
+        }
+        "locks/multi": handle c, r = InterProcessMultiLock::builder().lock(&InterProcessMutex::new(c, PATH)?).build()? => r {
+            acquire() => Waits, with_lock(async |_| ()) => Waits, acquire_timeout(SECOND) => Timed,
+            try_acquire() => Read,
+        }
+        "locks/multi": handle c, r = LockMember::from(&InterProcessMutex::new(c, PATH)?) => r { participants() => Read, }
+        "locks/read_write": held c, (r, writer) = {
+            let lock = InterProcessReadWriteLock::new(c, PATH)?;
+            let writer = lock.write_lock().acquire().await?;
+            (lock, writer)
+        } => r { downgrade(writer) => Returns, }
+        "locks/pending_acquire": held c, (mut r, _holder) = pending_acquire(c).await? => r {
+            wait() => Waits, wait_timeout(SECOND) => Timed, leave() => Shutdown,
+        }
+        "locks/owner": handle c, r = Calls(c.clone()) => r { scope() => Waits, }
+        "inspect/contenders": handle c, r = Calls(c.clone()) => r { detect() => Read, read() => Read, }
+        "revocation": handle c, r = Calls(c.clone()) => r { attempt_revoke() => Write, }
+        "guard": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
+            run(endless()) => Returns, run_until(StopWhen::Lost, endless()) => Returns,
+            wait_resolved() => Returns, lost() => Returns, verify() => Read, release() => Detached,
+        }
+        "guard": held c, (r, _guard) = {
+            let guard = InterProcessMutex::new(c, PATH)?.acquire().await?;
+            (guard.watcher(), guard)
+        } => r { ended() => Returns, }
+        "guard": held c, (mut r, _guard) = {
+            let guard = InterProcessMutex::new(c, PATH)?.acquire().await?;
+            (guard.state_changes(), guard)
+        } => r { wait_for(|_| false) => Returns, }
+
+        "leader/latch": handle c, r = LeaderLatch::start(c, PATH)? => r {
+            participants() => Read, leader() => Read, explain() => Read,
+        }
+        "leader/latch": held c, (_leader, r) = latches(c).await? => r {
+            leadership() => Waits, leadership_timeout(SECOND) => Timed, close() => Shutdown,
+        }
+        "leader/candidate": held c, (r, _next) = latches(c).await? => r {
+            participants() => Read, leader() => Read, position() => Read, explain() => Read,
+            hand_over("next") => Write, close() => Shutdown,
+        }
+        "leader/observer": handle c, r = LeaderObserver::new(c, PATH)? => r {
+            leader() => Read, set_successor("next") => Write,
+        }
+        "leader/selector": handle c, r = LeaderSelector::new(c, PATH)? => r {
+            run(|_| endless()) => Waits, run_timeout(SECOND, |_| endless()) => Timed,
+        }
+        "leader/handle": held c, r = LeaderSelector::builder(c, PATH).auto_requeue().build()?.spawn(|_| endless()) => r {
+            shutdown() => Shutdown, stopped() => Waits,
+        }
+
+        "barriers/barrier": handle c, r = DistributedBarrier::new(c, PATH)? => r {
+            set() => Write, remove() => Write, wait() => Waits, wait_timeout(SECOND) => Timed,
+        }
+        "barriers/double_barrier": handle c, r = DistributedDoubleBarrier::new(c, PATH, 2)? => r {
+            enter() => Waits, enter_timeout(SECOND) => Timed, participants() => Read,
+        }
+        "barriers/double_barrier": held c, r = DistributedDoubleBarrier::new(c, PATH, 1)?.enter().await? => r {
+            leave() => Returns, leave_timeout(SECOND) => Timed,
+        }
+        "barriers/cyclic_barrier": handle c, r = CyclicBarrier::new(c, PATH, 2)? => r {
+            join() => Waits, join_timeout(SECOND) => Timed, participants() => Read,
+        }
+        "barriers/cyclic_member": held c, mut r = CyclicBarrier::new(c, PATH, 2)?.join().await? => r {
+            wait() => Returns, wait_timeout(SECOND) => Timed, leave() => Shutdown,
+        }
+
+        "values/atomic_number": handle c, r = DistributedAtomicLong::new(c, PATH)? => r {
+            get() => Read, add(2) => Read, increment() => Read, decrement() => Read,
+            try_update(|n| Some(n + 1)) => Read, compare_and_set(0, 1) => Read,
+            initialize(1) => Write, set(1) => Write,
+        }
+        "values/atomic_value": handle c, r = DistributedAtomicValue::new(c, PATH)? => r {
+            get() => Read, try_update(|_| Some("x")) => Read, compare_and_set("x", "y") => Read,
+            initialize("x") => Write, set("x") => Write, delete() => Read,
+        }
+        "values/cached_atomic": handle c, r = CachedAtomicLong::new(&DistributedAtomicLong::new(c, PATH)?, NonZeroU32::MIN) => r {
+            next() => Read,
+        }
+        "values/shared_count": handle c, r = SharedCount::new(c, PATH, 1)? => r { get() => Read, set(2) => Write, }
+        "values/shared_count": held c, (r, read) = {
+            let count = SharedCount::new(c, PATH, 1)?;
+            (count.clone(), count.get().await?)
+        } => r { try_set(read, 2) => Read, }
+        "values/shared_value": handle c, r = SharedValue::new(c, PATH, "x")? => r { get() => Read, set("y") => Write, }
+        "values/shared_value": held c, (r, read) = {
+            let value = SharedValue::new(c, PATH, "x")?;
+            (value.clone(), value.get().await?)
+        } => r { try_set(&read, "y") => Read, }
+        "typed/node": handle c, r = Node::<u32>::new(c, PATH)? => r {
+            get() => Read, set(&1) => Write, initialize(&1) => Write, update(|n| *n += 1) => Read,
+            try_update(|_| Some(1)) => Read, delete() => Read,
+        }
+        "typed/configuration": handle c, r = Configuration::<Settings>::start(c, PATH)? => r {
+            fetch_latest() => Read, update(|_| ()) => Write, initialize(&Settings::new()) => Write,
+        }
+
+        "queues/kinds": handle c, r = DistributedQueue::new(c, PATH)? => r {
+            put("x") => Write, put_all(["x", "y"]) => Write, peek() => Read, peek_many(2) => Read,
+            len() => Read, is_empty() => Read, flush() => Returns,
+        }
+        "queues/kinds": handle c, r = DistributedQueue::builder(c, PATH).max_items(1).build()? => r { put("x") => Write, }
+        "queues/kinds": handle c, r = DistributedDelayQueue::new(c, PATH)? => r {
+            put("x", SECOND) => Write, put_at("x", std::time::UNIX_EPOCH) => Write,
+        }
+        "queues/kinds": handle c, r = DistributedIdQueue::new(c, PATH)? => r { put("x", "id") => Write, remove("id") => Write, }
+        "queues/put": handle c, r = Calls(c.clone()) => r { send() => Write, in_background() => Returns, }
+        "queues/consumer": handle c, mut r = DistributedQueue::new(c, PATH)?.consume() => r { next() => Waits, }
+        "queues/consumer": held c, (_delivery, mut r) = delivery(c).await? => r { close() => Shutdown, }
+        "queues/delivery": held c, (r, _consumer) = delivery(c).await? => r {
+            run(endless()) => Returns, ack() => Write, ack_in_background() => Returns,
+            requeue() => Write, dead_letter() => Write,
+        }
+        "queues/simple": handle c, r = SimpleDistributedQueue::new(c, PATH)? => r {
+            put("x") => Write, put_all(["x"]) => Write, take() => Waits, take_timeout(SECOND) => Timed,
+            poll() => Write, take_cancelled() => Returns, peek() => Read, peek_many(2) => Read,
+            len() => Read, is_empty() => Read, flush() => Returns,
+        }
+        "queues/sharder": handle c, r = QueueSharder::<DistributedQueue>::builder(c, PATH).start()? => r { queue() => Returns, }
+        "queues/sharder": handle c, mut r = QueueSharder::<DistributedQueue>::builder(c, PATH).start()?.consume() => r {
+            next() => Waits, close() => Shutdown,
+        }
+
+        "nodes/curator_cache": handle c, r = CuratorCache::start(c, PATH)? => r { sync() => Read, }
+        "nodes/curator_cache": cold c, r = CuratorCache::start(c, PATH)? => r { wait_live() => Waits, }
+        "nodes/persistent_watcher": handle c, r = Calls(c.clone()) => r { start() => Read, }
+        "nodes/persistent_watcher": held c, mut r = Drain(PersistentWatcher::start(c, PATH).await?) => r { next() => Waits, }
+        "nodes/persistent_node": handle c, r = PersistentNode::start(c, PATH, "")? => r { set_data("x") => Detached, }
+        "nodes/persistent_node": cold c, r = PersistentNode::start(c, PATH, "")? => r { wait_created() => Waits, close() => Shutdown, }
+        "nodes/persistent_node": held c, r = PersistentNode::start(c, PATH, "")? => r { close() => Shutdown, }
+        "nodes/persistent_ttl_node": cold c, r = PersistentTtlNode::start(c, PATH, "", FOREVER)? => r {
+            wait_created() => Waits, set_data("x") => Detached,
+        }
+        "nodes/group": handle c, r = Group::new(c, PATH)? => r { members() => Read, }
+        "nodes/group": cold c, r = GroupMember::join(c, PATH, "a", "")? => r { wait_created() => Waits, leave() => Shutdown, }
+        "nodes/group": held c, r = GroupMember::join(c, PATH, "a", "")? => r { set_data("x") => Detached, leave() => Shutdown, }
+
+        "discovery/mod": handle c, r = ServiceDiscovery::new(c, PATH)? => r {
+            names() => Read, instances("web") => Read, instance("web", "1") => Read,
+        }
+        "discovery/registration": cold c, r = ServiceDiscovery::new(c, PATH)?.register(instance())? => r {
+            wait_created() => Waits, unregister() => Shutdown,
+        }
+        "discovery/registration": held c, r = ServiceDiscovery::new(c, PATH)?.register(instance())? => r {
+            update(instance()) => Detached, unregister() => Shutdown,
+        }
+        "discovery/cache": handle c, r = ServiceDiscovery::new(c, PATH)?.cache("web")? => r { sync() => Read, }
+        "discovery/cache": cold c, r = ServiceDiscovery::new(c, PATH)?.cache("web")? => r { wait_live() => Waits, }
+        // A provider that has loaded keeps serving the last known instances.
+        "discovery/provider": held c, r = ServiceDiscovery::new(c, PATH)?.provider("web").start()? => r {
+            instance() => Returns, instances() => Returns,
+        }
+        "discovery/provider": cold c, r = ServiceDiscovery::new(c, PATH)?.provider("web").start()? => r {
+            instance() => Read, instances() => Read,
+        }
+
+        "transactions/coordinator": handle c, r = TransactionCoordinator::new(c, PATH)? => r { resume("1") => Read, unfinished() => Read, }
+        "transactions/coordinator": held c, r = TransactionCoordinator::new(c, PATH)?.begin("1").participant("a", "") => r { start() => Write, }
+        "transactions/coordinator": held c, (r, _vote, _participant) = transaction(c).await? => r {
+            decision() => Waits, wait_applied() => Waits, finish() => Write,
+        }
+        "transactions/participant": held c, (_transaction, r, _participant) = transaction(c).await? => r { yes() => Write, no("sold out") => Write, }
+        "transactions/participant": held c, r = decided(c).await? => r { mark_applied() => Write, }
+
+        "kit/stream": handle c, mut r = Drain(TransactionParticipant::start(c, PATH, "a")?) => r { next() => Waits, }
+        "kit/stream": handle c, mut r = Drain(SharedCount::new(c, PATH, 1)?.changes()) => r { next() => Waits, }
+        "kit/stream": handle c, mut r = Drain(Node::<u32>::new(c, PATH)?.changes()) => r { next() => Waits, }
+        "kit/stream": handle c, mut r = Drain(Configuration::<Settings>::start(c, PATH)?.changes()) => r { next() => Waits, }
+        "kit/stream": handle c, mut r = Drain(CuratorCache::start(c, PATH)?.changes()) => r { next() => Waits, }
+        "kit/stream": handle c, mut r = Drain(Group::new(c, PATH)?.changes()) => r { next() => Waits, }
+        "kit/stream": handle c, mut r = Drain(LeaderObserver::new(c, PATH)?.changes()) => r { next() => Waits, }
+        "kit/stream": handle c, mut r = Drain(ServiceDiscovery::new(c, PATH)?.cache("web")?.changes()) => r { next() => Waits, }
+    }
+}
+
+#[test]
+fn every_async_method_behaves_as_documented_in_an_outage() {
+    let mut failures = Vec::new();
+    for case in table() {
+        for &mode in case.modes {
+            let mut runtime = tokio::runtime::Builder::new_current_thread();
+            let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+            let name = format!("{} {} ({mode:?})", case.source, case.method);
+            match runtime.block_on(async { (case.run)(&Scenario::new(mode).await).await }) {
+                Ok(seen) if seen.satisfies(case.expect, mode) => {}
+                Ok(Observation { result, elapsed, changed_data }) => failures.push(format!(
+                    "{name}: expected {:?}, got {result:?} after {elapsed:?}; changed data: {changed_data}",
+                    case.expect
+                )),
+                Err(error) => failures.push(format!("{name}: setup failed: {error}")),
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn outage_table_covers_every_async_method() {
+    let table = table();
+    let covered: BTreeSet<_> = table.iter().map(|case| (case.source, case.method)).collect();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../zk-recipes/src");
+    let (mut paths, mut missing, mut found) = (vec![root.clone()], Vec::new(), 0);
+    while let Some(path) = paths.pop() {
+        if let Ok(entries) = path.read_dir() {
+            paths.extend(entries.map(|entry| entry.unwrap().path()));
+            continue;
+        }
+        let source = path.strip_prefix(&root).unwrap().with_extension("");
+        for item in std::fs::read_to_string(&path).unwrap().split(" pub ").skip(1) {
+            let signature = item.split('{').next().unwrap();
+            let returns_future = ["Operation<", "-> Put<"].iter().any(|name| signature.contains(name));
+            let function = signature.strip_prefix("fn ").filter(|_| returns_future);
+            if let Some(function) = signature.strip_prefix("async fn ").or(function) {
+                found += 1;
+                let method = function.split(['(', '<']).next().unwrap();
+                if !covered.contains(&(source.to_str().unwrap(), method)) {
+                    missing.push(format!("{} {method}", source.display()));
+                }
+            }
+        }
+    }
+    assert!(found > 100, "only found {found} methods");
+    assert!(missing.is_empty(), "add these to the table: {missing:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn operations_follow_the_clients_retry_policy_and_the_callers_timeout() {
+    let scenario = Scenario::new(Mode::Refused).await;
+    let client = &scenario.client;
+    scenario.start_outage().await;
+    let forever = Retry::new(RetryForever::new(SECOND));
+    for (client, timeout, expected) in [
+        (client.without_retries(), FOREVER, CONNECTION_TIMEOUT),
+        (client.with_retry(RetryOneTime::new(SECOND)), FOREVER, CONNECTION_TIMEOUT * 2 + SECOND),
+        (client.with_retry(forever.clone().deadline(SECOND * 4)), FOREVER, SECOND * 4),
+        (client.with_retry(forever.clone()), FOREVER, FOREVER),
+        (client.clone(), SECOND, SECOND),
+    ] {
+        let counter = DistributedAtomicLong::new(&client, "/counter").unwrap();
+        let queue = DistributedQueue::new(&client, "/queue").unwrap();
+        let started = Instant::now();
+        let (added, put) = tokio::join!(counter.add(1).timeout(timeout), queue.put("x").timeout(timeout));
+        assert_eq!(started.elapsed().as_secs(), expected.as_secs());
+        for error in [added.unwrap_err(), put.unwrap_err()] {
+            assert!(error.is_unreachable(), "{error}");
+            assert_eq!(error.outcome(), Outcome::NotDone, "{error}");
+        }
+    }
+    let counter = DistributedAtomicLong::new(&client.with_retry(forever), "/counter").unwrap();
+    let heal = async {
+        sleep(FOREVER).await;
+        scenario.proxy.heal();
+    };
+    let (sum, ()) = tokio::join!(counter.add(1), heal);
+    assert_eq!(sum.unwrap(), 1, "the failed updates must not be applied");
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_reports_an_unknown_outcome_for_a_write_without_a_reply() {
+    let scenario = Scenario::new(Mode::Silent).await;
+    let counter = DistributedAtomicLong::new(&scenario.client, PATH).unwrap();
+    counter.add(1).await.unwrap();
+    counter.add(1).await.unwrap();
+    scenario.proxy.stall_at_request(&[zk_client::OpCode::MULTI]);
+    let error = counter.add(1).timeout(SECOND).await.unwrap_err();
+    assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
+    scenario.proxy.heal();
+    assert_eq!(counter.get().await.unwrap(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cleanup_continues_in_the_same_session_after_its_timeout() {
+    let scenario = Scenario::new(Mode::Refused).await;
+    let client = &scenario.client;
+    let session = client.session_id();
+    let guard = InterProcessMutex::new(client, "/lock").unwrap().acquire().await.unwrap();
+    let latch = LeaderLatch::start(client, "/latch").unwrap();
+    let term = latch.leadership().await.unwrap().path().to_owned();
+    let registration = ServiceDiscovery::new(client, PATH).unwrap().register(instance()).unwrap();
+    registration.wait_created().await.unwrap();
+    let nodes = [guard.path().to_owned(), term, registration.path().to_owned()];
+
+    scenario.start_outage().await;
+    let results = tokio::join!(guard.release().timeout(SECOND), latch.close(), registration.unregister());
+    for result in <[_; 3]>::from(results) {
+        assert_eq!(result.unwrap_err().outcome(), Outcome::Unknown);
+    }
+    scenario.proxy.heal();
+    sleep(SECOND * 10).await;
+    assert_eq!(client.session_id(), session);
+    for node in nodes {
+        assert_eq!(client.exists(&node).await.unwrap(), None, "{node}");
+    }
+}
