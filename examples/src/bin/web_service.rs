@@ -116,8 +116,8 @@ async fn main() -> Result<(), BoxError> {
         .with_state(Arc::clone(&app));
     let listener = TcpListener::bind(settings.listen).await?;
     println!("listening on {}", listener.local_addr()?);
-    let http = axum::serve(listener, router)
-        .with_graceful_shutdown(shutdown.clone().cancelled_owned());
+    let http =
+        axum::serve(listener, router).with_graceful_shutdown(shutdown.clone().cancelled_owned());
 
     // If one part stops early, the others stop too.
     let parts = async {

@@ -38,7 +38,9 @@ impl Replica {
             let config = ureq::Agent::config_builder().proxy(None);
             let agent = config.http_status_as_error(false).build().new_agent();
             let mut response = match body {
-                Some(body) => (agent.put(url).content_type("application/json")).send(body.to_string()),
+                Some(body) => {
+                    (agent.put(url).content_type("application/json")).send(body.to_string())
+                }
                 None => agent.get(url).call(),
             }?;
             let body = response.body_mut().read_to_string()?;
@@ -67,7 +69,7 @@ impl Replica {
     }
 
     async fn shut_down(self) -> Result<(), BoxError> {
-        let status = with_timeout("the replica exits", self.process.stop(Signal::SIGTERM)).await?;
+        let status = with_timeout(self.process.stop(Signal::SIGTERM)).await?;
         assert!(status.success(), "{status}");
         Ok(())
     }
@@ -99,7 +101,9 @@ async fn replicas_survive_failovers_and_exit_during_an_outage() -> Result<(), Bo
             replica.deposit(id).await;
         }
     }
-    replicas[0].wait_for("/total", |_, total| total == "40").await;
+    replicas[0]
+        .wait_for("/total", |_, total| total == "40")
+        .await;
     let (_, metrics) = replicas[0].request("/metrics", None).await;
     assert!(metrics.contains("zk_client_connected 1"), "{metrics}");
 

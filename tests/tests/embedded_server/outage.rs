@@ -79,7 +79,12 @@ impl Scenario {
         if mode != Mode::Cold {
             wait_state(&client, |state| state.is_connected()).await;
         }
-        Self { server, proxy, client, mode }
+        Self {
+            server,
+            proxy,
+            client,
+            mode,
+        }
     }
 
     async fn start_outage(&self) {
@@ -105,7 +110,11 @@ impl Scenario {
         self.proxy.heal();
         sleep(SESSION_TIMEOUT).await;
         let changed_data = stored_data(&observer).await != before;
-        Observation { result, elapsed, changed_data }
+        Observation {
+            result,
+            elapsed,
+            changed_data,
+        }
     }
 }
 
@@ -113,12 +122,14 @@ impl Scenario {
 async fn stored_data(client: &Client) -> BTreeMap<String, Bytes> {
     let (mut data, mut paths) = (BTreeMap::new(), vec!["/".to_owned()]);
     while let Some(path) = paths.pop() {
-        let (Ok(node), Ok(children)) = tokio::join!(client.get_data(&path), client.get_children(&path)) else {
+        let (Ok(node), Ok(children)) =
+            tokio::join!(client.get_data(&path), client.get_children(&path))
+        else {
             continue;
         };
         let parent = path.trim_end_matches('/');
         paths.extend(children.names.iter().map(|name| format!("{parent}/{name}")));
-        if !node.data.is_empty() && !node.stat.is_ephemeral() {
+        if !node.data.is_empty() && node.stat.ephemeral_owner.0 == 0 {
             data.insert(path, node.data);
         }
     }
@@ -217,11 +228,19 @@ impl Calls {
     }
 
     async fn send(&self) -> impl Report {
-        DistributedQueue::new(&self.0, PATH).unwrap().put("x").send().await
+        DistributedQueue::new(&self.0, PATH)
+            .unwrap()
+            .put("x")
+            .send()
+            .await
     }
 
     async fn in_background(&self) -> impl Report {
-        DistributedQueue::new(&self.0, PATH).unwrap().put("x").in_background().await
+        DistributedQueue::new(&self.0, PATH)
+            .unwrap()
+            .put("x")
+            .in_background()
+            .await
     }
 
     async fn scope(&self) -> impl Report {
@@ -286,10 +305,16 @@ async fn delivery(client: &Client) -> Result<(Delivery, QueueConsumer), Error> {
     Ok((consumer.next().await.unwrap()?, consumer))
 }
 
-async fn transaction(client: &Client) -> Result<(Transaction, VoteRequest, TransactionParticipant), Error> {
+async fn transaction(
+    client: &Client,
+) -> Result<(Transaction, VoteRequest, TransactionParticipant), Error> {
     let mut participant = TransactionParticipant::start(client, PATH, "stock")?;
     let begin = TransactionCoordinator::new(client, PATH)?.begin("1");
-    let transaction = begin.participant("stock", "").timeout(FOREVER * 10).start().await?;
+    let transaction = begin
+        .participant("stock", "")
+        .timeout(FOREVER * 10)
+        .start()
+        .await?;
     match participant.next().await.unwrap()? {
         TransactionTask::Vote(vote) => Ok((transaction, vote, participant)),
         task => panic!("expected a vote request, got {task:?}"),
@@ -310,7 +335,10 @@ async fn decided(client: &Client) -> Result<DecidedTransaction, Error> {
 async fn latches(client: &Client) -> Result<(LeaderLatch, LeaderLatch), Error> {
     let leader = LeaderLatch::start(client, PATH)?;
     drop(leader.leadership().await?);
-    Ok((leader, LeaderLatch::builder(client, PATH).id("next").start()?))
+    Ok((
+        leader,
+        LeaderLatch::builder(client, PATH).id("next").start()?,
+    ))
 }
 
 async fn pending_acquire(client: &Client) -> Result<(PendingAcquire, Guard), Error> {
@@ -326,7 +354,7 @@ fn table() -> Vec<Case> {
     cases! {
         "": handle c, r = c => r {
             create("/node", "x") => Write, delete("/node") => Write, set_data("/node", "x") => Write,
-            set_acl("/node", Acl::open_unsafe()) => Write, exists("/") => Read, get_data("/") => Read,
+            set_acl("/node", [Acl::open_unsafe()]) => Write, exists("/") => Read, get_data("/") => Read,
             get_children("/") => Read, get_acl("/") => Read, sync("/") => Read, watch("/") => Read,
             add_auth("digest", "bob:secret") => Returns,
         }
@@ -532,8 +560,13 @@ fn every_async_method_behaves_as_documented_in_an_outage() {
             let name = format!("{} {} ({mode:?})", case.source, case.method);
             match runtime.block_on(async { (case.run)(&Scenario::new(mode).await).await }) {
                 Ok(seen) if seen.satisfies(case.expect, mode) => {}
-                Ok(Observation { result, elapsed, changed_data }) => failures.push(format!(
-                    "{name}: expected {:?}, got {result:?} after {elapsed:?}; changed data: {changed_data}",
+                Ok(Observation {
+                    result,
+                    elapsed,
+                    changed_data,
+                }) => failures.push(format!(
+                    "{name}: expected {:?}, got {result:?} after {elapsed:?}; changed data: \
+                     {changed_data}",
                     case.expect
                 )),
                 Err(error) => failures.push(format!("{name}: setup failed: {error}")),
@@ -546,7 +579,10 @@ fn every_async_method_behaves_as_documented_in_an_outage() {
 #[test]
 fn outage_table_covers_every_async_method() {
     let table = table();
-    let covered: BTreeSet<_> = table.iter().map(|case| (case.source, case.method)).collect();
+    let covered: BTreeSet<_> = table
+        .iter()
+        .map(|case| (case.source, case.method))
+        .collect();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../zk-recipes/src");
     let (mut paths, mut missing, mut found) = (vec![root.clone()], Vec::new(), 0);
     while let Some(path) = paths.pop() {
@@ -555,9 +591,15 @@ fn outage_table_covers_every_async_method() {
             continue;
         }
         let source = path.strip_prefix(&root).unwrap().with_extension("");
-        for item in std::fs::read_to_string(&path).unwrap().split(" pub ").skip(1) {
+        for item in std::fs::read_to_string(&path)
+            .unwrap()
+            .split(" pub ")
+            .skip(1)
+        {
             let signature = item.split('{').next().unwrap();
-            let returns_future = ["Operation<", "-> Put<"].iter().any(|name| signature.contains(name));
+            let returns_future = ["Operation<", "-> Put<"]
+                .iter()
+                .any(|name| signature.contains(name));
             let function = signature.strip_prefix("fn ").filter(|_| returns_future);
             if let Some(function) = signature.strip_prefix("async fn ").or(function) {
                 found += 1;
@@ -580,15 +622,26 @@ async fn operations_follow_the_clients_retry_policy_and_the_callers_timeout() {
     let forever = Retry::new(RetryForever::new(SECOND));
     for (client, timeout, expected) in [
         (client.without_retries(), FOREVER, CONNECTION_TIMEOUT),
-        (client.with_retry(RetryOneTime::new(SECOND)), FOREVER, CONNECTION_TIMEOUT * 2 + SECOND),
-        (client.with_retry(forever.clone().deadline(SECOND * 4)), FOREVER, SECOND * 4),
+        (
+            client.with_retry(RetryOneTime::new(SECOND)),
+            FOREVER,
+            CONNECTION_TIMEOUT * 2 + SECOND,
+        ),
+        (
+            client.with_retry(forever.clone().deadline(SECOND * 4)),
+            FOREVER,
+            SECOND * 4,
+        ),
         (client.with_retry(forever.clone()), FOREVER, FOREVER),
         (client.clone(), SECOND, SECOND),
     ] {
         let counter = DistributedAtomicLong::new(&client, "/counter").unwrap();
         let queue = DistributedQueue::new(&client, "/queue").unwrap();
         let started = Instant::now();
-        let (added, put) = tokio::join!(counter.add(1).timeout(timeout), queue.put("x").timeout(timeout));
+        let (added, put) = tokio::join!(
+            counter.add(1).timeout(timeout),
+            queue.put("x").timeout(timeout)
+        );
         assert_eq!(started.elapsed().as_secs(), expected.as_secs());
         for error in [added.unwrap_err(), put.unwrap_err()] {
             assert!(error.is_unreachable(), "{error}");
@@ -622,15 +675,30 @@ async fn cleanup_continues_in_the_same_session_after_its_timeout() {
     let scenario = Scenario::new(Mode::Refused).await;
     let client = &scenario.client;
     let session = client.session_id();
-    let guard = InterProcessMutex::new(client, "/lock").unwrap().acquire().await.unwrap();
+    let guard = InterProcessMutex::new(client, "/lock")
+        .unwrap()
+        .acquire()
+        .await
+        .unwrap();
     let latch = LeaderLatch::start(client, "/latch").unwrap();
     let term = latch.leadership().await.unwrap().path().to_owned();
-    let registration = ServiceDiscovery::new(client, PATH).unwrap().register(instance()).unwrap();
+    let registration = ServiceDiscovery::new(client, PATH)
+        .unwrap()
+        .register(instance())
+        .unwrap();
     registration.wait_created().await.unwrap();
-    let nodes = [guard.path().to_owned(), term, registration.path().to_owned()];
+    let nodes = [
+        guard.path().to_owned(),
+        term,
+        registration.path().to_owned(),
+    ];
 
     scenario.start_outage().await;
-    let results = tokio::join!(guard.release().timeout(SECOND), latch.close(), registration.unregister());
+    let results = tokio::join!(
+        guard.release().timeout(SECOND),
+        latch.close(),
+        registration.unregister()
+    );
     for result in <[_; 3]>::from(results) {
         assert_eq!(result.unwrap_err().outcome(), Outcome::Unknown);
     }

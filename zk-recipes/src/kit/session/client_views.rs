@@ -1,15 +1,13 @@
-//! Helpers that configure a client with the retry policies that recipes use.
+//! The client view through which recipes send their requests.
 //!
-//! Each helper returns a view of the client with either unlimited or bounded retries. Recipes
-//! override the retry policy because they may need to wait longer than the client's own policy
-//! allows. The view inherits the client's namespace, ACL and default data.
+//! A recipe must find out what happened to a write before it can give up, so its requests retry
+//! without limit. The user's retry policy bounds the caller's wait instead; see
+//! [`Operation`](crate::Operation). The view inherits the client's namespace, ACL and default data.
 
 use std::time::Duration;
 
 use zk_client::Client;
-use zk_client::retry::{Retry, RetryForever, RetryUntilElapsed};
-
-use crate::kit::session::wait_timeout::REPLY_TIMEOUT;
+use zk_client::retry::{Retry, RetryForever};
 
 /// The delay before retrying a request that failed with connection loss.
 ///
@@ -18,22 +16,9 @@ use crate::kit::session::wait_timeout::REPLY_TIMEOUT;
 /// seconds.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Returns a client view that retries until the client is closed. Recipes use this view for their
-/// main operations.
+/// Returns a client view that retries until the client is closed.
 ///
 /// Only idempotent requests are retried. A request that the server rejects is never retried.
 pub(crate) fn with_unlimited_retry(client: &Client) -> Client {
     client.with_retry(Retry::new(RetryForever::new(RETRY_DELAY)))
-}
-
-/// Returns a client view that retries for a limited time.
-///
-/// Recipes use this view for queries that are allowed to fail. Requests are retried if the
-/// connection is flapping, but they fail if no server is reachable within the client's connection
-/// timeout.
-pub(crate) fn with_bounded_retry(client: &Client) -> Client {
-    client.with_retry(Retry::new(RetryUntilElapsed::new(
-        REPLY_TIMEOUT,
-        RETRY_DELAY,
-    )))
 }
