@@ -442,6 +442,26 @@ async fn with_lock_calls_that_share_an_owner_exclude_each_other() {
 }
 
 #[tokio::test]
+async fn owner_that_reentered_inside_with_lock_waits_for_it_from_outside() {
+    let (_fixture, _client, mutex) = setup("owner-outside").await;
+    let (owner, section) = (Owner::new(), Section::default());
+    let reentered = tokio::sync::Notify::new();
+    let first = mutex.with_lock(async |_| {
+        drop(mutex.acquire_as(&owner).await.unwrap());
+        reentered.notify_one();
+        section.visit().await;
+    });
+    let second = owner.scope(async {
+        reentered.notified().await;
+        mutex.with_lock(|_| section.visit()).await
+    });
+    with_timeout(async { tokio::try_join!(first, second) })
+        .await
+        .unwrap();
+    assert_eq!(section.visits(), 2);
+}
+
+#[tokio::test]
 async fn loops_that_never_wait_yield_to_other_tasks() {
     let (_fixture, _client, mutex) = setup("coop").await;
     let guard = mutex.acquire().await.unwrap();

@@ -140,7 +140,8 @@ impl Slot {
         let mut held = self.held.lock();
         held.retain(|weak| weak.grant.strong_count() > 0);
         if !held.iter().any(|weak| weak.grant.ptr_eq(&grant)) {
-            let level = share.level.clone();
+            // The owner's other tasks are not nested in the caller's `with_lock` calls.
+            let level = share.level.as_ref().map(Level::outermost);
             held.push(WeakShare { grant, level });
         }
     }

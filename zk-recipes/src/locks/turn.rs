@@ -50,6 +50,15 @@ impl Level {
         (self, None)
     }
 
+    /// Returns the outermost level of the same node.
+    pub(super) fn outermost(self: &Arc<Self>) -> Arc<Self> {
+        let mut level = self;
+        while let Some((parent, _)) = &level.parent {
+            level = parent;
+        }
+        Arc::clone(level)
+    }
+
     pub(super) fn depth(self: &Arc<Self>) -> usize {
         self.open().0.depth
     }
