@@ -122,6 +122,16 @@ async fn scope_excludes_siblings_spawned_tasks_other_clients_and_other_lock_name
 }
 
 #[tokio::test]
+async fn scope_excludes_local_tasks_that_its_work_polls() {
+    let (_fixture, _client, mutex) = setup("local-set").await;
+    let (owner, tasks) = (Owner::new(), tokio::task::LocalSet::new());
+    let guard = with_timeout(mutex.acquire_as(&owner)).await.unwrap();
+    let task = tasks.spawn_local(async move { is_blocked(&mutex).await });
+    let work = owner.scope(guard.run(tasks.run_until(task)));
+    assert!(with_timeout(work).await.unwrap().unwrap());
+}
+
+#[tokio::test]
 async fn future_that_leaves_the_scope_does_not_reenter() {
     let (fixture, client, mutex) = setup("escape").await;
     let unrelated = InterProcessMutex::new(&client, format!("{}-2", fixture.path)).unwrap();

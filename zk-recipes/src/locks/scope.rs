@@ -3,11 +3,14 @@
 //! [`Guard::run`] and [`Owner::scope`] push a frame before each poll of their work and pop it
 //! afterward. The stack therefore mirrors the futures that are being polled right now. A sibling
 //! future or a spawned task never sees a frame, and a future that moves out of a scope keeps
-//! nothing from it.
+//! nothing from it. Each frame records its task, because work that drives a `LocalSet` polls other
+//! tasks while its frames are on the stack.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::Pin;
+
+use tokio::task;
 
 use super::deadlock::Running;
 use super::grant::Share;
@@ -15,8 +18,11 @@ use super::owner::Owner;
 use crate::guard::Guard;
 
 thread_local! {
-    static FRAMES: RefCell<Vec<Frame>> = const { RefCell::new(Vec::new()) };
+    static FRAMES: RefCell<Vec<TaskFrame>> = const { RefCell::new(Vec::new()) };
 }
+
+/// A frame and the task that pushed it, or `None` for a future in `block_on`.
+type TaskFrame = (Option<task::Id>, Frame);
 
 enum Frame {
     Guard(Guard),
@@ -34,7 +40,7 @@ impl Drop for Pop {
 
 async fn run_in<F: Future>(frame: impl Fn() -> Frame, mut work: Pin<&mut F>) -> F::Output {
     poll_fn(|cx| {
-        FRAMES.with_borrow_mut(|frames| frames.push(frame()));
+        FRAMES.with_borrow_mut(|frames| frames.push((task::try_id(), frame())));
         let _pop = Pop;
         work.as_mut().poll(cx)
     })
@@ -52,10 +58,17 @@ pub(super) async fn with_owner<F: Future>(owner: &Owner, work: Pin<&mut F>) -> F
     run_in(|| Frame::Owner(owner.clone()), work).await
 }
 
+/// Returns the frames of the current task, innermost first.
+fn own_frames(frames: &[TaskFrame]) -> impl Iterator<Item = &Frame> {
+    let current = task::try_id();
+    let own = frames.iter().rev().filter(move |(id, _)| *id == current);
+    own.map(|(_, frame)| frame)
+}
+
 /// Returns the innermost owner.
 pub(super) fn owner() -> Option<Owner> {
     FRAMES.with_borrow(|frames| {
-        frames.iter().rev().find_map(|frame| match frame {
+        own_frames(frames).find_map(|frame| match frame {
             Frame::Owner(owner) => Some(owner.clone()),
             Frame::Guard(_) => None,
         })
@@ -65,7 +78,7 @@ pub(super) fn owner() -> Option<Owner> {
 /// Returns the shares of the enclosing guards that match `filter`, innermost first.
 pub(super) fn shares(filter: impl Fn(&Share) -> bool) -> Vec<Share> {
     FRAMES.with_borrow(|frames| {
-        let shares = frames.iter().rev().flat_map(|frame| match frame {
+        let shares = own_frames(frames).flat_map(|frame| match frame {
             Frame::Guard(guard) => guard.shares(),
             Frame::Owner(_) => &[],
         });
