@@ -137,3 +137,23 @@ async fn exactly_one_of_mutex_and_semaphore_is_granted_when_both_start_together(
     }
     assert!(mutex_wins.contains(&true) && mutex_wins.contains(&false));
 }
+
+/// The mutex's first create fails because the path is missing, so the list that was pipelined with
+/// it predates the semaphore's nodes.
+#[tokio::test(start_paused = true)]
+async fn mutex_detects_lease_that_was_taken_before_its_create_was_retried() {
+    let server = server();
+    let ((client, _proxy), (slow, slow_proxy)) = (connect(&server).await, connect(&server).await);
+    slow_proxy.latency(Duration::from_secs(1));
+    let mutex = InterProcessMutex::new(&slow, PATH).unwrap();
+    let lease = async {
+        sleep(Duration::from_millis(1500)).await;
+        semaphore(&client, 1).acquire().await.unwrap()
+    };
+    let (locked, _lease) = tokio::join!(mutex.acquire(), lease);
+    let error = locked.unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::RecipeConflict { .. }),
+        "{error}"
+    );
+}

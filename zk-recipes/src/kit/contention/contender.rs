@@ -217,7 +217,8 @@ impl Contender {
             if let Some(other) = queue.rules.find_conflict(names, self.node.name()) {
                 return Err(AttemptError::RecipeConflict(other.to_owned()));
             }
-            if !self.leases_checked {
+            // A list that predates our node may also predate a lease that is older than our node.
+            if !self.leases_checked && children.iter().any(|name| name == self.node.name()) {
                 let czxid = self.node.stat().czxid;
                 if let Some(lease) = queue.find_conflicting_lease(&children, czxid).await? {
                     return Err(AttemptError::RecipeConflict(lease));
