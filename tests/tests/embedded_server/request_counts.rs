@@ -292,3 +292,27 @@ async fn lock_is_lost_if_its_node_is_deleted_before_it_is_watched() {
     proxy.heal();
     assert_eq!(guard.lost().await, LossReason::NodeDeleted);
 }
+
+#[tokio::test(start_paused = true)]
+async fn resumed_wait_does_not_trust_list_from_before_it_was_canceled() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let (proxy, latency) = (server.proxy(), Duration::from_millis(10));
+    proxy.latency(latency);
+    let (client, other) = (
+        proxy.client(SESSION_TIMEOUT).await,
+        server.proxy().client(SESSION_TIMEOUT).await,
+    );
+    other.create(PATH, "").with_parents().await.unwrap();
+    let mutex = InterProcessMutex::new(&client, PATH).unwrap();
+    let mut pending = mutex.enter().await.unwrap();
+    pending.wait().await.unwrap().release().await.unwrap();
+    // Cancel the next wait while its create is in flight.
+    assert!(tokio::time::timeout(latency, pending.wait()).await.is_err());
+    tokio::time::sleep(latency * 10).await;
+    let name = other.get_children(PATH).await.unwrap().names.remove(0);
+    other.delete(format!("{PATH}/{name}")).await.unwrap();
+    let theirs = InterProcessMutex::new(&other, PATH).unwrap();
+    let _guard = theirs.acquire().await.unwrap();
+    let error = pending.wait_timeout(latency).await.unwrap_err();
+    assert!(error.is_timed_out(), "{error}");
+}

@@ -111,10 +111,16 @@ impl Acquisition {
     ///
     /// Cancel safe. The next call continues to wait for the same request.
     async fn create_contender(&mut self) -> Result<(), AttemptError> {
+        let is_resumed = self.pending.is_some();
         let start = || PendingContender::start(&self.queue);
         let created = self.pending.get_or_insert_with(start).wait().await;
         self.pending = None;
-        self.contender = Some(created?);
+        let mut contender = created?;
+        if is_resumed {
+            // The replies may have arrived long ago, so they do not prove that the node exists.
+            contender.discard_prefetched();
+        }
+        self.contender = Some(contender);
         Ok(())
     }
 

@@ -133,6 +133,11 @@ impl Contender {
         self.lease_nodes
     }
 
+    /// Discards the list of children that was fetched when the node was created.
+    pub(crate) fn discard_prefetched(&mut self) {
+        self.prefetched = None;
+    }
+
     /// Updates this contender's queue position without waiting for other contenders.
     ///
     /// # Cancellation
