@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
-use testkit::proxy::{Direction, Proxy};
+use testkit::proxy::{Direction, Proxy, RequestFate};
 use testkit::scaled;
 use testkit::wait::eventually;
 use tests::backend::Connect as _;
 use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use zk_client::{Client, CreateMode, Outcome};
+use zk_client::{Client, CreateMode, OpCode, Outcome};
 use zk_recipes::{
     BarrierError, CyclicBarrier, DistributedBarrier, DistributedDoubleBarrier, Error, ErrorKind,
 };
@@ -355,6 +355,28 @@ async fn waiting_double_barrier_member_ignores_write_and_replaces_deleted_node()
     sleep(SETTLE).await;
     let _second = barrier.enter_timeout(Duration::ZERO).await.unwrap();
     drop(waiting.await.unwrap().unwrap());
+}
+
+/// The round opens while the member is disconnected, and ends before its create is retried.
+#[tokio::test(start_paused = true)]
+async fn double_barrier_member_is_not_admitted_by_round_that_ended_before_it_arrived() {
+    let server = SimulatedServer::start(Duration::from_millis(100));
+    let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
+    other.create(PATH, "").with_parents().await.unwrap();
+    proxy.disconnect_at_request(OpCode::CREATE2, 1, RequestFate::Withheld);
+    proxy.refuse(true);
+    let barrier = DistributedDoubleBarrier::new(&client, PATH, 2).unwrap();
+    let entering = tokio::spawn(async move { barrier.enter().await });
+    sleep(SETTLE).await;
+    other.create(format!("{PATH}/ready"), "").await.unwrap();
+    proxy.stall_at_request(&[OpCode::CREATE2]);
+    proxy.refuse(false);
+    sleep(TIMEOUT).await;
+    other.delete(format!("{PATH}/ready")).await.unwrap();
+    proxy.heal();
+    sleep(TIMEOUT).await;
+    assert_eq!(other.get_children(PATH).await.unwrap().names.len(), 1);
+    assert!(!entering.is_finished());
 }
 
 /// The first member arrives while the barrier is filling up, and does not watch the members yet.

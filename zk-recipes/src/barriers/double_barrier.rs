@@ -275,7 +275,13 @@ impl DistributedDoubleBarrier {
                 return Ok(true);
             }
             (ready, may_have_missed) = (self.watch_ready().await?, true);
-            if was_created && event.zxid.is_none() && ready.stat.is_none() {
+            // No server sends a zxid for a change that it reports after a reconnect. An earlier
+            // round may then have ended before the create was retried.
+            if was_created
+                && event.zxid.is_none()
+                && ready.stat.is_none()
+                && connection.has_stayed_connected(node.session())
+            {
                 return Ok(true);
             }
         }
