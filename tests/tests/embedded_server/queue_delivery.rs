@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_core::Stream;
+use futures_util::future::try_join_all;
 use testkit::cancel::drop_after;
 use testkit::proxy::{Proxy, RequestFate};
 use testkit::wait::with_timeout;
@@ -11,6 +12,7 @@ use tests::backend::Connect as _;
 use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use tracing::Instrument as _;
 use zk_client::retry::{Retry, RetryOneTime};
 use zk_client::{Acl, Client, Id, OpCode, Outcome, Perms};
 use zk_recipes::{
@@ -480,6 +482,21 @@ async fn put_that_times_out_in_flight_has_unknown_outcome() {
         error.is_unreachable() && error.outcome() == Outcome::Unknown,
         "{error}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_works_with_future_combinators_and_is_sent_once() {
+    let (_server, _, client) = setup().await;
+    let queue = queue(&client);
+    let span = tracing::info_span!("put");
+    queue.put("1").instrument(span).await.unwrap();
+    let puts = ["2", "3"].map(|item| queue.put(item));
+    try_join_all(puts).await.unwrap();
+    let mut polled = queue.put("4");
+    assert!(drop_after(&mut polled, 1).await.is_none());
+    polled.timeout(SECOND).in_background().await.unwrap();
+    queue.flush().await.unwrap();
+    assert_eq!(queue.len().await.unwrap(), 4);
 }
 
 #[tokio::test(start_paused = true)]

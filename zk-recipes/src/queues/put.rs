@@ -6,6 +6,7 @@
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -55,6 +56,8 @@ pub struct Put<'q> {
     /// The items, or the reason why one of them could not be serialized.
     items: Result<Vec<NewItem>, Error>,
     timeout: Option<Duration>,
+    /// Set by the first poll, which moves the items into it.
+    started: Option<Operation<'q, ()>>,
 }
 
 impl<'q> Put<'q> {
@@ -80,6 +83,7 @@ impl<'q> Put<'q> {
             queue,
             items: items.collect(),
             timeout: None,
+            started: None,
         }
     }
 
@@ -89,6 +93,7 @@ impl<'q> Put<'q> {
     /// put](Self::in_background), the timeout limits only the wait for room in the buffer.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
+        self.started = self.started.map(|put| put.timeout(timeout));
         self
     }
 
@@ -119,13 +124,7 @@ impl<'q> Put<'q> {
     ///
     /// If the future is dropped, the outcome is unknown: either all items were added or none were.
     pub async fn send(self) -> Result<(), Error> {
-        let store = &self.queue.store;
-        let put = Operation::staged_write(
-            &store.user_client,
-            store.path.as_str(),
-            |written| async move { store.put(&self.items?, &written).await },
-        );
-        with_timeout(put, self.timeout, || store.capacity.is_full()).await
+        self.await
     }
 
     /// Buffers the items and adds them to the queue in the background.
@@ -148,9 +147,13 @@ impl<'q> Put<'q> {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. If the future is dropped, no items are added.
+    /// Cancel safe. If the future is dropped, no items are added. The exception is a put that was
+    /// already polled, for which this method behaves like [`send`](Self::send).
     #[doc(alias("putInBackground", "setPutInBackground"))]
     pub async fn in_background(self) -> Result<(), Error> {
+        if self.started.is_some() {
+            return self.await;
+        }
         tokio::task::coop::consume_budget().await;
         self.queue
             .put_in_background(self.items?, self.timeout)
@@ -158,33 +161,50 @@ impl<'q> Put<'q> {
     }
 }
 
-/// Runs `operation` with an optional timeout. If it expires before anything was written and
-/// `is_blocked` returns `true`, the error reports contention rather than an unresponsive server.
-async fn with_timeout<T: Send>(
-    operation: Operation<'_, T>,
+/// Applies an optional timeout to `operation`.
+fn with_timeout<'a, T: Send + 'a>(
+    operation: Operation<'a, T>,
     timeout: Option<Duration>,
-    is_blocked: impl FnOnce() -> bool,
-) -> Result<T, Error> {
-    let Some(timeout) = timeout else {
-        return operation.await;
-    };
-    operation.timeout(timeout).await.map_err(|error| {
-        let kind = error.client_error().map(zk_client::Error::kind);
-        let has_expired = matches!(kind, Some(zk_client::ErrorKind::DeadlineExceeded));
-        if has_expired && error.outcome() == Outcome::NotDone && is_blocked() {
-            Error::new(error.path(), ErrorKind::TimedOut(timeout))
-        } else {
-            error
-        }
-    })
+) -> Operation<'a, T> {
+    match timeout {
+        Some(timeout) => operation.timeout(timeout),
+        None => operation,
+    }
 }
 
-impl<'q> IntoFuture for Put<'q> {
-    type Output = Result<(), Error>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'q>>;
+/// Converts the error of a put that was waiting for room. If `timeout` expired before anything was
+/// written, the result reports contention rather than an unresponsive server.
+fn blocked_error(error: Error, timeout: Option<Duration>) -> Error {
+    let kind = error.client_error().map(zk_client::Error::kind);
+    let has_expired = matches!(kind, Some(zk_client::ErrorKind::DeadlineExceeded));
+    match timeout {
+        Some(timeout) if has_expired && error.outcome() == Outcome::NotDone => {
+            Error::new(error.path(), ErrorKind::TimedOut(timeout))
+        }
+        _ => error,
+    }
+}
 
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
+impl<'q> Future for Put<'q> {
+    type Output = Result<(), Error>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.get_mut();
+        let (queue, timeout) = (this.queue, this.timeout);
+        let store: &'q ItemStore = &queue.store;
+        let put = this.started.get_or_insert_with(|| {
+            let items = std::mem::replace(&mut this.items, Ok(Vec::new()));
+            let put = Operation::staged_write(
+                &store.user_client,
+                store.path.as_str(),
+                |written| async move { store.put(&items?, &written).await },
+            );
+            with_timeout(put, timeout)
+        });
+        Poll::Ready(match ready!(Pin::new(put).poll(cx)) {
+            Err(error) if store.capacity.is_full() => Err(blocked_error(error, timeout)),
+            result => result,
+        })
     }
 }
 
@@ -267,7 +287,8 @@ impl Shared {
                         let permit = permits().acquire_many_owned(size).await;
                         Ok(permit.expect("the semaphore is never closed"))
                     });
-                with_timeout(room, timeout, || true).await?
+                let permit = with_timeout(room, timeout).await;
+                permit.map_err(|error| blocked_error(error, timeout))?
             }
         };
         let command = Command::Put(items, permit);
