@@ -500,6 +500,17 @@ async fn put_works_with_future_combinators_and_is_sent_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn queued_item_round_trips_through_serde() {
+    let (_server, _, client) = setup().await;
+    let queue = DistributedDelayQueue::new(&client, PATH).unwrap();
+    queue.put("later", SECOND).await.unwrap();
+    let item = queue.peek().await.unwrap().unwrap();
+    let json = serde_json::to_string(&item).unwrap();
+    let parsed: zk_recipes::QueuedItem = serde_json::from_str(&json).unwrap();
+    assert_eq!(parsed, item);
+}
+
+#[tokio::test(start_paused = true)]
 async fn closed_consumer_yields_to_other_tasks() {
     let (_server, _, client) = setup().await;
     let mut consumer = queue(&client).consume();
