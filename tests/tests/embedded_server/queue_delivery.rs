@@ -511,6 +511,25 @@ async fn queued_item_round_trips_through_serde() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn poll_reports_unknown_outcome_of_canceled_take() {
+    let (_server, proxy, client) = setup().await;
+    let queue = SimpleDistributedQueue::new(&client, PATH).unwrap();
+    queue.put("1").await.unwrap();
+    proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
+    proxy.refuse(true);
+    timeout(SECOND, queue.take()).await.unwrap_err();
+    sleep(2 * TIMEOUT).await;
+    proxy.heal();
+    sleep(60 * SECOND).await;
+    let error = queue.poll().await.unwrap_err();
+    assert!(matches!(
+        error.kind(),
+        ErrorKind::Queue(QueueError::TakeOutcomeUnknown { .. })
+    ));
+    assert_eq!(error.outcome(), Outcome::Unknown);
+}
+
+#[tokio::test(start_paused = true)]
 async fn closed_consumer_yields_to_other_tasks() {
     let (_server, _, client) = setup().await;
     let mut consumer = queue(&client).consume();

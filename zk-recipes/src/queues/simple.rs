@@ -339,7 +339,9 @@ impl SimpleDistributedQueue {
             // Register for the notification before checking for canceled calls. Otherwise we could
             // miss a call that is canceled right after the check.
             let abandoned = self.removals.added.notified();
-            if let Some(data) = self.resume_removals().await? {
+            // A resumed removal may have deleted its item, so its error must keep its outcome.
+            let resumed = self.resume_removals().await;
+            if let Some(data) = resumed.inspect_err(|_| written.set())? {
                 return Ok(Some(data));
             }
             let first = self.cache.lock().keys.pop_first();
