@@ -9,12 +9,13 @@ use testkit::cancel::drop_after;
 use testkit::proxy::{Proxy, RequestFate};
 use testkit::wait::with_timeout;
 use tests::backend::Connect as _;
+use tests::recipe_fixture::wait_state;
 use tests::simulated::SimulatedServer;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
 use zk_client::retry::{Retry, RetryOneTime};
-use zk_client::{Acl, Client, Id, OpCode, Outcome, Perms};
+use zk_client::{Acl, Client, Id, OpCode, Outcome, Perms, SessionState};
 use zk_recipes::{
     Delivery, DistributedDelayQueue, DistributedPriorityQueue, DistributedQueue, Error, ErrorKind,
     QueueConsumer, QueueError, QueueSharder, SimpleDistributedQueue,
@@ -527,6 +528,28 @@ async fn poll_reports_unknown_outcome_of_canceled_take() {
         ErrorKind::Queue(QueueError::TakeOutcomeUnknown { .. })
     ));
     assert_eq!(error.outcome(), Outcome::Unknown);
+}
+
+#[tokio::test(start_paused = true)]
+async fn poll_that_times_out_on_read_only_server_removes_nothing_later() {
+    let (_server, proxy, _) = setup().await;
+    let client = proxy.builder(TIMEOUT).allow_read_only(true).connect();
+    let client = client.await.unwrap();
+    let queue = SimpleDistributedQueue::new(&client, PATH).unwrap();
+    queue.put("1").await.unwrap();
+    proxy.emulate_read_only(true);
+    proxy.disconnect_all();
+    let is_read_only = |state: &SessionState| match state {
+        SessionState::Connected { read_only, .. } => *read_only,
+        _ => false,
+    };
+    wait_state(&client, is_read_only).await;
+    let error = queue.poll().timeout(SECOND).await.unwrap_err();
+    assert_eq!(error.outcome(), Outcome::NotDone);
+    proxy.emulate_read_only(false);
+    proxy.disconnect_all();
+    sleep(TIMEOUT).await;
+    assert_eq!(queue.len().await.unwrap(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -361,6 +361,10 @@ impl SimpleDistributedQueue {
                 Ok(node) => {
                     // Copy the data so that it does not keep the receive buffer alive.
                     let data = Bytes::copy_from_slice(&node.data);
+                    // A read-only server may have served the read. The removal outlives this call,
+                    // so it must not start while a timeout would still report "not done".
+                    let mut connection = ConnectionMonitor::new(&store.client);
+                    connection.wait_connected().await;
                     written.set();
                     let removal = self
                         .removals
