@@ -553,6 +553,21 @@ async fn poll_that_times_out_on_read_only_server_removes_nothing_later() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn commit_marker_that_denies_writes_is_deleted() {
+    let (_server, _, client) = setup().await;
+    let queue = queue(&client);
+    for _ in 0..3 {
+        queue.put("job").await.unwrap();
+        sleep(SECOND).await;
+        let markers = client.get_children(LOCKS).await.unwrap().names;
+        assert_eq!(markers.len(), 1, "{markers:?}");
+        let marker = format!("{LOCKS}/{}", markers[0]);
+        client.set_acl(marker, acl(Perms::READ)).await.unwrap();
+    }
+    assert_eq!(queue.len().await.unwrap(), 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn closed_consumer_yields_to_other_tasks() {
     let (_server, _, client) = setup().await;
     let mut consumer = queue(&client).consume();

@@ -246,14 +246,16 @@ impl CommitMarkers {
             }
             // The marker's operation is the last one.
             let is_last = |index| index + 1 == failed.codes().len();
-            let is_gone = version.is_some() && failed.failed_index().is_some_and(is_last);
-            if is_gone || version.is_none() {
+            let is_unusable = version.is_some() && failed.failed_index().is_some_and(is_last);
+            // An unusable marker may still exist, for example if its ACL denies writes. Dropping it
+            // deletes its node.
+            if version.is_none() || (is_unusable && error.is_no_node()) {
                 marker.node.mark_gone();
-            } else {
+            } else if !is_unusable {
                 self.recycle(marker);
             }
-            // Retry with another marker if this one was deleted or the session ended.
-            if !is_gone && !error.is_transient() {
+            // Retry with another marker if this one is unusable or the session ended.
+            if !is_unusable && !error.is_transient() {
                 return Err(error.clone());
             }
         }
