@@ -15,8 +15,12 @@
 //! 4. After [`MAX_STRIKES`], the request is *quarantined*: it fails without being sent. When the
 //!    quarantine ends, it gets one more attempt, since the server may have been reconfigured.
 //!
-//! Timeouts are never strikes, because they indicate an outage. An attempt that was sent always
-//! fails with an ordinary connection loss, so callers resolve its outcome as usual.
+//! Timeouts are never strikes, because they indicate an outage. Neither is a connection that is
+//! closed long after the request was sent: a follower whose leader has stalled replies to pings,
+//! holds writes, and closes its connections when it abandons the leader.
+//!
+//! An attempt that was sent always fails with an ordinary connection loss, so callers resolve its
+//! outcome as usual.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -31,6 +35,8 @@ const MAX_STRIKES: u32 = 5;
 /// The number of sequential pings per strike that precede a suspect. The total varies between
 /// attempts, so that a connection with a fixed lifetime cannot always end at the suspect.
 const PINGS_PER_STRIKE: u32 = 2;
+/// How soon after a suspect is sent the connection must be closed for that to be a strike.
+const STRIKE_WINDOW_MS: u64 = 1_000;
 /// The first quarantine's duration, which doubles with each further strike.
 const MIN_QUARANTINE_MS: u64 = 30_000;
 const MAX_QUARANTINE_MS: u64 = 600_000;
@@ -66,6 +72,8 @@ pub(super) struct PoisonDetector {
     active_until: Time,
     /// The suspect that is alone in flight.
     isolated: Option<Fingerprint>,
+    /// The time at which that suspect was sent.
+    isolated_at: Time,
     /// The number of control pings sent since the last suspect.
     pings: u32,
 }
@@ -104,8 +112,8 @@ impl PoisonDetector {
     }
 
     /// Records that a suspect was sent with no other request in flight.
-    pub(super) fn on_isolated(&mut self, request: Option<Fingerprint>) {
-        (self.isolated, self.pings) = (request, 0);
+    pub(super) fn on_isolated(&mut self, now: Time, request: Option<Fingerprint>) {
+        (self.isolated, self.isolated_at, self.pings) = (request, now, 0);
     }
 
     pub(super) fn on_reply(&mut self, request: Fingerprint) {
@@ -130,7 +138,8 @@ impl PoisonDetector {
         for request in in_flight.iter().flatten() {
             self.suspects.entry(*request).or_default();
         }
-        let isolated = self.isolated.filter(|_| in_flight.len() == 1);
+        let is_prompt = now <= self.isolated_at.plus(STRIKE_WINDOW_MS);
+        let isolated = self.isolated.filter(|_| is_prompt && in_flight.len() == 1);
         let Some(suspect) = isolated.and_then(|request| self.suspects.get_mut(&request)) else {
             return false;
         };

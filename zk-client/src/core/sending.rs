@@ -86,7 +86,7 @@ impl<S: ReplyTo> SessionCore<S> {
         let is_ready = is_idle && verdict != Verdict::NeedsPing;
         if is_ready {
             if verdict == Verdict::Suspect {
-                self.poison.on_isolated(fingerprint);
+                self.poison.on_isolated(now, fingerprint);
             }
             self.send(now, submission, fingerprint, slot);
         } else {

@@ -32,8 +32,8 @@
 //! Only [transient](crate::Error::is_transient) errors, such as connection loss or a moved session,
 //! are retried. Errors such as `NO_NODE` and `BAD_VERSION` are never retried.
 //!
-//! No policy retries a request forever if it closes the connection every time. After seven such
-//! attempts, it fails with [`PoisonRequest`](crate::ErrorKind::PoisonRequest).
+//! No policy retries a request forever if it closes the connection at once every time. After seven
+//! such attempts, it fails with [`PoisonRequest`](crate::ErrorKind::PoisonRequest).
 //!
 //! Any operation can be retried after a transient error if the request was definitely *not*
 //! applied. If the request was sent but no reply arrived, its outcome is *unknown*. In that case,

@@ -124,3 +124,23 @@ fn request_is_not_blamed_for_timeouts() {
         script.attach(SESSION);
     }
 }
+
+#[test]
+fn request_is_not_blamed_if_server_holds_it_before_closing() {
+    let mut script = Script::connected(config(1));
+    for _ in 0..20 {
+        let caller = script.submit(OpCode::GET_DATA, "/a", None);
+        while let [request] = &script.sent()[..]
+            && request.op == OpCode::PING
+        {
+            script.receive(&reply(request.xid, 1, ErrorCode::OK));
+        }
+        script.advance(1_500);
+        script.disconnect();
+        assert!(matches!(
+            script.failure(caller).0,
+            ErrorKind::ConnectionLost
+        ));
+        script.attach(SESSION);
+    }
+}
