@@ -32,9 +32,10 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
+use tokio::task::coop;
 use zk_proto::session::{EventType, KeeperState};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
@@ -236,6 +237,8 @@ impl Stream for PersistentWatch {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<WatchedEvent>> {
         if self.closed {
+            // A loop that keeps polling an ended watch must not starve the runtime.
+            ready!(coop::poll_proceed(cx)).made_progress();
             return Poll::Ready(None);
         }
         self.inner.poll(cx).map(|event| {

@@ -244,6 +244,8 @@ impl Registration {
                 .map(|event| event.inspect(|event| backlog.on_dequeued(event))),
             EventSource::Once(slot) => {
                 let Some(source) = slot else {
+                    // A loop that keeps polling a fired watch must not starve the runtime.
+                    std::task::ready!(tokio::task::coop::poll_proceed(cx)).made_progress();
                     return std::task::Poll::Ready(None);
                 };
                 let event = std::task::ready!(std::pin::Pin::new(source).poll(cx));

@@ -90,3 +90,24 @@ async fn loop_of_operations_that_fail_locally_yields() {
         assert!(other_task.is_finished(), "call {call}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn loop_over_ended_watch_yields() {
+    let fake = FakeServer::start().await;
+    let client = connect(&fake).await;
+    let (_, mut oneshot) = client.exists("/a").watch().await.unwrap();
+    let mut persistent = client.watch("/b").await.unwrap();
+    client.close().await.unwrap();
+    (&mut oneshot).await;
+    while persistent.next().await.is_some() {}
+    for is_persistent in [false, true] {
+        let other_task = tokio::spawn(async {});
+        for _ in 0..1000 {
+            match is_persistent {
+                true => assert_eq!(persistent.next().await, None),
+                false => assert_eq!((&mut oneshot).await.kind, zk_client::EventKind::Closed),
+            }
+        }
+        assert!(other_task.is_finished(), "persistent: {is_persistent}");
+    }
+}
