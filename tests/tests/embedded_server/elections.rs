@@ -393,6 +393,26 @@ async fn selector_hand_over_lets_job_finish_before_successor_leads() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn interrupt_during_grace_period_does_not_undo_hand_over() {
+    let (client, _proxy) = connect(&server()).await;
+    let (handle, job) = spawn_stubborn(selector(&client, "a")).await;
+    let successor = selector(&client, "b").build().unwrap().spawn(polite_job);
+    settle().await;
+    let _last = selector(&client, "c").build().unwrap().spawn(polite_job);
+    settle().await;
+
+    let leader = handle.selector();
+    leader.hand_over("b").await.unwrap();
+    assert!(leader.interrupt_leadership());
+    let second = leader.hand_over("c").await.unwrap_err();
+    assert_eq!(election_error(&second), Some(&ElectionError::NotLeader));
+    job.dropped.cancelled().await;
+    assert!(handle.stopped().await.unwrap_err().is_lost());
+    settle().await;
+    assert!(successor.is_leading());
+}
+
+#[tokio::test(start_paused = true)]
 async fn latch_is_closed_through_any_clone_or_by_dropping_all() {
     let (client, _proxy) = connect(&server()).await;
     let (first, second) = (latch(&client, "a").await, latch(&client, "b").await);

@@ -183,7 +183,12 @@ impl Candidate {
         if let CandidateState::Leading(guard) = &*self.state.borrow()
             && guard.fencing_token() == token
         {
-            self.step_down.send_replace(Some((token, reason)));
+            self.step_down.send_modify(|request| {
+                // A handover is final. Forgetting it would allow a second one in the same term.
+                if *request != Some((token, TermEnd::HANDED_OVER)) {
+                    *request = Some((token, reason));
+                }
+            });
             if self.recipe == Recipe::Latch {
                 guard.hand_over();
             }
