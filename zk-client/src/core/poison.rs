@@ -12,8 +12,9 @@
 //!    After its first strike, it is sent only once the connection has survived a few pings. A
 //!    connection that is closed with no request in flight shows that the network is at fault, and
 //!    resets the strikes.
-//! 4. After [`MAX_STRIKES`], the request is *quarantined*: it fails without being sent. When the
-//!    quarantine ends, it gets one more attempt, since the server may have been reconfigured.
+//! 4. After [enough strikes](Fingerprint::max_strikes), the request is *quarantined*: it fails
+//!    without being sent. When the quarantine ends, it gets one more attempt, since the server may
+//!    have been reconfigured.
 //!
 //! Timeouts are never strikes, because they indicate an outage. Neither is a connection that is
 //! closed long after the request was sent: a follower whose leader has stalled replies to pings,
@@ -32,6 +33,10 @@ const SUSPICION_MS: u64 = 120_000;
 /// The number of strikes that quarantine a request. Together with the two losses that make it a
 /// suspect, this stays below the ten retries of the default policy.
 const MAX_STRIKES: u32 = 5;
+/// The number of strikes for a request that is too small to exceed any realistic `jute.maxbuffer`.
+/// A run of bad luck is then the more likely cause, so it takes more evidence.
+const MAX_STRIKES_IF_SMALL: u32 = 18;
+const SMALL_REQUEST_BYTES: usize = 1024;
 /// The number of sequential pings per strike that precede a suspect. The total varies between
 /// attempts, so that a connection with a fixed lifetime cannot always end at the suspect.
 const PINGS_PER_STRIKE: u32 = 2;
@@ -46,7 +51,20 @@ const MAX_SUSPECTS: usize = 16_384;
 
 /// A hash of a request's opcode and body, which identifies its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Fingerprint(u64);
+pub(crate) struct Fingerprint {
+    hash: u64,
+    is_small: bool,
+}
+
+impl Fingerprint {
+    fn max_strikes(self) -> u32 {
+        if self.is_small {
+            MAX_STRIKES_IF_SMALL
+        } else {
+            MAX_STRIKES
+        }
+    }
+}
 
 /// How a request must be treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,17 +111,24 @@ impl PoisonDetector {
         }
         let mut hasher = DefaultHasher::new();
         (request.op.0, &*request.body).hash(&mut hasher);
-        Some(Fingerprint(hasher.finish()))
+        Some(Fingerprint {
+            hash: hasher.finish(),
+            is_small: request.body.len() < SMALL_REQUEST_BYTES,
+        })
     }
 
     pub(super) fn verdict(&self, now: Time, request: Option<Fingerprint>) -> Verdict {
-        match request.and_then(|request| self.suspects.get(&request)) {
-            None => Verdict::Innocent,
-            Some(suspect) if now < suspect.quarantined_until => Verdict::Quarantined,
-            Some(suspect) if self.pings < suspect.strikes.min(MAX_STRIKES) * PINGS_PER_STRIKE => {
-                Verdict::NeedsPing
-            }
-            Some(_) => Verdict::Suspect,
+        let Some((request, suspect)) =
+            request.and_then(|request| self.suspects.get_key_value(&request))
+        else {
+            return Verdict::Innocent;
+        };
+        if now < suspect.quarantined_until {
+            Verdict::Quarantined
+        } else if self.pings < suspect.strikes.min(request.max_strikes()) * PINGS_PER_STRIKE {
+            Verdict::NeedsPing
+        } else {
+            Verdict::Suspect
         }
     }
 
@@ -125,9 +150,10 @@ impl PoisonDetector {
     /// awaiting replies. Returns `true` if this quarantines a request.
     pub(super) fn on_closed(&mut self, now: Time, in_flight: &[Option<Fingerprint>]) -> bool {
         if in_flight.is_empty() {
-            let suspects = self.suspects.values_mut();
-            for suspect in suspects.filter(|suspect| suspect.strikes < MAX_STRIKES) {
-                suspect.strikes = 0;
+            for (request, suspect) in &mut self.suspects {
+                if suspect.strikes < request.max_strikes() {
+                    suspect.strikes = 0;
+                }
             }
             return false;
         }
@@ -139,12 +165,12 @@ impl PoisonDetector {
             self.suspects.entry(*request).or_default();
         }
         let is_prompt = now <= self.isolated_at.plus(STRIKE_WINDOW_MS);
-        let isolated = self.isolated.filter(|_| is_prompt && in_flight.len() == 1);
-        let Some(suspect) = isolated.and_then(|request| self.suspects.get_mut(&request)) else {
+        let Some(request) = self.isolated.filter(|_| is_prompt && in_flight.len() == 1) else {
             return false;
         };
+        let suspect = self.suspects.entry(request).or_default();
         suspect.strikes = suspect.strikes.saturating_add(1);
-        let Some(doublings) = suspect.strikes.checked_sub(MAX_STRIKES) else {
+        let Some(doublings) = suspect.strikes.checked_sub(request.max_strikes()) else {
             return false;
         };
         let quarantine_ms = (MIN_QUARANTINE_MS << doublings.min(16)).min(MAX_QUARANTINE_MS);

@@ -33,7 +33,8 @@
 //! are retried. Errors such as `NO_NODE` and `BAD_VERSION` are never retried.
 //!
 //! No policy retries a request forever if it closes the connection at once every time. After seven
-//! such attempts, it fails with [`PoisonRequest`](crate::ErrorKind::PoisonRequest).
+//! such attempts, or twenty if it is smaller than 1 KiB, it fails with
+//! [`PoisonRequest`](crate::ErrorKind::PoisonRequest).
 //!
 //! Any operation can be retried after a transient error if the request was definitely *not*
 //! applied. If the request was sent but no reply arrived, its outcome is *unknown*. In that case,

@@ -70,8 +70,18 @@ fn idle(script: &mut Script, seconds: u64) {
 fn poison_request_fails_and_requests_beside_it_succeed() {
     let mut script = Script::connected(config(1));
     let paths = ["/one", "/bad", "/two"];
-    assert_eq!(read_all(&mut script, &paths, is_poison), (vec!["/bad"], 7));
+    assert_eq!(read_all(&mut script, &paths, is_poison), (vec!["/bad"], 20));
     assert_eq!(read_all(&mut script, &paths, is_poison), (vec!["/bad"], 0));
+}
+
+#[test]
+fn large_poison_request_fails_after_fewer_attempts() {
+    let mut script = Script::connected(config(1));
+    let path = format!("/{}/bad", "x".repeat(1024));
+    assert_eq!(
+        read_all(&mut script, &[&path], is_poison),
+        (vec![&*path], 7)
+    );
 }
 
 #[test]
