@@ -6,10 +6,11 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet, coop};
 use zk_client::{EventKind, WatchedEvent};
@@ -392,9 +393,10 @@ impl<T: Send + 'static> ConsumerTask<T> {
 
     /// Handles up to [`MAX_BATCH_EVENTS`] buffered events, and returns their number.
     fn drain_events(&mut self) -> Result<usize, AttemptError> {
-        let mut noop_cx = Context::from_waker(Waker::noop());
         for count in 0..MAX_BATCH_EVENTS {
-            let Poll::Ready(event) = self.watch.poll_next(&mut noop_cx) else {
+            // An exhausted cooperative budget must not hide buffered events.
+            let next = std::future::poll_fn(|cx| self.watch.poll_next(cx));
+            let Some(event) = coop::unconstrained(next).now_or_never() else {
                 return Ok(count);
             };
             self.on_event(event.ok_or(AttemptError::Closed)??);
