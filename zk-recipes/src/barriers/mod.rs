@@ -9,9 +9,9 @@ mod double_barrier;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use zk_client::{Client, ErrorCode, ErrorKind, EventKind, MultiError, ZPath};
+use zk_client::{Client, ErrorCode, EventKind, MultiError, ZPath};
 
-use crate::kit::cache::children::{ChildMap, read_named};
+use crate::kit::cache::children::{ChildMap, is_unreadable, read_named};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 
@@ -42,15 +42,6 @@ async fn read_readable(
 ) -> Result<ChildMap, zk_client::Error> {
     let should_skip = |error: &zk_client::Error| error.is_no_node() || is_unreadable(error);
     read_named(client, path, names.iter().cloned(), should_skip).await
-}
-
-/// Returns `true` if a read failed because of the node's ACL or data.
-fn is_unreadable(error: &zk_client::Error) -> bool {
-    error.code() == Some(ErrorCode::NO_AUTH)
-        || matches!(
-            error.kind(),
-            ErrorKind::BadGzip(_) | ErrorKind::ReplyTooLarge { .. }
-        )
 }
 
 /// Waits until the node at `path` changes or the session is replaced. Returns `false` without

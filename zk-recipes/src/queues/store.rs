@@ -21,7 +21,7 @@ use super::failures::Failures;
 use super::names::{self, ItemKey, Kind};
 use super::redelivery::{History, RedeliveryPolicy};
 use crate::error::{Error, ErrorKind, QueueError};
-use crate::kit::cache::children::child_path;
+use crate::kit::cache::children::{child_path, is_unreadable};
 use crate::kit::commit_marker::CommitMarkers;
 use crate::kit::node::MAX_DATA_BYTES;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
@@ -399,12 +399,6 @@ pub(super) async fn list_children(
 
 pub(super) fn is_no_auth(error: &zk_client::Error) -> bool {
     error.code() == Some(ErrorCode::NO_AUTH)
-}
-
-/// Returns `true` if a read failed because of the node itself, so that other nodes are unaffected.
-pub(super) fn is_unreadable(error: &zk_client::Error) -> bool {
-    use zk_client::ErrorKind::{BadGzip, ReplyTooLarge};
-    is_no_auth(error) || matches!(error.kind(), BadGzip(_) | ReplyTooLarge { .. })
 }
 
 /// An item that was read from a queue without being removed or claimed.
