@@ -627,7 +627,7 @@ async fn authenticated_client(fixture: &RecipeFixture, user: &str) -> Client {
 /// Clients with the same identity as the holder can wait for the lock. Clients with a different
 /// identity get `NoAuth`.
 #[tokio::test]
-async fn creator_only_acl_rejects_waiters_with_different_identity() {
+async fn creator_only_acl_does_not_block_waiters_with_different_identity() {
     let fixture = RecipeFixture::new("creator-only").await;
     let watcher = fixture.client().await;
     // Create the parent up front. Otherwise it would get the first contender's ACL, which denies
@@ -645,14 +645,12 @@ async fn creator_only_acl_rejects_waiters_with_different_identity() {
         async move { mutex.acquire().await }
     });
     fixture.wait_children(&watcher, 2).await;
-    // The predecessor cannot be watched, so the acquire fails and must not leave a node in the
-    // queue.
-    let error = with_timeout(locks[2].acquire()).await.unwrap_err();
-    assert_eq!(
-        code_and_op(&error),
-        Some((ErrorCode::NO_AUTH, OpCode::GET_DATA)),
-        "{error:?}"
-    );
+    // The predecessor cannot be watched, so this waiter watches the parent instead.
+    let other_identity = tokio::spawn({
+        let mutex = locks[2].clone();
+        async move { mutex.acquire().await }
+    });
+    fixture.wait_children(&watcher, 3).await;
     assert!(locks[2].try_acquire().await.unwrap_err().is_timed_out());
     let participants = with_timeout(locks[2].participants()).await.unwrap();
     assert_eq!(participants[0].path.as_path(), guard.path());
@@ -666,8 +664,7 @@ async fn creator_only_acl_rejects_waiters_with_different_identity() {
         .release()
         .await
         .unwrap();
-    // Without contention, the other identity can acquire the lock.
-    let guard = with_timeout(locks[2].acquire()).await.unwrap();
+    let guard = with_timeout(other_identity).await.unwrap().unwrap();
     guard.verify().await.unwrap();
     guard.release().await.unwrap();
     fixture.wait_clean(&watcher).await;

@@ -24,7 +24,7 @@ const SESSION_TASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() {
-/// # let client = zk_client::Client::builder("unreachable.invalid")
+/// # let client = zk_client::Client::builder("unreachable.invalid").unwrap()
 /// #     .connector(|_| std::future::pending::<std::io::Result<tokio::io::DuplexStream>>())
 /// #     .start().unwrap();
 /// # let work = std::future::pending::<()>();
