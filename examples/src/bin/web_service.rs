@@ -32,8 +32,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use zk_client::retry::{Retry, RetryForever};
 use zk_client::{Client, ClientConfig, Health, Outcome};
 use zk_recipes::{
-    CancellationToken, Delivery, DistributedQueue, Error, KeyedMutex, LeaderSelector, LeaderTerm,
-    Typed,
+    CancellationToken, Delivery, DistributedQueue, Error, KeyedMutex, LeaderSelector,
+    LeaderSelectorHandle, LeaderTerm, Typed,
 };
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -105,7 +105,15 @@ async fn main() -> Result<(), BoxError> {
 
     let leader = app.selector.spawn({
         let app = Arc::clone(&app);
-        async move |term| audit(&app, &term).await
+        async move |term| {
+            // The audit can stop at any point. Other jobs can use the grace period to finish a
+            // step.
+            let token = term.cancellation_token();
+            token
+                .run_until_cancelled(audit(&app, &term))
+                .await
+                .unwrap_or(Ok(()))
+        }
     });
     let router = Router::new()
         .route("/accounts/{account}/deposits/{id}", put(deposit))
@@ -123,7 +131,7 @@ async fn main() -> Result<(), BoxError> {
     let parts = async {
         tokio::join!(
             cancel_when_done(&shutdown, http),
-            cancel_when_done(&shutdown, leader.stopped()),
+            cancel_when_done(&shutdown, wait_stopped(&leader)),
             cancel_when_done(&shutdown, work(&app, &shutdown)),
         )
     };
@@ -168,6 +176,17 @@ async fn cancel_when_done<E: Into<BoxError>>(
     part.await.map_err(Into::into)
 }
 
+async fn wait_stopped(leader: &LeaderSelectorHandle) -> Result<(), Error> {
+    match leader.stopped().await {
+        // Shutting down during an outage is not a failure: the node goes with the session.
+        Err(error) if error.is_unreachable() => {
+            tracing::warn!(%error, "failed to leave the election");
+            Ok(())
+        }
+        result => result,
+    }
+}
+
 /// Applies deposits until `shutdown` is canceled.
 async fn work(app: &App, shutdown: &CancellationToken) -> Result<(), BoxError> {
     let mut consumer = app.deposits.consume();
@@ -208,7 +227,7 @@ async fn apply(app: &App, delivery: Delivery<Deposit>) -> Result<(), BoxError> {
 async fn audit(app: &App, term: &LeaderTerm) -> Result<(), BoxError> {
     create_if_missing(&app.store, "/bank/accounts").await?;
     create_if_missing(&app.store, "/bank/total").await?;
-    while !term.is_cancelled() {
+    loop {
         let mut total = 0;
         for name in app.store.get_children("/bank/accounts").await?.names {
             total += sum(&read(&app.store, &account_path(name)).await?);
@@ -216,10 +235,8 @@ async fn audit(app: &App, term: &LeaderTerm) -> Result<(), BoxError> {
         let mut write = term.fenced_multi();
         write.set_data("/bank/total", total.to_string());
         write.commit().await?;
-        let pause = tokio::time::sleep(AUDIT_INTERVAL);
-        term.cancellation_token().run_until_cancelled(pause).await;
+        tokio::time::sleep(AUDIT_INTERVAL).await;
     }
-    Ok(())
 }
 
 fn account_path(account: impl std::fmt::Display) -> String {

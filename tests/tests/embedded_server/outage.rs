@@ -38,6 +38,8 @@ enum Expect {
     Detached,
     /// Fails as unreachable soon after the caller's timeout of one second.
     Timed,
+    /// Like `Timed`, but the other members may have seen the call.
+    TimedWrite,
     /// Returns within a few seconds. Cleanup continues in the background.
     Shutdown,
     /// Returns no later than when the session is lost, with any result.
@@ -150,8 +152,8 @@ impl Observation {
             Expect::Returns => SESSION_TIMEOUT * 4 / 3,
             Expect::Shutdown => SECOND * 5,
             // In-flight requests get five seconds in addition to the timeout.
-            Expect::Timed if mode == Mode::Silent => SECOND * 6,
-            Expect::Timed => SECOND,
+            Expect::Timed | Expect::TimedWrite if mode == Mode::Silent => SECOND * 6,
+            Expect::Timed | Expect::TimedWrite => SECOND,
             _ => detection + CONNECTION_TIMEOUT,
         };
         let is_expected = match (expect, result) {
@@ -161,7 +163,10 @@ impl Observation {
                 let is_outcome_expected = match error.outcome() {
                     Outcome::NotDone => !self.changed_data,
                     _ if expect == Expect::Write => mode == Mode::Silent,
-                    _ => matches!(expect, Expect::Detached | Expect::Shutdown),
+                    _ => matches!(
+                        expect,
+                        Expect::Detached | Expect::Shutdown | Expect::TimedWrite
+                    ),
                 };
                 error.is_unreachable() && error.is_transient() && is_outcome_expected
             }
@@ -341,6 +346,15 @@ async fn latches(client: &Client) -> Result<(LeaderLatch, LeaderLatch), Error> {
     ))
 }
 
+async fn term(client: &Client) -> Result<(LeaderTerm, LeaderSelectorHandle), Error> {
+    let (sender, mut terms) = tokio::sync::mpsc::unbounded_channel();
+    let handle = LeaderSelector::new(client, PATH)?.spawn(move |term| {
+        sender.send(term).unwrap();
+        endless()
+    });
+    Ok((terms.recv().await.unwrap(), handle))
+}
+
 async fn pending_acquire(client: &Client) -> Result<(PendingAcquire, Guard), Error> {
     let mutex = InterProcessMutex::new(client, PATH)?;
     let holder = mutex.acquire().await?;
@@ -409,8 +423,11 @@ fn table() -> Vec<Case> {
         "leader/latch": handle c, r = LeaderLatch::start(c, PATH)? => r {
             participants() => Read, leader() => Read, explain() => Read,
         }
+        "leader/latch": cold c, r = LeaderLatch::start(c, PATH)? => r { leadership_timeout(SECOND) => Timed, }
+        // Until it notices a silent server, a waiting latch reports the contention that it last
+        // saw.
         "leader/latch": held c, (_leader, r) = latches(c).await? => r {
-            leadership() => Waits, leadership_timeout(SECOND) => Timed, close() => Shutdown,
+            leadership() => Waits, leadership_timeout(SECOND) => Returns, close() => Shutdown,
         }
         "leader/candidate": held c, (r, _next) = latches(c).await? => r {
             participants() => Read, leader() => Read, position() => Read, explain() => Read,
@@ -422,6 +439,7 @@ fn table() -> Vec<Case> {
         "leader/selector": handle c, r = LeaderSelector::new(c, PATH)? => r {
             run(|_| endless()) => Waits, run_timeout(SECOND, |_| endless()) => Timed,
         }
+        "leader/job": held c, (r, _handle) = term(c).await? => r { cancelled() => Returns, }
         "leader/handle": held c, r = LeaderSelector::builder(c, PATH).auto_requeue().build()?.spawn(|_| endless()) => r {
             shutdown() => Shutdown, stopped() => Waits,
         }
@@ -433,13 +451,13 @@ fn table() -> Vec<Case> {
             enter() => Waits, enter_timeout(SECOND) => Timed, participants() => Read,
         }
         "barriers/double_barrier": held c, r = DistributedDoubleBarrier::new(c, PATH, 1)?.enter().await? => r {
-            leave() => Returns, leave_timeout(SECOND) => Timed,
+            leave() => Waits, leave_timeout(SECOND) => TimedWrite,
         }
         "barriers/cyclic_barrier": handle c, r = CyclicBarrier::new(c, PATH, 2)? => r {
             join() => Waits, join_timeout(SECOND) => Timed, participants() => Read,
         }
         "barriers/cyclic_member": held c, mut r = CyclicBarrier::new(c, PATH, 2)?.join().await? => r {
-            wait() => Returns, wait_timeout(SECOND) => Timed, leave() => Shutdown,
+            wait() => Returns, wait_timeout(SECOND) => TimedWrite, leave() => Shutdown,
         }
 
         "values/atomic_number": handle c, r = DistributedAtomicLong::new(c, PATH)? => r {
@@ -485,8 +503,8 @@ fn table() -> Vec<Case> {
         "queues/consumer": handle c, mut r = DistributedQueue::new(c, PATH)?.consume() => r { next() => Waits, }
         "queues/consumer": held c, (_delivery, mut r) = delivery(c).await? => r { close() => Shutdown, }
         "queues/delivery": held c, (r, _consumer) = delivery(c).await? => r {
-            run(endless()) => Returns, ack() => Write, ack_in_background() => Returns,
-            requeue() => Write, dead_letter() => Write,
+            run(endless()) => Returns, ack() => Detached, ack_in_background() => Returns,
+            requeue() => Detached, dead_letter() => Detached,
         }
         "queues/simple": handle c, r = SimpleDistributedQueue::new(c, PATH)? => r {
             put("x") => Write, put_all(["x"]) => Write, take() => Waits, take_timeout(SECOND) => Timed,
@@ -498,7 +516,7 @@ fn table() -> Vec<Case> {
             next() => Waits, close() => Shutdown,
         }
 
-        "nodes/curator_cache": handle c, r = CuratorCache::start(c, PATH)? => r { sync() => Read, }
+        "nodes/curator_cache": handle c, r = CuratorCache::start(c, PATH)? => r { sync() => Read, close() => Shutdown, }
         "nodes/curator_cache": cold c, r = CuratorCache::start(c, PATH)? => r { wait_live() => Waits, }
         "nodes/persistent_watcher": handle c, r = Calls(c.clone()) => r { start() => Read, }
         "nodes/persistent_watcher": held c, mut r = Drain(PersistentWatcher::start(c, PATH).await?) => r { next() => Waits, }
