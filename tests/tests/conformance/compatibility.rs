@@ -119,12 +119,14 @@ async fn request_over_server_limit_fails_under_unlimited_retries() {
 async fn background_delete_that_closes_connection_is_reported() {
     let fixture = RecipeFixture::new("compatibility-delete").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    client.create(&fixture.path, "").await.unwrap();
+    // A large request is quarantined after fewer attempts.
+    let path = format!("{}{}", fixture.path, "x".repeat(1024));
+    client.create(&path, "").await.unwrap();
     for nth in 1..=20 {
         proxy.disconnect_at_request(OpCode::DELETE, nth, RequestFate::Withheld);
     }
     let mut errors = client.background_errors();
-    client.delete_unique_in_background(ZPath::new(&fixture.path).unwrap());
+    client.delete_unique_in_background(ZPath::new(&path).unwrap());
     let error = with_timeout(errors.next()).await.unwrap();
     assert!(error.to_string().contains("closes every time"), "{error}");
     assert_eq!(proxy.accepted(), 1 + 7);

@@ -111,7 +111,11 @@ impl Scenario {
         let elapsed = started.elapsed();
         self.proxy.heal();
         sleep(SESSION_TIMEOUT).await;
-        let changed_data = stored_data(&observer).await != before;
+        let after = stored_data(&observer).await;
+        // A delivery that is abandoned has its attempt count appended to the item.
+        let is_same = |(old, new): (&Bytes, &Bytes)| new.starts_with(old);
+        let changed_data =
+            !before.keys().eq(after.keys()) || !before.values().zip(after.values()).all(is_same);
         Observation {
             result,
             elapsed,
@@ -503,8 +507,8 @@ fn table() -> Vec<Case> {
         "queues/consumer": handle c, mut r = DistributedQueue::new(c, PATH)?.consume() => r { next() => Waits, }
         "queues/consumer": held c, (_delivery, mut r) = delivery(c).await? => r { close() => Shutdown, }
         "queues/delivery": held c, (r, _consumer) = delivery(c).await? => r {
-            run(endless()) => Returns, ack() => Detached, ack_in_background() => Returns,
-            requeue() => Detached, dead_letter() => Detached,
+            run(endless()) => Returns, ack() => Write, ack_in_background() => Returns,
+            requeue() => Write, dead_letter() => Write,
         }
         "queues/simple": handle c, r = SimpleDistributedQueue::new(c, PATH)? => r {
             put("x") => Write, put_all(["x"]) => Write, take() => Waits, take_timeout(SECOND) => Timed,

@@ -308,7 +308,7 @@ async fn resumed_wait_does_not_trust_list_from_before_it_was_canceled() {
     pending.wait().await.unwrap().release().await.unwrap();
     // Cancel the next wait while its create is in flight.
     assert!(tokio::time::timeout(latency, pending.wait()).await.is_err());
-    tokio::time::sleep(latency * 10).await;
+    sleep(latency * 10).await;
     let name = other.get_children(PATH).await.unwrap().names.remove(0);
     other.delete(format!("{PATH}/{name}")).await.unwrap();
     let theirs = InterProcessMutex::new(&other, PATH).unwrap();
