@@ -441,6 +441,36 @@ async fn owner_times_out_while_its_other_call_is_waiting() {
 }
 
 #[tokio::test]
+async fn owner_with_two_queued_nodes_reenters_through_the_first() {
+    let (fixture, client, mutex) = setup("owner-two-nodes").await;
+    for enters_first in [true, false] {
+        let (held, owner) = (mutex.acquire().await.unwrap(), Owner::new());
+        let two_step = async {
+            if !enters_first {
+                fixture.wait_children(&client, 2).await;
+            }
+            let mut pending = mutex.enter().await.unwrap();
+            fixture.wait_children(&client, 3).await;
+            let (guard, released) = tokio::join!(biased; pending.wait(), held.release());
+            released.unwrap();
+            assert_eq!(pending.path(), None);
+            guard.unwrap()
+        };
+        let direct = async {
+            if enters_first {
+                fixture.wait_children(&client, 2).await;
+            }
+            mutex.acquire().await.unwrap()
+        };
+        let both = Box::pin(async { tokio::join!(two_step, direct) });
+        let guards = with_timeout(owner.scope(both)).await;
+        assert_eq!(guards.0.fencing_token(), guards.1.fencing_token());
+        drop(guards);
+        fixture.wait_children(&client, 0).await;
+    }
+}
+
+#[tokio::test]
 async fn with_lock_calls_that_share_an_owner_exclude_each_other() {
     let (_fixture, _client, mutex) = setup("owner-turns").await;
     let (owner, section) = (Owner::new(), Section::default());

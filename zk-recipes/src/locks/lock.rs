@@ -142,6 +142,9 @@ impl QueueLock {
     }
 
     /// Runs `wait`, which waits for a node of this lock, and returns a guard for that node.
+    ///
+    /// If the owner of `slot` acquires the lock through another node first, this drops `wait` and
+    /// reenters the lock.
     pub(super) async fn wait_in_queue(
         &self,
         slot: Option<&Slot>,
@@ -151,10 +154,24 @@ impl QueueLock {
             LockKind::Mutex | LockKind::Write => Wanted::Exclusive,
             LockKind::Read => Wanted::Shared,
         };
-        let hold = self
-            .info()
-            .wait(pin!(deadlock::watch(&self.location, wanted, pin!(wait))))
-            .await;
+        let wait = pin!(wait);
+        let wait = pin!(deadlock::watch(&self.location, wanted, wait));
+        let mut wait = pin!(self.info().wait(wait));
+        let hold = loop {
+            let Some(slot) = slot else {
+                break wait.as_mut().await;
+            };
+            // Subscribe before the check, so that no notification is missed.
+            let inserted = slot.inserted.notified();
+            if let Some(guard) = self.reenter(Some(slot)).await? {
+                return Ok(Some(guard));
+            }
+            tokio::select! {
+                biased;
+                () = inserted => {}
+                hold = wait.as_mut() => break hold,
+            }
+        };
         let hold = hold.map_err(|error| {
             Error::from_attempt(self.path(), error).with_outcome(Outcome::NotDone)
         })?;
@@ -478,6 +495,9 @@ macro_rules! queueing_lock {
             /// [`wait`](crate::PendingAcquire::wait) on the result to wait for the lock. A caller
             /// that can [reenter](crate::InterProcessMutex#reentrancy) the lock does not join the
             /// queue.
+            ///
+            /// Until `wait` is called, the place blocks later contenders, even those of the same
+            /// [`Owner`](crate::Owner).
             ///
             /// # Errors
             ///

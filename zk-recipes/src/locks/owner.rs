@@ -111,6 +111,8 @@ impl fmt::Debug for Owner {
 pub(super) struct Slot {
     /// Locked while the owner is in the queue, so that its concurrent calls share one node.
     pub(super) acquiring: tokio::sync::Mutex<()>,
+    /// Notified when the owner gains a node, so that its calls in the queue can reenter the lock.
+    pub(super) inserted: tokio::sync::Notify,
     held: Mutex<Vec<WeakShare>>,
 }
 
@@ -143,6 +145,8 @@ impl Slot {
             // The owner's other tasks are not nested in the caller's `with_lock` calls.
             let level = share.level.as_ref().map(Level::outermost);
             held.push(WeakShare { grant, level });
+            drop(held);
+            self.inserted.notify_waiters();
         }
     }
 

@@ -142,7 +142,12 @@ impl PendingAcquire {
             return Ok(Some(guard));
         }
         let wait = self.acquisition.acquire(timeout);
-        self.lock.wait_in_queue(slot.as_deref(), wait).await
+        let guard = self.lock.wait_in_queue(slot.as_deref(), wait).await?;
+        if guard.is_some() {
+            // If the wait ended by reentering the lock, our node is still in the queue.
+            self.acquisition = Acquisition::new(&self.lock.queue);
+        }
+        Ok(guard)
     }
 
     /// Leaves the queue and waits until this contender's node is deleted.
