@@ -471,6 +471,35 @@ async fn owner_with_two_queued_nodes_reenters_through_the_first() {
 }
 
 #[tokio::test]
+async fn owner_does_not_time_out_while_its_other_call_acquires_a_free_lock() {
+    let fixture = RecipeFixture::new("reentrant-owner-free").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (mutex, owner) = (fixture.mutex(&client), Owner::new());
+    proxy.latency(Duration::from_millis(10));
+    let work = Box::pin(async {
+        let tried = async { mutex.try_acquire().await };
+        let timed = mutex.acquire_timeout(Duration::ZERO);
+        tokio::try_join!(biased; mutex.acquire(), tried, timed)
+    });
+    let (first, tried, timed) = with_timeout(owner.scope(work)).await.unwrap();
+    let token = first.fencing_token();
+    assert_eq!([tried.fencing_token(), timed.fencing_token()], [token; 2]);
+}
+
+#[tokio::test]
+async fn owner_reports_an_outage_while_its_other_call_is_waiting() {
+    let fixture = RecipeFixture::new("reentrant-owner-outage").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let (mutex, owner) = (fixture.mutex(&client), Owner::new());
+    proxy.blackhole(true);
+    let mut waiting = Box::pin(mutex.acquire_as(&owner));
+    assert!(is_pending(waiting.as_mut()).await);
+    let tried = mutex.try_acquire().timeout(Duration::from_millis(100));
+    let error = with_timeout(owner.scope(tried)).await.unwrap_err();
+    assert!(error.is_unreachable(), "{error}");
+}
+
+#[tokio::test]
 async fn with_lock_calls_that_share_an_owner_exclude_each_other() {
     let (_fixture, _client, mutex) = setup("owner-turns").await;
     let (owner, section) = (Owner::new(), Section::default());

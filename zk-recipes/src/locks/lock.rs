@@ -24,14 +24,20 @@ use super::turn::Level;
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::inspect::participant::Explanation;
-use crate::kit::contention::acquisition;
+use crate::kit::contention::acquisition::{self, Acquisition};
+use crate::kit::contention::contender::NodeTag;
 use crate::kit::contention::queue::Queue;
 use crate::kit::hold::Hold;
 use crate::kit::hold::state::HoldState;
 use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::connection::ConnectionMonitor;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::Operation;
 use crate::telemetry::LockInfo;
+
+/// How often an expired call checks the queue while its owner is acquiring a free lock. The delay
+/// between checks doubles from 1 ms, and adds up to about two seconds.
+const MAX_QUEUE_CHECKS: u32 = 11;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LockKind {
@@ -81,14 +87,15 @@ impl QueueLock {
     }
 
     pub(super) async fn acquire(&self) -> Result<Guard, Error> {
-        let join_queue = || async { acquisition::acquire(&self.queue).await.map(Some) };
+        let join_queue =
+            |tag| async move { acquisition::acquire(&self.queue, tag).await.map(Some) };
         let guard = self.attempt(&WaitTimeout::default(), join_queue).await?;
         Ok(guard.expect("an untimed wait does not time out"))
     }
 
     pub(super) async fn acquire_timeout(&self, timeout: Duration) -> Result<Guard, Error> {
         let (queue, timeout) = (&self.queue, WaitTimeout::new(timeout));
-        let join_queue = || acquisition::acquire_timeout(queue, &timeout);
+        let join_queue = |tag| acquisition::acquire_timeout(queue, tag, &timeout);
         let attempt = self.attempt(&timeout, join_queue);
         timeout
             .wait(&queue.client, queue.path.as_str(), attempt)
@@ -97,7 +104,7 @@ impl QueueLock {
 
     pub(super) fn try_acquire(&self) -> Operation<'_, Guard> {
         Operation::read(&self.queue.user_client, self.queue.path.as_str(), async {
-            let join_queue = || acquisition::try_acquire(&self.queue);
+            let join_queue = |tag| acquisition::try_acquire(&self.queue, tag);
             let guard = self
                 .attempt(&WaitTimeout::new(Duration::ZERO), join_queue)
                 .await?;
@@ -110,7 +117,7 @@ impl QueueLock {
     async fn attempt<F>(
         &self,
         timeout: &WaitTimeout,
-        join_queue: impl FnOnce() -> F,
+        join_queue: impl FnOnce(Option<NodeTag>) -> F,
     ) -> Result<Option<Guard>, Error>
     where
         F: Future<Output = Result<Option<Hold>, AttemptError>>,
@@ -126,7 +133,12 @@ impl QueueLock {
                 let acquiring = tokio::select! {
                     biased;
                     acquiring = slot.acquiring.lock() => acquiring,
-                    () = timeout.expired() => return Ok(None),
+                    blocked = Box::pin(self.wait_blocked(slot.tag, timeout)) => {
+                        blocked.map_err(|error| {
+                            Error::from_client(self.path(), error).with_outcome(Outcome::NotDone)
+                        })?;
+                        return self.reenter(Some(slot)).await;
+                    }
                 };
                 // Another call by this owner may have acquired the lock in the meantime.
                 if let Some(guard) = self.reenter(Some(slot)).await? {
@@ -138,7 +150,44 @@ impl QueueLock {
         };
         let _key_use = self.use_key();
         // The wait is large. Boxing it keeps deeply nested calls from overflowing the stack.
-        self.wait_in_queue(slot, Box::pin(join_queue())).await
+        let wait = Box::pin(join_queue(slot.map(|slot| slot.tag)));
+        self.wait_in_queue(slot, wait).await
+    }
+
+    /// Waits until `timeout` has expired and another contender blocks the owner whose nodes have
+    /// `tag`. The caller must bound the wait for a connection.
+    ///
+    /// This also returns after [`MAX_QUEUE_CHECKS`], because the owner's call that is acquiring the
+    /// lock may no longer be polled.
+    async fn wait_blocked(
+        &self,
+        tag: NodeTag,
+        timeout: &WaitTimeout,
+    ) -> Result<(), zk_client::Error> {
+        timeout.expired().await;
+        let queue = &self.queue;
+        queue.pending_releases.wait_deleted(&queue.client).await;
+        for check in 0..MAX_QUEUE_CHECKS {
+            ConnectionMonitor::new(&queue.client).wait_connected().await;
+            let nodes = queue.ordered().await?;
+            let names: Vec<_> = nodes.iter().filter_map(|node| node.name()).collect();
+            let end = match names.iter().position(|name| tag.matches(name)) {
+                Some(0) => 0,
+                // Include the owner's node, because a waiting writer blocks this reader too.
+                Some(own) => own + 1,
+                None => names.len(),
+            };
+            if queue.rules.would_block(names[..end].iter().copied()) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(1 << check)).await;
+        }
+        Ok(())
+    }
+
+    /// Returns a new acquisition on behalf of the owner of `slot`.
+    pub(super) fn acquisition(&self, slot: Option<&Slot>) -> Acquisition {
+        Acquisition::tagged(&self.queue, slot.map(|slot| slot.tag))
     }
 
     /// Runs `wait`, which waits for a node of this lock, and returns a guard for that node.

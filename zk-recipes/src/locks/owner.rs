@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use super::grant::{Grant, Location, Share};
 use super::scope;
 use super::turn::Level;
+use crate::kit::contention::contender::NodeTag;
 use crate::sync::Mutex;
 
 /// The number of locks that an owner tracks before it first evicts idle ones.
@@ -113,6 +114,8 @@ pub(super) struct Slot {
     pub(super) acquiring: tokio::sync::Mutex<()>,
     /// Notified when the owner gains a node, so that its calls in the queue can reenter the lock.
     pub(super) inserted: tokio::sync::Notify,
+    /// Identifies the owner's nodes in the queue.
+    pub(super) tag: NodeTag,
     held: Mutex<Vec<WeakShare>>,
 }
 

@@ -54,7 +54,7 @@ impl PendingAcquire {
         let slot = lock.owner_slot();
         let mut pending = Self {
             lock: lock.clone(),
-            acquisition: Acquisition::new(&lock.queue),
+            acquisition: lock.acquisition(slot.as_deref()),
             reentered: lock.reenter(slot.as_deref()).await?,
             slot,
             _key_use: lock.use_key(),
@@ -138,14 +138,17 @@ impl PendingAcquire {
         }
         let slot = self.lock.owner_slot().or_else(|| self.slot.clone());
         if let Some(guard) = self.lock.reenter(slot.as_deref()).await? {
-            self.acquisition = Acquisition::new(&self.lock.queue);
+            self.acquisition = self.lock.acquisition(slot.as_deref());
             return Ok(Some(guard));
         }
+        // Make the owner's later calls wait for this one. Waiting for the mutex could deadlock,
+        // because the call that holds it may be queued after our node.
+        let _acquiring = slot.as_ref().map(|slot| slot.acquiring.try_lock());
         let wait = self.acquisition.acquire(timeout);
         let guard = self.lock.wait_in_queue(slot.as_deref(), wait).await?;
         if guard.is_some() {
             // If the wait ended by reentering the lock, our node is still in the queue.
-            self.acquisition = Acquisition::new(&self.lock.queue);
+            self.acquisition = self.lock.acquisition(slot.as_deref());
         }
         Ok(guard)
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use zk_client::CreateMode;
 
-use crate::kit::contention::contender::{Contender, LastRead};
+use crate::kit::contention::contender::{Contender, LastRead, NodeTag};
 use crate::kit::contention::queue::Queue;
 use crate::kit::hold::Hold;
 use crate::kit::hold::state::{HoldState, LossReason};
@@ -33,6 +33,7 @@ pub(crate) struct Acquisition {
     /// The in-flight request that creates the contender's node. It is stored here so that it
     /// survives cancellation, and so that `leave` can wait for it to complete.
     pending: Option<PendingContender>,
+    tag: Option<NodeTag>,
 }
 
 type CreateFuture = Pin<Box<dyn Future<Output = Result<Contender, AttemptError>> + Send>>;
@@ -42,10 +43,10 @@ type CreateFuture = Pin<Box<dyn Future<Output = Result<Contender, AttemptError>>
 struct PendingContender(Mutex<CreateFuture>);
 
 impl PendingContender {
-    fn start(queue: &Arc<Queue>) -> Self {
+    fn start(queue: &Arc<Queue>, tag: Option<NodeTag>) -> Self {
         let queue = Arc::clone(queue);
         Self(Mutex::new(Box::pin(async move {
-            Contender::enqueue(&queue).await
+            Contender::enqueue_tagged(&queue, tag).await
         })))
     }
 
@@ -68,10 +69,16 @@ impl fmt::Debug for PendingContender {
 
 impl Acquisition {
     pub(crate) fn new(queue: &Arc<Queue>) -> Self {
+        Self::tagged(queue, None)
+    }
+
+    /// Creates an acquisition that includes `tag` in the names of its nodes.
+    pub(crate) fn tagged(queue: &Arc<Queue>, tag: Option<NodeTag>) -> Self {
         Self {
             queue: Arc::clone(queue),
             contender: None,
             pending: None,
+            tag,
         }
     }
 
@@ -112,7 +119,7 @@ impl Acquisition {
     /// Cancel safe. The next call continues to wait for the same request.
     async fn create_contender(&mut self) -> Result<(), AttemptError> {
         let is_resumed = self.pending.is_some();
-        let start = || PendingContender::start(&self.queue);
+        let start = || PendingContender::start(&self.queue, self.tag);
         let created = self.pending.get_or_insert_with(start).wait().await;
         self.pending = None;
         let mut contender = created?;
@@ -303,8 +310,11 @@ pub(crate) async fn downgrade(
 ///
 /// Cancel safe, as are [`acquire_timeout`] and [`try_acquire`]. The contender's node is deleted in
 /// the background.
-pub(crate) async fn acquire(queue: &Arc<Queue>) -> Result<Hold, AttemptError> {
-    let (mut acquisition, timeout) = (Acquisition::new(queue), WaitTimeout::default());
+pub(crate) async fn acquire(
+    queue: &Arc<Queue>,
+    tag: Option<NodeTag>,
+) -> Result<Hold, AttemptError> {
+    let (mut acquisition, timeout) = (Acquisition::tagged(queue, tag), WaitTimeout::default());
     loop {
         if let Some(hold) = acquisition.acquire(&timeout).await? {
             return Ok(hold);
@@ -316,13 +326,16 @@ pub(crate) async fn acquire(queue: &Arc<Queue>) -> Result<Hold, AttemptError> {
 /// blocks the attempt.
 ///
 /// The caller must bound the wait for a connection.
-pub(crate) async fn try_acquire(queue: &Arc<Queue>) -> Result<Option<Hold>, AttemptError> {
+pub(crate) async fn try_acquire(
+    queue: &Arc<Queue>,
+    tag: Option<NodeTag>,
+) -> Result<Option<Hold>, AttemptError> {
     queue.pending_releases.wait_deleted(&queue.client).await;
     // Check first, to avoid creating and deleting a node when the lock is contended.
     if queue.would_block().await? {
         return Ok(None);
     }
-    acquire_or_leave(queue, &WaitTimeout::new(Duration::ZERO)).await
+    acquire_or_leave(queue, tag, &WaitTimeout::new(Duration::ZERO)).await
 }
 
 /// Like [`acquire`], but leaves the queue and returns `None` if other contenders block the attempt
@@ -331,17 +344,19 @@ pub(crate) async fn try_acquire(queue: &Arc<Queue>) -> Result<Option<Hold>, Atte
 /// The caller must bound the wait for a connection.
 pub(crate) async fn acquire_timeout(
     queue: &Arc<Queue>,
+    tag: Option<NodeTag>,
     timeout: &WaitTimeout,
 ) -> Result<Option<Hold>, AttemptError> {
     queue.pending_releases.wait_deleted(&queue.client).await;
-    acquire_or_leave(queue, timeout).await
+    acquire_or_leave(queue, tag, timeout).await
 }
 
 async fn acquire_or_leave(
     queue: &Arc<Queue>,
+    tag: Option<NodeTag>,
     timeout: &WaitTimeout,
 ) -> Result<Option<Hold>, AttemptError> {
-    let mut acquisition = Acquisition::new(queue);
+    let mut acquisition = Acquisition::tagged(queue, tag);
     let hold = acquisition.acquire(timeout).await?;
     if hold.is_none() {
         // Wait until our node is deleted. Otherwise it could block other clients or our next

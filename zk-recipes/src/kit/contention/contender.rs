@@ -22,7 +22,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use zk_client::{CreateMode, EventKind, NodeData, OneshotWatch, WatchedEvent};
+use uuid::Uuid;
+use zk_client::{CreateMode, EventKind, NodeData, OneshotWatch, WatchedEvent, protected};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
 use crate::kit::cache::children::is_unreadable;
@@ -70,6 +71,29 @@ pub(crate) struct LastRead {
     pub(crate) data: Option<(i32, Bytes)>,
 }
 
+/// A random prefix for the UUIDs in node names, which identifies a group of contenders even before
+/// the replies to their creates arrive.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NodeTag(u32);
+
+impl Default for NodeTag {
+    fn default() -> Self {
+        Self(protected::random_id().as_fields().0)
+    }
+}
+
+impl NodeTag {
+    fn apply(self, id: Uuid) -> Uuid {
+        let (_, second, third, rest) = id.as_fields();
+        Uuid::from_fields(self.0, second, third, rest)
+    }
+
+    /// Returns whether the node `name` has this tag.
+    pub(crate) fn matches(self, name: &str) -> bool {
+        protected::id(name).is_some_and(|id| id.as_fields().0 == self.0)
+    }
+}
+
 impl Contender {
     /// Joins the queue by creating our node.
     ///
@@ -77,6 +101,14 @@ impl Contender {
     ///
     /// Cancel safe. The node is deleted in the background.
     pub(crate) async fn enqueue(queue: &Arc<Queue>) -> Result<Self, AttemptError> {
+        Self::enqueue_tagged(queue, None).await
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but includes `tag` in the node's name.
+    pub(crate) async fn enqueue_tagged(
+        queue: &Arc<Queue>,
+        tag: Option<NodeTag>,
+    ) -> Result<Self, AttemptError> {
         let client = &queue.client;
         let connection = ConnectionMonitor::new(client);
         let data = queue.data();
@@ -84,14 +116,9 @@ impl Contender {
         // order, so the listing normally includes our node.
         let create = || {
             let (marker, mode) = (queue.rules.marker(), CreateMode::EphemeralSequential);
-            OwnedNode::create(
-                client,
-                queue.path(),
-                queue.new_id(),
-                marker,
-                mode,
-                data.clone(),
-            )
+            let id = queue.new_id();
+            let id = tag.map_or(id, |tag| tag.apply(id));
+            OwnedNode::create(client, queue.path(), id, marker, mode, data.clone())
         };
         let (node, prefetched) =
             tokio::join!(biased; connection.retry_on_read_only(create), queue.listing());
