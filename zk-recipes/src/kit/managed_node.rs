@@ -24,10 +24,11 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::pin::pin;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::task::coop;
 use tokio::time::Instant;
 use zk_client::{
@@ -42,6 +43,7 @@ use crate::kit::session::backoff::Backoff;
 use crate::kit::session::client_views::with_unlimited_retry;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
 use crate::operation::Operation;
+use crate::sync::Mutex;
 
 /// The name of the child node that is written periodically to keep a TTL node from expiring.
 const TOUCH_CHILD_NAME: &str = "touch";
@@ -196,6 +198,15 @@ struct Desired {
 /// its result.
 type PendingWrite = (u64, oneshot::Sender<BackgroundResult>);
 
+/// Removes the calls that timed out or were dropped, except for the oldest one.
+///
+/// That call completes no later than the removed ones would, and reports a failure as a background
+/// error.
+fn prune_abandoned(writes: &mut VecDeque<PendingWrite>) {
+    let mut is_oldest = true;
+    writes.retain(|(_, reply)| !reply.is_closed() || std::mem::take(&mut is_oldest));
+}
+
 #[derive(Clone, Debug)]
 enum TaskStatus {
     Absent,
@@ -215,7 +226,8 @@ pub(crate) struct ManagedNode {
     /// The data that the node should contain. Dropping this sender tells the task to clean up and
     /// exit.
     desired: watch::Sender<Desired>,
-    writes: mpsc::UnboundedSender<PendingWrite>,
+    /// Owned by the task, so that pending calls fail when it exits.
+    pending_writes: Weak<Mutex<VecDeque<PendingWrite>>>,
     delete_result: oneshot::Receiver<BackgroundResult>,
     watcher: ManagedNodeWatcher,
 }
@@ -238,7 +250,6 @@ impl ManagedNode {
             is_closed: false,
         });
         let (status, status_rx) = watch::channel(TaskStatus::Absent);
-        let (writes, new_writes) = mpsc::unbounded_channel();
         let (delete_result_tx, delete_result) = oneshot::channel();
         let connection = ConnectionMonitor::new(client);
         let task = NodeTask {
@@ -249,8 +260,7 @@ impl ManagedNode {
             connection: connection.clone(),
             desired: desired_rx,
             status,
-            new_writes,
-            pending_writes: VecDeque::new(),
+            pending_writes: Arc::new(Mutex::new(VecDeque::new())),
             czxid: None,
             ownership: Ownership::default(),
             written: None,
@@ -260,12 +270,13 @@ impl ManagedNode {
             last_touch: None,
             backoff: Backoff::new(),
         };
+        let pending_writes = Arc::downgrade(&task.pending_writes);
         tokio::spawn(task.run(delete_result_tx));
         Self {
             client: client.clone(),
             path,
             desired,
-            writes,
+            pending_writes,
             delete_result,
             watcher: ManagedNodeWatcher {
                 kind,
@@ -323,7 +334,11 @@ impl ManagedNode {
             desired.data = data;
             // Queue the reply channel before the task can see the new data. If the task has exited,
             // awaiting `result` fails below.
-            drop(self.writes.send((desired.generation, reply)));
+            if let Some(writes) = self.pending_writes.upgrade() {
+                let mut writes = writes.lock();
+                prune_abandoned(&mut writes);
+                writes.push_back((desired.generation, reply));
+            }
         });
         // The client may have been closed while the write was in flight.
         let closed = |_| self.closed_error().with_outcome(Outcome::Unknown);
@@ -428,9 +443,8 @@ struct NodeTask {
     connection: ConnectionMonitor,
     desired: watch::Receiver<Desired>,
     status: watch::Sender<TaskStatus>,
-    new_writes: mpsc::UnboundedReceiver<PendingWrite>,
     /// The `set_data` calls awaiting a result, oldest first.
-    pending_writes: VecDeque<PendingWrite>,
+    pending_writes: Arc<Mutex<VecDeque<PendingWrite>>>,
     /// The czxid of our node; `None` if it does not exist or its create is still in flight.
     czxid: Option<Zxid>,
     ownership: Ownership,
@@ -487,14 +501,13 @@ impl NodeTask {
 
     /// Sends `result` to every pending `set_data` call up to `generation`, including calls whose
     /// data was superseded by a later call.
-    fn complete_writes(&mut self, generation: u64, result: &Result<(), Error>) {
-        while let Ok(write) = self.new_writes.try_recv() {
-            self.pending_writes.push_back(write);
-        }
-        let done = self
-            .pending_writes
-            .partition_point(|(n, _)| *n <= generation);
-        for (generation, reply) in self.pending_writes.drain(..done) {
+    fn complete_writes(&self, generation: u64, result: &Result<(), Error>) {
+        let mut writes = self.pending_writes.lock();
+        let count = writes.partition_point(|(n, _)| *n <= generation);
+        let mut done: VecDeque<_> = writes.drain(..count).collect();
+        drop(writes);
+        prune_abandoned(&mut done);
+        for (generation, reply) in done {
             let mut result = result.clone();
             if generation <= self.interrupted_generation {
                 result = result.map_err(|error| error.with_outcome(Outcome::Unknown));
@@ -868,6 +881,22 @@ mod tests {
         ownership.record_attempt(OTHER_SESSION);
         assert_eq!(decide(&ownership, OTHER_SESSION), Action::Replace);
         assert_eq!(decide(&ownership, OLD_SESSION), Action::Replace);
+    }
+
+    #[test]
+    fn pruning_keeps_waiting_calls_and_oldest_abandoned_call() {
+        let (mut writes, mut waiting) = (VecDeque::new(), Vec::new());
+        for generation in 1..=6 {
+            let (reply, result) = oneshot::channel();
+            writes.push_back((generation, reply));
+            if matches!(generation, 1 | 4) {
+                waiting.push(result);
+            }
+        }
+        prune_abandoned(&mut writes);
+        let generations: Vec<_> = writes.iter().map(|(generation, _)| *generation).collect();
+        assert_eq!(generations, [1, 2, 4]);
+        drop(waiting);
     }
 
     #[test]
