@@ -445,3 +445,25 @@ async fn observer_tracks_leaders_without_participating() {
     );
     assert!(with_timeout(leaders.next()).await.is_none());
 }
+
+#[tokio::test]
+async fn handle_reports_only_its_own_run() {
+    let fixture = RecipeFixture::new("selector-own-run").await;
+    let client = fixture.client().await;
+    let selector = selector(&client, &fixture, "a");
+    let (terms, mut started) = mpsc::unbounded_channel();
+    let first = selector.spawn(endless_work(&terms));
+    with_timeout(started.recv()).await.unwrap();
+
+    let second = selector.spawn(endless_work(&terms));
+    let mut states = second.state_changes();
+    assert_eq!(states.next().await, Some(LeaderState::Waiting));
+    assert!(first.is_leading() && !second.is_leading());
+    let (stopped, state) = tokio::join!(first.shutdown(), with_timeout(states.next()));
+    stopped.unwrap();
+    assert!(state.unwrap().is_leading());
+    assert_eq!(first.state(), LeaderState::Closed);
+
+    second.shutdown().await.unwrap();
+    fixture.wait_clean(&client).await;
+}

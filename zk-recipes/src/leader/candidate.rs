@@ -41,6 +41,26 @@ pub(super) struct Candidate {
     handover_lock: tokio::sync::Mutex<()>,
 }
 
+/// The progress of one run of a selector, whose candidate is shared with its other runs.
+///
+/// The value becomes `true` when the run joins the election. The channel closes when the run ends,
+/// before the next run starts.
+#[derive(Clone, Debug)]
+pub(super) struct RunWatcher(pub(super) watch::Receiver<bool>);
+
+impl RunWatcher {
+    /// Returns the run's state, or `None` if the candidate's state belongs to this run.
+    ///
+    /// The caller must hold the lock on the candidate's state.
+    fn inactive_state(&self) -> Option<CandidateState<Guard>> {
+        if self.0.has_changed().is_err() {
+            return Some(CandidateState::Closed(None));
+        }
+        let has_started = *self.0.borrow();
+        (!has_started).then_some(CandidateState::Enqueuing)
+    }
+}
+
 impl Term for Guard {
     fn token(&self) -> FencingToken {
         self.fencing_token()
@@ -157,8 +177,25 @@ impl Candidate {
 
     /// Returns a stream of states. If `ends_when_closed` is set, it ends after yielding `Closed`.
     pub(super) fn state_changes(&self, ends_when_closed: bool) -> LeaderStateChanges {
+        self.subscribe(None, ends_when_closed)
+    }
+
+    /// Returns the state of one run of a selector.
+    pub(super) fn run_state(&self, run: &RunWatcher) -> LeaderState {
+        let current = self.state.borrow();
+        let inactive = run.inactive_state();
+        inactive.as_ref().unwrap_or(&*current).state()
+    }
+
+    /// Returns a stream of the states of one run of a selector, which ends with that run.
+    pub(super) fn run_state_changes(&self, run: &RunWatcher) -> LeaderStateChanges {
+        self.subscribe(Some(run.clone()), true)
+    }
+
+    fn subscribe(&self, run: Option<RunWatcher>, ends_when_closed: bool) -> LeaderStateChanges {
         let source = Source {
             state: self.state.subscribe(),
+            run,
             reported: ReportedState::new(),
             ends_when_closed,
             has_ended: false,
@@ -276,6 +313,8 @@ stream! {
 
 struct Source {
     state: watch::Receiver<CandidateState<Guard>>,
+    /// The run to report, or `None` to report all runs.
+    run: Option<RunWatcher>,
     reported: ReportedState<GuardWatcher>,
     ends_when_closed: bool,
     has_ended: bool,
@@ -287,9 +326,12 @@ async fn next_state(mut source: Source) -> Option<(LeaderState, Source)> {
     }
     let mut sender_dropped = false;
     loop {
-        let next = source
-            .reported
-            .next(&source.state.borrow_and_update(), Guard::watcher);
+        let next = {
+            let current = source.state.borrow_and_update();
+            let inactive = source.run.as_ref().and_then(RunWatcher::inactive_state);
+            let state = inactive.as_ref().unwrap_or(&*current);
+            source.reported.next(state, Guard::watcher)
+        };
         if let Some(state) = next {
             source.has_ended = source.ends_when_closed && state == LeaderState::Closed;
             return Some((state, source));
@@ -303,9 +345,16 @@ async fn next_state(mut source: Source) -> Option<(LeaderState, Source)> {
                 None => std::future::pending().await,
             }
         };
+        let run = async {
+            match &mut source.run {
+                Some(run) => run.0.changed().await,
+                None => std::future::pending().await,
+            }
+        };
         tokio::select! {
             biased;
             changed = source.state.changed() => sender_dropped = changed.is_err(),
+            _ = run => {}
             _ = term => {}
         }
     }

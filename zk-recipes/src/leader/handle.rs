@@ -6,6 +6,7 @@ use tokio::sync::watch;
 use tokio::task::coop;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::candidate::RunWatcher;
 use super::{LeaderSelector, LeaderState, LeaderStateChanges};
 use crate::error::Error;
 use crate::kit::hold::state::LossReason;
@@ -45,6 +46,7 @@ use crate::operation::{Operation, SHUTDOWN_TIMEOUT};
 #[must_use = "dropping the handle shuts the selector down"]
 pub struct LeaderSelectorHandle {
     selector: LeaderSelector,
+    watcher: RunWatcher,
     shutdown: CancellationToken,
     _shutdown_on_drop: Arc<DropGuard>,
     /// The task's result, once it has left the election.
@@ -55,6 +57,7 @@ impl LeaderSelectorHandle {
     /// Spawns `run`, which must finish once `shutdown` is canceled.
     pub(super) fn spawn(
         selector: LeaderSelector,
+        watcher: RunWatcher,
         shutdown: CancellationToken,
         run: impl Future<Output = Result<(), Error>> + Send + 'static,
     ) -> Self {
@@ -62,6 +65,7 @@ impl LeaderSelectorHandle {
         tokio::spawn(async move { drop(result_tx.send_replace(Some(run.await))) });
         Self {
             selector,
+            watcher,
             _shutdown_on_drop: Arc::new(shutdown.clone().drop_guard()),
             shutdown,
             result,
@@ -74,21 +78,24 @@ impl LeaderSelectorHandle {
         &self.selector
     }
 
-    /// Returns the last known leadership state.
+    /// Returns the last known leadership state of this handle's task.
+    ///
+    /// The state is `Waiting` while an earlier run of the same selector is still in progress, and
+    /// stays `Closed` once the task has stopped.
     pub fn state(&self) -> LeaderState {
-        self.selector.state()
+        self.selector.candidate.run_state(&self.watcher)
     }
 
     /// Returns `true` if the selector is the leader, and its leadership is not suspended.
     #[doc(alias = "hasLeadership")]
     pub fn is_leading(&self) -> bool {
-        self.selector.is_leading()
+        self.state().is_leading()
     }
 
     /// Returns a stream that yields the current state and then every state change, until the
     /// selector stops. The stream does not keep the selector running.
     pub fn state_changes(&self) -> LeaderStateChanges {
-        self.selector.candidate.state_changes(true)
+        self.selector.candidate.run_state_changes(&self.watcher)
     }
 
     /// Stops the job gracefully, leaves the election and waits until the selector's node has been

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use zk_client::{Client, IntoPath};
 
 use super::active_term::{ActiveTerm, TermEnd};
-use super::candidate::{Candidate, LeaderStateChanges, Recipe, candidate, release};
+use super::candidate::{Candidate, LeaderStateChanges, Recipe, RunWatcher, candidate, release};
 use super::handle::LeaderSelectorHandle;
 use super::job::{JobResult, LeaderTerm, job_failure, run_job};
 use super::requeue::RequeueDelay;
@@ -298,14 +298,17 @@ impl LeaderSelector {
         E: fmt::Display + Send + 'static,
     {
         let shutdown = self.control.options.shutdown.child_token();
+        let (has_started, watcher) = watch::channel(false);
+        // Start now if possible, so that the selector does not report `Closed`.
+        let participation = Participation::try_start(self, &has_started);
         let run = Run {
             selector: self.clone(),
             shutdown: shutdown.clone(),
             timeout: WaitTimeout::default(),
             // The handle bounds the caller's wait instead.
             cleanup_timeout: Duration::MAX,
-            // Start now if possible, so that the new handle does not report `Closed`.
-            participation: Participation::try_start(self),
+            has_started,
+            participation,
         };
         let selector = self.clone();
         let task = async move {
@@ -326,7 +329,7 @@ impl LeaderSelector {
             }
             Err(error)
         };
-        LeaderSelectorHandle::spawn(self.clone(), shutdown, task)
+        LeaderSelectorHandle::spawn(self.clone(), RunWatcher(watcher), shutdown, task)
     }
 
     /// Waits to become leader, runs `job`, and then releases leadership.
@@ -456,6 +459,7 @@ impl LeaderSelector {
             shutdown: self.control.options.shutdown.clone(),
             timeout,
             cleanup_timeout: SHUTDOWN_TIMEOUT,
+            has_started: watch::Sender::new(false),
             participation: None,
         }
     }
@@ -511,6 +515,8 @@ struct Run {
     timeout: WaitTimeout,
     /// How long to wait for the node to be deleted during a shutdown.
     cleanup_timeout: Duration,
+    /// The sender for a [`RunWatcher`]. It must be dropped before `participation`.
+    has_started: watch::Sender<bool>,
     /// `None` until concurrent calls on the same selector have finished.
     participation: Option<Participation>,
 }
@@ -590,7 +596,7 @@ impl Run {
                 biased;
                 () = self.shutdown.cancelled() => Err(self.closed_error()),
                 lock = Arc::clone(&control.run_lock).lock_owned() => {
-                    Ok(Some(Participation::start(candidate, lock)))
+                    Ok(Some(Participation::start(candidate, lock, &self.has_started)))
                 }
                 () = self.timeout.expired() => Ok(None),
             }
@@ -685,22 +691,30 @@ impl Run {
 /// A guard that leaves the election on drop, whether `run` returns, panics or is canceled.
 struct Participation {
     candidate: Arc<Candidate>,
+    /// Dropped before the lock, so that a [`RunWatcher`] never reports the next run's state.
+    _has_started: watch::Sender<bool>,
     _run_lock: OwnedMutexGuard<()>,
 }
 
 impl Participation {
-    fn start(candidate: &Arc<Candidate>, run_lock: OwnedMutexGuard<()>) -> Self {
+    fn start(
+        candidate: &Arc<Candidate>,
+        run_lock: OwnedMutexGuard<()>,
+        has_started: &watch::Sender<bool>,
+    ) -> Self {
         candidate.state.send_replace(CandidateState::Enqueuing);
+        has_started.send_replace(true);
         Self {
             candidate: Arc::clone(candidate),
+            _has_started: has_started.clone(),
             _run_lock: run_lock,
         }
     }
 
     /// Returns `None` if the selector is already running.
-    fn try_start(selector: &LeaderSelector) -> Option<Self> {
+    fn try_start(selector: &LeaderSelector, has_started: &watch::Sender<bool>) -> Option<Self> {
         let run_lock = Arc::clone(&selector.control.run_lock).try_lock_owned();
-        Some(Self::start(&selector.candidate, run_lock.ok()?))
+        Some(Self::start(&selector.candidate, run_lock.ok()?, has_started))
     }
 }
 
