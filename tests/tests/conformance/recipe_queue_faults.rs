@@ -462,3 +462,20 @@ async fn fs_r14_each_item_is_acked_once_under_random_faults() {
     drop(queue);
     wait_remaining(&fixture, &observer, 0).await;
 }
+
+#[tokio::test]
+async fn put_on_stalled_connection_does_not_report_earlier_full_queue() {
+    let fixture = fixture("stale-full").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let queue = DistributedQueue::builder(&client, &fixture.path).max_items(1);
+    let queue = queue.build().unwrap();
+    queue.put("first").await.unwrap();
+    let timeout = Duration::from_millis(500);
+    let error = queue.put("full").timeout(timeout).await.unwrap_err();
+    assert!(error.client_error().is_none(), "{error}");
+
+    proxy.blackhole(true);
+    let error = queue.put("stalled").timeout(timeout).await.unwrap_err();
+    assert!(error.client_error().is_some(), "{error}");
+    proxy.heal();
+}

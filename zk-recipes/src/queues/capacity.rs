@@ -48,7 +48,14 @@ impl Capacity {
             let (room, turn) = (usize::MAX, None);
             return Ok(Admission { room, turn });
         };
-        let turn = self.turn.lock().await;
+        let turn = if let Ok(turn) = self.turn.try_lock() {
+            // No put is waiting, so the last check is out of date. A put cannot clear the flag when
+            // it gives up, because it reads the flag afterward.
+            self.is_full.store(false, Ordering::Relaxed);
+            turn
+        } else {
+            self.turn.lock().await
+        };
         let mut reserved = self.reserved.subscribe();
         let mut changes = None;
         loop {
