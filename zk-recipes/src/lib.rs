@@ -217,6 +217,8 @@ mod leader;
 mod locks;
 mod nodes;
 mod operation;
+#[cfg(feature = "serde")]
+mod payload;
 mod queues;
 mod revocation;
 mod sync;

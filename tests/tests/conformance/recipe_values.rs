@@ -404,3 +404,20 @@ async fn cached_atomic_fails_when_next_block_would_overflow() {
         "{error}"
     );
 }
+
+#[tokio::test]
+async fn values_and_participants_round_trip_through_serde() {
+    fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(value: &T) -> T {
+        serde_json::from_str(&serde_json::to_string(value).unwrap()).unwrap()
+    }
+    let fixture = fixture("serde").await;
+    let client = fixture.client().await;
+    let shared = SharedValue::new(&client, format!("{}/value", fixture.path), "seed").unwrap();
+    let value = shared.get().await.unwrap();
+    assert_eq!(round_trip(&value), value);
+
+    let mutex = InterProcessMutex::new(&client, format!("{}/lock", fixture.path)).unwrap();
+    let _guard = mutex.acquire().await.unwrap();
+    let explanation = mutex.explain().await.unwrap();
+    assert_eq!(round_trip(&explanation), explanation);
+}

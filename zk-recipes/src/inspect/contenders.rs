@@ -252,6 +252,7 @@ fn merge_waiters_and_leases(
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct Contenders {
     /// The path that was read.

@@ -15,6 +15,7 @@ use crate::guard::FencingToken;
 ///
 /// Returned by a recipe's `participants()` method.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct Participant {
     /// The path of the participant's node.
@@ -23,6 +24,7 @@ pub struct Participant {
     ///
     /// This is empty if the client cannot read the node. If the server also denies `exists`, the
     /// session, age and fencing token are meaningless.
+    #[cfg_attr(feature = "serde", serde(with = "crate::payload"))]
     pub data: Bytes,
     /// The session that owns the node.
     ///
@@ -144,6 +146,7 @@ impl fmt::Display for Age {
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct Explanation {
     /// The recipe's path.

@@ -47,11 +47,13 @@ pub struct Group {
 
 /// A member of a [`Group`], as read from the server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct Member {
     /// The member's id, which is unique within the group.
     pub id: String,
     /// The data that the member has published.
+    #[cfg_attr(feature = "serde", serde(with = "crate::payload"))]
     pub data: Bytes,
     /// The session that owns the member's ephemeral node.
     pub session: SessionId,
@@ -141,6 +143,7 @@ impl Group {
 /// Contains the changes since the previous update, as well as the full list of members. The first
 /// update from a stream lists every member in `joined`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct GroupChange {
     /// The members that have joined.

@@ -407,7 +407,7 @@ pub(super) fn is_no_auth(error: &zk_client::Error) -> bool {
 #[non_exhaustive]
 pub struct QueuedItem {
     /// The item's payload. It is not deserialized, even if the queue is typed.
-    #[cfg_attr(feature = "serde", serde(with = "payload"))]
+    #[cfg_attr(feature = "serde", serde(with = "crate::payload"))]
     pub data: Bytes,
     /// The name of the item's node.
     pub node: String,
@@ -430,20 +430,5 @@ impl QueuedItem {
             due: key.due(kind),
             node: key.name.into(),
         }
-    }
-}
-
-/// The serde representation of a payload, in the same form as a `Vec<u8>`.
-#[cfg(feature = "serde")]
-mod payload {
-    use bytes::Bytes;
-    use serde::{Deserialize as _, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(data: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(data)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Bytes, D::Error> {
-        Vec::<u8>::deserialize(input).map(Bytes::from)
     }
 }

@@ -58,9 +58,11 @@ struct Inner {
 
 /// A value together with its version, returned by [`SharedValue::get`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct VersionedValue {
     /// The node's data.
+    #[cfg_attr(feature = "serde", serde(with = "crate::payload"))]
     pub data: Bytes,
     /// The node's version, which increases with each write and can wrap around.
     pub version: i32,
