@@ -377,3 +377,22 @@ async fn unreadable_nodes_do_not_affect_other_members() {
     client.delete(&stray).await.unwrap();
     fixture.wait_clean(&client).await;
 }
+
+#[tokio::test]
+async fn round_stays_open_while_only_unreadable_members_have_entered() {
+    let fixture = fixture("unreadable-entered").await;
+    let client = fixture.client().await;
+    let barrier = double_barrier(&fixture, &client, 1);
+    let _first = enter(&barrier, 1).await;
+    let member = barrier.participants().await.unwrap().remove(0).path;
+    let acl = Acl {
+        perms: Perms::ADMIN,
+        id: Id::anyone(),
+    };
+    client.set_acl(&member, [acl]).await.unwrap();
+    let ready = format!("{}/ready", fixture.path);
+    let opened = client.exists(&ready).await.unwrap().unwrap().czxid;
+
+    let _second = enter(&barrier, 1).await;
+    assert_eq!(client.exists(&ready).await.unwrap().unwrap().czxid, opened);
+}

@@ -411,19 +411,29 @@ impl DistributedDoubleBarrier {
             return Err(AttemptError::NodeGone);
         }
         let mut own_version = node.stat().version;
+        let mut unread: Vec<&String> = Vec::new();
         for names in listing.members.chunks(MAX_BATCH_NODES) {
             let members = read_readable(&self.client, self.path(), names).await?;
             if let Some(entered_member) = find_entered_member(&members, &ready.stat) {
-                let mut multi = self.client.multi();
-                multi.check(node.path());
-                multi.check(self.child_path(entered_member));
-                multi.set_data(self.child_path(READY_NODE), ready.data);
-                let committed = check_committed(&self.client, multi.commit().await).await?;
-                return Ok(Attempt::entered_if(committed));
+                return self.join_round(node, Some(entered_member), ready).await;
             }
             own_version = members
                 .get(node.name())
                 .map_or(own_version, |own| own.stat.version);
+            unread.extend(names.iter().filter(|name| !members.contains_key(*name)));
+        }
+        unread.retain(|name| name.as_str() != node.name());
+        for name in unread {
+            let may_have_entered = match self.client.exists(self.child_path(name)).await {
+                Ok(stat) => stat.is_some_and(|stat| stat.czxid < ready.stat.mzxid),
+                // Nothing shows that `ready` is stale, so trust it, as Curator does.
+                Err(error) if is_unreadable(&error) => true,
+                Err(error) => return Err(error.into()),
+            };
+            if may_have_entered {
+                // A multi cannot check a node without permission to read it.
+                return self.join_round(node, None, ready).await;
+            }
         }
         // A new round may have opened since `ready` was read.
         let current = self.client.exists(self.child_path(READY_NODE)).await?;
@@ -443,6 +453,23 @@ impl DistributedDoubleBarrier {
             .version(ready.stat.version);
         check_committed(&self.client, multi.commit().await).await?;
         Ok(Attempt::Retry)
+    }
+
+    /// Joins the open round by writing to `ready`, provided that `entered_member` still exists.
+    async fn join_round(
+        &self,
+        node: &OwnedNode,
+        entered_member: Option<&str>,
+        ready: NodeData,
+    ) -> Result<Attempt, AttemptError> {
+        let mut multi = self.client.multi();
+        multi.check(node.path());
+        if let Some(entered_member) = entered_member {
+            multi.check(self.child_path(entered_member));
+        }
+        multi.set_data(self.child_path(READY_NODE), ready.data);
+        let committed = check_committed(&self.client, multi.commit().await).await?;
+        Ok(Attempt::entered_if(committed))
     }
 
     /// Attempts to open the barrier by creating the `ready` node.
