@@ -12,7 +12,10 @@ use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tests::target::Target;
 use zk_client::retry::RetryForever;
 use zk_client::{Client, CreateMode, ErrorCode, ErrorKind, OpCode, ZPath};
-use zk_recipes::{CacheState, CuratorCache, InterProcessMutex, PersistentNode, PersistentWatcher};
+use zk_recipes::{
+    CacheState, CuratorCache, DistributedQueue, InterProcessMutex, LeaderLatch, PersistentNode,
+    PersistentWatcher,
+};
 
 /// Starts ten caches and a watcher on a server older than 3.6, while the client keeps writing.
 async fn assert_caches_are_refused(
@@ -145,4 +148,43 @@ async fn client_without_containers_creates_persistent_nodes() {
     let create = client.create("/explicit", "").mode(CreateMode::Container);
     create.await.unwrap();
     assert!(!proxy.requests().contains(&OpCode::CREATE_CONTAINER));
+}
+
+/// Closes the connection on `op` until `work` reports a quarantine, then waits for `work`.
+async fn recover_from_quarantine(client: &Client, proxy: &Proxy, op: OpCode, work: impl Future) {
+    for nth in 1..=20 {
+        proxy.disconnect_at_request(op, nth, RequestFate::Withheld);
+    }
+    let mut errors = client.background_errors();
+    let heal = async {
+        let error = with_timeout(errors.next()).await.unwrap();
+        assert!(error.to_string().contains("closes every time"), "{error}");
+        proxy.heal();
+    };
+    let recovered = tokio::time::timeout(Duration::from_secs(120), work);
+    assert!(tokio::join!(heal, recovered).1.is_ok());
+}
+
+#[tokio::test]
+async fn consumer_delivers_item_after_quarantine() {
+    let fixture = RecipeFixture::new("compatibility-consumer").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let queue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    queue.put("item").await.unwrap();
+    recover_from_quarantine(&client, &proxy, OpCode::GET_DATA, async {
+        let mut consumer = queue.consume();
+        consumer.next().await.unwrap().unwrap().ack().await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn latch_is_elected_after_quarantine() {
+    let fixture = RecipeFixture::new("compatibility-latch").await;
+    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
+    recover_from_quarantine(&client, &proxy, OpCode::GET_CHILDREN2, async {
+        let latch = LeaderLatch::start(&client, &fixture.path).unwrap();
+        drop(latch.leadership().await.unwrap());
+    })
+    .await;
 }

@@ -4,6 +4,7 @@
 //! state machine in [`state`](super::state). The latch or selector decides when to step down.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 
@@ -18,9 +19,14 @@ use crate::kit::contention::contender::Contender;
 use crate::kit::contention::queue::Queue;
 use crate::kit::hold::state::HoldState;
 use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::quarantine::{self, is_quarantined};
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::kit::stream::{Unfold, stream};
 use crate::operation::Operation;
+
+/// The delay before rejoining after a request was quarantined. It is long because a new node has a
+/// new name, so the client does not recognize its create and may lose the connection again.
+const QUARANTINE_REJOIN_DELAY: Duration = Duration::from_secs(30);
 
 /// The recipe that a [`Candidate`] belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,7 +118,8 @@ impl Candidate {
     /// Waits until this candidate is elected, rejoining the queue after session expiry.
     ///
     /// Stores the leadership guard in `self.state` and returns the term. Returns `None` if
-    /// `timeout` expires while other participants are ahead.
+    /// `timeout` expires while other participants are ahead. If there is no timeout, this also
+    /// rejoins after a request was quarantined.
     ///
     /// # Cancellation
     ///
@@ -133,7 +140,16 @@ impl Candidate {
                     return Ok(Some(ActiveTerm::start(self, watcher)));
                 }
                 Ok(None) => return Ok(None),
-                Err(error) => acquisition.recover(error).await?,
+                Err(error) => match acquisition.recover(error).await {
+                    Err(AttemptError::Request(error))
+                        if is_quarantined(&error) && timeout.is_unlimited() =>
+                    {
+                        drop(self.apply(CandidateEvent::Enqueuing));
+                        quarantine::report(&self.queue.client, self.queue.path.as_str(), error);
+                        quarantine::pause(&self.queue.client, QUARANTINE_REJOIN_DELAY).await;
+                    }
+                    result => result?,
+                },
             }
         }
     }

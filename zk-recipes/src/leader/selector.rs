@@ -29,6 +29,7 @@ use crate::kit::contention::order::{QueueRules, Role};
 use crate::kit::contention::queue::{Queue, QueueOptions};
 use crate::kit::hold::state::LossReason;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::session::quarantine::is_quarantined;
 use crate::kit::session::wait_timeout::WaitTimeout;
 use crate::operation::SHUTDOWN_TIMEOUT;
 
@@ -574,8 +575,17 @@ impl Run {
                 // and reports its error.
                 return result;
             }
-            // A node that cannot be deleted blocks every participant, including this selector.
-            released?;
+            match released {
+                // The background worker deletes the node once the quarantine ends.
+                Err(error)
+                    if should_requeue && error.client_error().is_some_and(is_quarantined) =>
+                {
+                    let context = "failed to release leadership; retrying in the background";
+                    self.selector.report(context, error);
+                }
+                // A node that cannot be deleted blocks every participant, including this selector.
+                released => released?,
+            }
             match result {
                 _ if should_requeue => {}
                 Err(_) if is_shutting_down => return Err(self.closed_error()),

@@ -250,7 +250,12 @@ impl Backlog {
 
     /// Records that a reserved item could not be claimed and must be retried later.
     pub(super) fn on_blocked(&mut self, key: ItemKey, now: Now) {
-        let until = now.monotonic + BLOCKED_RETRY_INTERVAL;
+        self.defer(key, BLOCKED_RETRY_INTERVAL, now);
+    }
+
+    /// Makes a reserved item available again after `delay`.
+    pub(super) fn defer(&mut self, key: ItemKey, delay: Duration, now: Now) {
+        let until = now.monotonic + delay;
         self.transition(key, Status::Reserved, Some(Status::Deferred(until)));
     }
 

@@ -31,6 +31,7 @@ use crate::kit::cache::children::child_path;
 use crate::kit::cache::persistent_watch::{ManagedWatch, WatchScope};
 use crate::kit::session::attempt_error::AttemptError;
 use crate::kit::session::connection::{ConnectionMonitor, ConnectionState};
+use crate::kit::session::quarantine::{self, is_quarantined};
 use crate::operation::Operation;
 
 /// The maximum number of watch events to handle before yielding to other tasks.
@@ -85,7 +86,9 @@ impl<T> Source<T> {
 ///   ACL or size.
 ///
 /// The stream ends after a fatal error, which occurs when the client is closed or the server
-/// rejects a request that the consumer depends on.
+/// rejects a request that the consumer depends on. A
+/// [`PoisonRequest`](zk_client::ErrorKind::PoisonRequest) is not fatal. The consumer reports it as
+/// a [background error](zk_client::Client::background_errors), and retries after a delay.
 ///
 /// # Concurrency
 ///
@@ -281,7 +284,7 @@ impl<T: Send + 'static> ConsumerTask<T> {
     /// Dropping `exit_guard` wakes any pending `next` call, so the caller is notified even if this
     /// task is aborted.
     async fn run(mut self, exit_guard: TaskExitGuard<T>) {
-        if let Err(error) = self.run_loop().await
+        if let Err(error) = self.run_with_recovery().await
             && !(matches!(error, AttemptError::Closed) && self.buffer.state().is_closed)
         {
             self.buffer
@@ -326,6 +329,23 @@ impl<T: Send + 'static> ConsumerTask<T> {
         claimer.release_tx = mpsc::unbounded_channel().0;
         while let Some(release) = release_rx.recv().await {
             release_all(&claimer, release, &mut release_rx).await;
+        }
+    }
+
+    /// Runs the event loop, and restarts it if the watch or the listing is quarantined.
+    async fn run_with_recovery(&mut self) -> Result<(), AttemptError> {
+        let store = Arc::clone(&self.claimer.store);
+        loop {
+            match self.run_loop().await {
+                Err(AttemptError::Request(error)) if is_quarantined(&error) => {
+                    quarantine::report(&store.client, store.path.as_str(), error);
+                }
+                result => return result,
+            }
+            let pause = quarantine::pause(&store.client, quarantine::RETRY_DELAY);
+            self.buffer.unless_closed(pause).await?;
+            let scope = WatchScope::recursive(store.path.clone());
+            self.watch = ManagedWatch::new(store.client.clone(), scope);
         }
     }
 
@@ -580,6 +600,12 @@ impl<T: Send + 'static> ConsumerTask<T> {
                 // Retry the item on the next request, or in the next session.
                 Ok(ClaimResult::NoWaiter) | Err(AttemptError::SessionEnded) => {
                     self.backlog.on_released(key, None, now);
+                }
+                // Other items need different requests, so they can still be claimed.
+                Err(AttemptError::Request(error)) if is_quarantined(&error) => {
+                    let store = &self.claimer.store;
+                    quarantine::report(&store.client, &store.item_path(&key), error);
+                    self.backlog.defer(key, quarantine::RETRY_DELAY, now);
                 }
                 // Let the other attempts finish before failing. Abandoning an attempt could leak
                 // its claim until the session ends.

@@ -15,6 +15,7 @@ use zk_client::{Client, EventKind, PersistentWatch, WatchedEvent};
 use zk_proto::{ZPath, ZPathBuf};
 
 use crate::kit::session::attempt_error::AttemptError;
+use crate::kit::session::quarantine::{self, is_quarantined};
 
 type RegisterFuture = Pin<Box<dyn Future<Output = Result<PersistentWatch, AttemptError>> + Send>>;
 
@@ -96,7 +97,7 @@ impl ManagedWatch {
                     if let Some(event) = event.filter(|event| event.kind != EventKind::Closed) {
                         return Poll::Ready(Some(Ok(event)));
                     }
-                    let future = register(self.client.clone(), self.scope.clone());
+                    let future = register_again(self.client.clone(), self.scope.clone());
                     self.state = WatchState::Registering(Box::pin(future));
                 }
                 WatchState::Registering(future) => match ready!(future.as_mut().poll(cx)) {
@@ -137,6 +138,22 @@ async fn register(client: Client, scope: WatchScope) -> Result<PersistentWatch, 
                 });
             }
         }
+    }
+}
+
+/// Like [`register`], but also waits out a quarantine, so that it does not end an active watch.
+async fn register_again(
+    client: Client,
+    scope: WatchScope,
+) -> Result<PersistentWatch, AttemptError> {
+    loop {
+        match register(client.clone(), scope.clone()).await {
+            Err(AttemptError::Request(error)) if is_quarantined(&error) => {
+                quarantine::report(&client, scope.path.as_str(), error);
+            }
+            result => return result,
+        }
+        quarantine::pause(&client, quarantine::RETRY_DELAY).await;
     }
 }
 
