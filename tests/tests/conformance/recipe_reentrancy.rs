@@ -257,7 +257,7 @@ async fn guard_that_outlives_with_lock_keeps_the_lock_but_not_the_turn() {
         let kept = mutex.with_lock(async |guard| guard).await.unwrap();
         let visit = || mutex.with_lock(|_| section.visit());
         let (direct, indirect) = tokio::join!(visit(), kept.run(visit()));
-        direct.and(indirect.unwrap()).unwrap();
+        direct.and_then(|_| indirect.unwrap()).unwrap();
         kept
     });
     let kept = with_timeout(work).await.unwrap();

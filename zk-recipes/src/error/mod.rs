@@ -365,7 +365,8 @@ impl Error {
 /// Lets `?` propagate client errors from a function that returns a recipe error.
 impl From<zk_client::Error> for Error {
     fn from(error: zk_client::Error) -> Self {
-        Self::from_write(error.path().unwrap_or("/").to_owned(), error)
+        let path = error.path().unwrap_or("/").to_owned();
+        Self::from_write(path, error)
     }
 }
 

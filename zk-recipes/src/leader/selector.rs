@@ -724,7 +724,11 @@ impl Participation {
     /// Returns `None` if the selector is already running.
     fn try_start(selector: &LeaderSelector, has_started: &watch::Sender<bool>) -> Option<Self> {
         let run_lock = Arc::clone(&selector.control.run_lock).try_lock_owned();
-        Some(Self::start(&selector.candidate, run_lock.ok()?, has_started))
+        Some(Self::start(
+            &selector.candidate,
+            run_lock.ok()?,
+            has_started,
+        ))
     }
 }
 

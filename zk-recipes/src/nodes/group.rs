@@ -174,6 +174,7 @@ stream! {
     GroupChanges, Result<GroupChange, Error>
 }
 
+#[expect(clippy::large_enum_variant, reason = "each stream has only one")]
 enum Source {
     Unstarted(Group),
     Running(Subscriber<Member>),
