@@ -212,6 +212,11 @@ impl Guard {
         self.holds().for_each(Hold::hand_over);
     }
 
+    /// Returns whether other guards from the same acquisition exist.
+    pub(crate) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.inner) > 1
+    }
+
     fn hold_set(&self) -> &HoldSet {
         &self.inner.watcher.hold_set
     }

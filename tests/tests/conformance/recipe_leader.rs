@@ -92,8 +92,11 @@ async fn leadership_is_held_until_latch_is_closed_and_guards_are_released() {
     first.close().await.unwrap();
     assert_eq!(changes.next().await, Some(LeaderState::Closed));
     assert_eq!(changes.next().await, None);
-    // The remaining guard keeps the term alive after the latch is closed.
-    assert!(term.is_held() && !second.is_leading());
+    // Closing cancels the work under the remaining guard, but the successor waits for that guard.
+    let work = term.run(std::future::pending::<()>());
+    assert!(with_timeout(work).await.unwrap_err().is_lost());
+    assert_eq!(fixture.children(&client).await.len(), 2);
+    assert!(!second.is_leading());
     let token = term.fencing_token();
     term.release().await.unwrap();
     let next = with_timeout(second.leadership()).await.unwrap();

@@ -373,9 +373,9 @@ impl LeaderLatch {
     /// This closes all clones of the latch, and fails their calls to
     /// [`leadership`](Self::leadership). Closing a latch again waits for the same delete.
     ///
-    /// If guards for the current term still exist, this returns immediately, and the term continues
-    /// until the last one is released. Only then can another participant become leader. To cancel
-    /// the work that runs under those guards, call [`resign`](Self::resign) first.
+    /// If guards for the current term still exist, the term ends as in [`resign`](Self::resign),
+    /// which cancels the work that runs under them. This call then returns immediately, and another
+    /// participant becomes leader once the last guard is dropped.
     ///
     /// # Errors
     ///
@@ -401,6 +401,10 @@ impl Closer {
             // Lock first, so that the task cannot see the new state before the guard is stored.
             let mut unreleased = self.unreleased.lock();
             if let Some(guard) = self.candidate.apply(CandidateEvent::Closed(None)) {
+                if guard.is_shared() {
+                    // Otherwise the work under the other guards would block the successor.
+                    guard.hand_over();
+                }
                 *unreleased = Some(guard);
             }
         }
