@@ -370,6 +370,18 @@ impl From<zk_client::Error> for Error {
     }
 }
 
+impl From<zk_client::MultiError> for Error {
+    fn from(error: zk_client::MultiError) -> Self {
+        zk_client::Error::from(error).into()
+    }
+}
+
+impl From<zk_client::ConfigError> for Error {
+    fn from(error: zk_client::ConfigError) -> Self {
+        zk_client::Error::from(error).into()
+    }
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = &self.path;
@@ -559,6 +571,16 @@ mod tests {
             let actual = [error.is_lost(), error.is_in_doubt(), error.is_closed()];
             assert_eq!(actual, expected, "{error}");
         }
+    }
+
+    #[test]
+    fn every_client_error_type_converts() {
+        fn assert_converts<E: Into<Error>>() {}
+        assert_converts::<zk_client::Error>();
+        assert_converts::<zk_client::MultiError>();
+        let invalid = zk_client::ClientConfig::parse_duration("soon").unwrap_err();
+        let error = Error::from(invalid);
+        assert!(error.outcome() == Outcome::NotDone && !error.is_transient());
     }
 
     #[test]
