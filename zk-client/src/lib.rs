@@ -47,9 +47,9 @@
 //! # Operations are futures
 //!
 //! An operation such as [`GetData`] is both a builder and a [`Future`], so it works with `select!`,
-//! `timeout`, `try_join_all` and `instrument`. It starts when it is first polled, and options set
-//! after that have no effect. Polling it allocates once; its `send` method returns an equivalent
-//! future that is not boxed.
+//! `tokio::time::timeout`, `try_join_all` and `instrument`. It starts when it is first polled, and
+//! options set after that have no effect. Polling it allocates once; its `send` method returns an
+//! equivalent future that is not boxed.
 //!
 //! # Logging
 //!
